@@ -24,6 +24,8 @@ pub(crate) struct Commits {
     saved: u64,
     /// The commit index in the last append that was returned; `saved <= returned`.
     returned: u64,
+    /// Index of the last entry that was added, or that the store has in another way.
+    last: u64,
     /// Index of the last membership change that had to wait.
     change: u64,
     /// In index order. The first one is a membership change above `saved`.
@@ -33,9 +35,9 @@ pub(crate) struct Commits {
 }
 
 impl Commits {
-    /// `saved` is the commit index in the log on disk.
-    pub(crate) fn new(saved: u64) -> Self {
-        Self { saved, returned: saved, ..Self::default() }
+    /// `saved` is the commit index in the log on disk. The store has the entries up to `applied`.
+    pub(crate) fn new(saved: u64, applied: u64) -> Self {
+        Self { saved, returned: saved, last: applied, ..Self::default() }
     }
 
     /// Adds newly committed `entries`, and moves those to `out` that may be applied now.
@@ -46,6 +48,8 @@ impl Commits {
     ) {
         out.reserve(entries.len());
         for entry in entries {
+            assert_eq!(entry.index, self.last + 1, "each entry is applied once, in order");
+            self.last = entry.index;
             if self.waiting.is_empty() && self.covers(&entry) {
                 out.push(entry);
                 continue;
@@ -85,17 +89,21 @@ impl Commits {
 
     /// An append with this commit index was returned to the caller.
     pub(crate) fn append_returned(&mut self, commit: u64) {
+        assert!(commit >= self.returned, "commit index {commit} follows {}", self.returned);
         self.returned = commit;
         self.idle_ticks = 0;
     }
 
     /// An append with this commit index is on disk.
     pub(crate) fn append_saved(&mut self, commit: u64) {
+        debug_assert!(commit <= self.returned, "an append is returned before it is saved");
         self.saved = self.saved.max(commit);
     }
 
-    /// A snapshot replaces all entries that are not applied.
-    pub(crate) fn clear(&mut self) {
+    /// The snapshot at `index` replaces all entries that are not applied.
+    pub(crate) fn restart_after(&mut self, index: u64) {
+        assert!(index >= self.last, "snapshot {index} is older than committed entry {}", self.last);
+        self.last = index;
         self.waiting.clear();
         self.change = 0;
     }

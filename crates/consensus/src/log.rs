@@ -121,6 +121,7 @@ impl Log {
     /// Removes entries up to `applied`, except the newest `keep` ones and those that `held` retains, up to their limits
     /// of bytes.
     pub(crate) fn trim(&mut self, applied: u64, keep: usize, held: Option<RetainedEntries>) {
+        assert!(applied <= self.last(), "entry {applied} is applied, but not in the log");
         while self.first <= applied {
             let applied_kept = (applied - self.first + 1) as usize;
             if applied_kept <= keep && self.bytes <= KEEP_BYTES_MAX {

@@ -264,7 +264,7 @@ impl Node {
             unsynced: VecDeque::new(),
             appends: 0,
             last_ready: 0,
-            commits: Commits::new(hard_state.commit),
+            commits: Commits::new(hard_state.commit, start.applied),
             own_removal: None,
             removed_leader: None,
             acknowledged: None,

@@ -56,6 +56,7 @@ impl Node {
 
     /// Reports that the append of this number and all earlier ones are on disk. [`Self::advance`] returns the results.
     pub fn persisted(&mut self, number: u64) {
+        assert!(number <= self.appends, "append {number} was never returned");
         let mut ready = None;
         while let Some(first) = self.unsynced.pop_front_if(|first| first.number <= number) {
             self.installed = first.snapshot.or(self.installed.take());
@@ -149,7 +150,14 @@ impl Node {
                 Some(SoftState { leader: soft.leader_id, role: role(soft.raft_state) });
         }
         if let Some(state) = ready.hs() {
-            self.hard_state = hard_state_from_raft(state);
+            let (before, now) = (self.hard_state, hard_state_from_raft(state));
+            assert!(now.term >= before.term, "the term went back: {before:?}, {now:?}");
+            assert!(now.commit >= before.commit, "the commit index went back: {before:?}, {now:?}");
+            assert!(
+                now.term > before.term || before.vote == 0 || now.vote == before.vote,
+                "a second vote in one term: {before:?}, {now:?}"
+            );
+            self.hard_state = now;
         }
         self.take_committed(output, &ready.take_committed_entries());
         for state in ready.take_read_states() {
@@ -165,12 +173,12 @@ impl Node {
         let store = self.raw.mut_store();
         if let Some(mark) = &snapshot {
             store.restart_after(mark.index, mark.term);
-            self.commits.clear();
+            self.commits.restart_after(mark.index);
         }
         let new = ready.take_entries();
         let replaces = new.first().is_some_and(|first| first.index <= store.last());
-        let entries: Vec<Entry> =
-            if must_sync { new.iter().map(entry_from_raft).collect() } else { Vec::new() };
+        assert!(must_sync || new.is_empty() && snapshot.is_none(), "new entries need a sync");
+        let entries: Vec<Entry> = new.iter().map(entry_from_raft).collect();
         store.append(new);
         store.set_hard_state(hard_state_to_raft(&self.hard_state));
         if !must_sync {
@@ -207,6 +215,9 @@ impl Node {
     }
 
     fn take_committed(&mut self, output: &mut Output, entries: &[eraftpb::Entry]) {
+        let (last, log) = (entries.last().map_or(0, |last| last.index), &self.raw.raft.raft_log);
+        assert!(last <= log.committed, "entry {last} would be applied before it is committed");
+        assert!(last <= log.persisted, "entry {last} would be applied before it is on disk");
         self.commits.add(entries.iter().map(entry_from_raft), &mut output.committed);
     }
 

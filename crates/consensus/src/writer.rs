@@ -33,6 +33,7 @@ impl Append {
         if next.snapshot.is_some() {
             return Err(Box::new(next));
         }
+        assert!(next.number > self.number, "appends are written in their order");
         self.number = next.number;
         self.hard_state = next.hard_state;
         if let Some(first) = next.entries.first().map(|entry| entry.index) {
@@ -118,6 +119,9 @@ impl<D: Disk> Writer<D> {
 
     /// A new commit index alone is not written at once, but with the next entries.
     pub(crate) fn save(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Error> {
+        let last = entries.last().map_or(self.wal.last_index(), |last| last.index);
+        assert!(state.commit <= last, "{state:?} commits entries that the log lacks after {last}");
+        assert!(state.term >= self.saved.term, "{state:?} would replace {:?}", self.saved);
         let changed = state != self.saved;
         self.wal.save(changed.then_some(&state), entries, true)?;
         self.saved = state;
@@ -146,6 +150,7 @@ impl<D: Disk> Writer<D> {
     /// # Errors
     /// [`Error::Wal`] as for [`Self::write`].
     pub fn checkpointed(&mut self, mark: &SnapshotMark, kept: u64) -> Result<(), Error> {
+        debug_assert!(mark.index <= self.saved.commit, "the file is never ahead of the log");
         let is_new = self.checkpoints.last().is_none_or(|(index, _)| *index != mark.index);
         if is_new {
             self.wal.save_snapshot(mark)?;

@@ -80,6 +80,7 @@ impl Compaction {
     pub(crate) fn sweep(&mut self, budget: usize) -> Option<Sweep> {
         let compact_revision = self.state.scheduled.filter(|_| !self.is_complete())?;
         let mut shared = self.core.shared.write();
+        assert!(compact_revision <= shared.compact_revision, "only unreadable records are pruned");
         if self.core.pins.lowest().is_some_and(|lowest| lowest < compact_revision) {
             return None;
         }
@@ -95,6 +96,11 @@ impl Compaction {
                 sweep.finished = Some(compact_revision);
             }
         }
+        let newest = sweep.dropped.iter().map(|revision| revision.main).max();
+        assert!(
+            newest <= Some(compact_revision),
+            "the compaction at {compact_revision} dropped revision {newest:?}"
+        );
         Some(sweep)
     }
 

@@ -35,6 +35,8 @@ pub struct Flushed(#[expect(dead_code, reason = "only held, to be dropped")] Vec
 impl MemoryTable {
     /// Adds the newest record.
     pub(crate) fn push(&mut self, revision: Revision, record: Record) {
+        let last = self.chunks.back().and_then(|chunk| chunk.last()).map(|(last, _)| *last);
+        assert!(last < Some(revision), "record {revision:?} is not newer than {last:?}");
         self.bytes += cost(&record);
         match self.chunks.back_mut() {
             Some(chunk) if chunk.len() < CHUNK_RECORDS => {
@@ -81,6 +83,7 @@ impl MemoryTable {
             }
             taken.extend(self.chunks.pop_front());
         }
+        debug_assert_eq!(self.chunks.is_empty(), self.bytes == 0, "only records are counted");
         Flushed(taken)
     }
 

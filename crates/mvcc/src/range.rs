@@ -107,6 +107,7 @@ pub(crate) fn select(tree: &Tree, request: &RangeRequest, revision: i64, total: 
     if total && selection.count == limit {
         selection.count = tree.count(keys, revision);
     }
+    debug_assert!(selection.len() <= selection.count, "the count covers the selected keys");
     selection
 }
 
@@ -258,7 +259,7 @@ impl Selection {
     ) -> Result<RangeReply, Error> {
         let limit = usize::try_from(request.limit).unwrap_or(0);
         let more = limit > 0 && self.entries.len() > limit;
-        let count = self.count as i64;
+        let (count, expected) = (self.count as i64, self.entries.len().min(cut(request)));
         let kvs = if is_index_only(request) {
             self.encoded_in_order(request)
         } else if request.sort_target == SortTarget::Value as i32 {
@@ -266,6 +267,7 @@ impl Selection {
         } else {
             records.into_iter().map(|record| record.bytes).collect()
         };
+        assert_eq!(kvs.len(), expected, "an answer has each selected key up to its limit");
         Ok(RangeReply { header: None, kvs, more, count })
     }
 

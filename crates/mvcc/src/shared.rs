@@ -76,6 +76,7 @@ pub(crate) fn resolve(requested: i64, current: i64, compact_revision: i64) -> Re
 impl Core {
     pub(crate) fn snapshot(&self) -> Snapshot {
         let shared = self.shared.read();
+        debug_assert!(shared.compact_revision <= shared.current, "the future is not compacted");
         Snapshot {
             tree: shared.tree.clone(),
             current: shared.current,
@@ -146,9 +147,12 @@ impl Core {
         };
         // Storage has all records before the first one in memory, and it is read after memory.
         let stored_until = first.map_or(until, |first| first.min(until));
-        let mut broke = false;
+        let (mut broke, mut last) = (false, None);
         if from < stored_until {
             self.records.scan(from, stored_until, &mut |revision, record| {
+                debug_assert!((from..stored_until).contains(&revision), "{revision:?} was not asked");
+                debug_assert!(last < Some(revision), "storage gave {revision:?} after {last:?}");
+                last = Some(revision);
                 let flow = visit(revision, record);
                 broke = flow.is_break();
                 flow

@@ -268,7 +268,10 @@ impl Store {
     /// Returns the changes since the last call, in order, for storage.
     pub fn take_changes(&mut self) -> Changes {
         let records = self.since(self.taken);
-        self.taken = Revision::start_of(self.current_revision() + 1);
+        let next = Revision::start_of(self.current_revision() + 1);
+        let first = records.first().map_or(next, |(revision, _)| *revision);
+        assert_eq!(first, self.taken, "a record left memory before storage got it");
+        self.taken = next;
         Changes { records, scheduled: self.compaction.take_scheduled() }
     }
 
@@ -281,6 +284,8 @@ impl Store {
         let next = Revision::start_of(self.current_revision() + 1);
         let first = events.first().map_or(next, |(revision, _)| *revision);
         assert!(first == self.noticed, "records were flushed before the watch hub saw them");
+        let last = events.last().map_or(first.main - 1, |(revision, _)| revision.main);
+        assert_eq!(last + 1, next.main, "the events end at the current revision");
         self.noticed = next;
         events
     }
@@ -334,6 +339,7 @@ impl Store {
             let result = run(&mut write);
             let made = write.made;
             let shared = &mut *self.core.shared.write();
+            assert_eq!(shared.current, begin, "the store has only one writer");
             shared.tree = tree;
             shared.publish(made);
             return result;
@@ -351,7 +357,8 @@ impl Store {
 impl Shared {
     fn publish(&mut self, made: Vec<(Revision, Record)>) {
         self.current += i64::from(!made.is_empty());
-        for (revision, record) in made {
+        for (sub, (revision, record)) in (0..).zip(made) {
+            assert_eq!(revision, Revision { main: self.current, sub }, "revisions have no gaps");
             self.memory.push(revision, record);
         }
     }

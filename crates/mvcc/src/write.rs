@@ -120,6 +120,11 @@ impl<'a> Write<'a> {
             value,
             lease,
         };
+        debug_assert_eq!(
+            self.tree.at(&request.key, NOW),
+            Some(Entry::put(revision, kv.create_revision, kv.version, tail)),
+            "the index and the record describe the same change"
+        );
         self.made.push((revision, Record { tombstone: false, bytes: kv.encode() }));
         self.move_lease(&request.key, before.is_some(), lease);
         before
@@ -159,9 +164,10 @@ impl<'a> Write<'a> {
             found.push((Bytes::copy_from_slice(key), entry));
             std::ops::ControlFlow::Continue(())
         });
-        for (key, _) in &found {
+        for (key, entry) in &found {
             let revision = self.next();
-            self.tree.write(key, revision, None);
+            let before = self.tree.write(key, revision, None);
+            assert_eq!(before, Some(*entry), "a tombstone follows the change that was found");
             self.made.push((revision, tombstone(key)));
             let lease = self.leases.lease_of(key);
             if lease != 0 {

@@ -166,6 +166,7 @@ pub(crate) fn allocate<D: Disk>(
     }
     // Space that the file already has costs nothing.
     room = room.max(file.size()?.min(options.segment_bytes));
+    debug_assert!(room <= options.segment_bytes, "no segment is longer than the usual one");
     file.allocate(room, room + LAST_WRITE_BYTES)?;
     Ok(room)
 }

@@ -73,6 +73,14 @@ pub(crate) fn open<D: Disk>(
     if let Some(last) = contents.entries.drain(..opened.emptied).next_back() {
         contents.follows = (last.index, last.term);
     }
+    debug_assert!(
+        contents.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index),
+        "the entries that were read have no gap"
+    );
+    debug_assert!(
+        contents.entries.last().is_none_or(|last| last.index <= opened.last_index),
+        "the next entry follows all that were read"
+    );
     let tail = opened.segments.last().expect("a log has a segment");
     let file = tail.file.as_ref().expect("the last segment is always opened");
     opened.room = prepare_tail(disk, dir, file, opened.end, options)

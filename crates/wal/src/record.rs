@@ -101,6 +101,8 @@ impl Encoder {
         self.buf.extend_from_slice(head);
         self.buf.extend_from_slice(body);
         self.buf.extend_from_slice(&[0; 7][..pad]);
+        // A disk never tears eight aligned bytes, so the length of a frame is whole or missing.
+        debug_assert!(self.buf.len().is_multiple_of(HEADER_BYTES), "frames are aligned");
     }
 }
 

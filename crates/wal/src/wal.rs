@@ -189,7 +189,9 @@ impl<D: Disk> Wal<D> {
             self.encoder.state(state);
             self.state = *state;
         }
-        self.finish(sync)
+        self.finish(sync)?;
+        assert!(!sync || self.is_synced(), "a save that promises something ends with a sync");
+        Ok(())
     }
 
     /// Appends a snapshot mark and makes everything up to it durable. The state it speaks of must
@@ -208,6 +210,7 @@ impl<D: Disk> Wal<D> {
         self.last_index = self.last_index.max(mark.index);
         // No cut here, as in etcd: the next save does it.
         self.guard(Self::write_and_sync)?;
+        assert!(self.is_synced(), "only durable marks allow the removal of segments");
         self.marks.push(mark.index);
         Ok(())
     }
@@ -229,6 +232,8 @@ impl<D: Disk> Wal<D> {
         }
         let needed = self.segments.iter().rposition(|segment| segment.name.index <= mark);
         let gone: Vec<_> = self.segments.drain(..needed.unwrap_or(0)).collect();
+        let first = self.segments.front().expect("the last segment stays").name.index;
+        assert!(gone.is_empty() || first <= mark, "the log still has the entries after {mark}");
         self.marks.retain(|&known| known >= mark);
         let removed: Vec<_> = gone.iter().map(|segment| segment.path.clone()).collect();
         if !gone.is_empty() {
@@ -356,6 +361,11 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Whether everything that was saved has been written and synced.
+    fn is_synced(&self) -> bool {
+        self.encoder.buf.is_empty() && self.synced == self.end
+    }
+
     fn check_usable(&self) -> Result<(), Error> {
         if self.poisoned { Err(Error::Poisoned { path: self.tail_path() }) } else { Ok(()) }
     }
@@ -374,6 +384,7 @@ impl<D: Disk> Wal<D> {
     /// next sync. The next start would append to these bytes, and a power cut would then lose everything from there on.
     fn cut_off_unsynced(&self) {
         let (_, file) = self.tail();
+        debug_assert!(self.synced <= self.end, "only written bytes are synced");
         // The error of the failed step says more than one from here.
         let _ = file.set_len(self.synced);
     }
@@ -406,6 +417,8 @@ impl<D: Disk> Wal<D> {
         if self.encoder.buf.is_empty() {
             return Ok(());
         }
+        assert!(!self.poisoned, "nothing is written after a failed write or sync");
+        assert!(self.synced <= self.end, "a write would replace synced bytes");
         let (path, file) = tail_of(&self.segments);
         let bytes = &self.encoder.buf;
         let written = Times::note(&mut self.times.writes, || file.write_at(self.end, bytes));
@@ -441,6 +454,7 @@ impl<D: Disk> Wal<D> {
             self.next.reserve(&self.disk, self.dir.join(NEXT_NAME), &self.options)?;
         }
         let Reserved { file: next, room } = self.next.take().expect("just reserved");
+        assert!(self.is_synced(), "a segment is durable before the next one begins");
         let tail = self.segments.back().expect("a log has a segment");
         let name = Name { seq: tail.name.seq + 1, index: self.last_index + 1 };
         let (from, path) = (self.dir.join(NEXT_NAME), name.path(&self.dir));

@@ -104,6 +104,7 @@ impl History {
 
     /// The key at `slot`, which has no older changes, was removed.
     pub(super) fn close_slot(&mut self, slot: usize) {
+        assert!(!self.has(slot), "the changes of a removed key would go to its neighbour");
         let recent = self.recent.partition_point(|recent| recent.slot() <= slot);
         self.recent[recent..].iter_mut().for_each(|recent| recent.slot -= 1);
         let sealed = self.sealed.partition_point(|(other, _)| usize::from(*other) <= slot);
@@ -193,6 +194,8 @@ impl History {
             }
         };
         let chunks = &mut self.sealed[place].1;
+        let newest = chunks.last().and_then(|chunk| chunk.last()).map(|entry| entry.revision());
+        debug_assert!(newest < Some(run[0].revision()), "chunks are in order");
         chunks.push(run);
         while let [.., before, last] = chunks.as_slice() {
             if before.len() > last.len() || before.len() + last.len() > CHUNK_MAX {

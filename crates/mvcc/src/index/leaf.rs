@@ -57,6 +57,8 @@ impl Leaf {
     /// Adds a key that is above all others, with all of its changes, the oldest first.
     pub(super) fn push(&mut self, key: &[u8], changes: &[Entry]) {
         let (&latest, older) = changes.split_last().expect("a key has a change");
+        debug_assert!(self.len() == 0 || self.key(self.len() - 1) < key, "keys are in order");
+        debug_assert!(changes.is_sorted_by_key(|entry| entry.revision()), "changes are in order");
         self.keys.push(key);
         self.latest.push(latest);
         self.older.push_run(self.latest.len() - 1, older);
@@ -84,6 +86,7 @@ impl Leaf {
 
     fn supersede(&mut self, slot: usize, revision: Revision, put: Option<u32>) -> Entry {
         let before = self.latest[slot];
+        assert!(before.revision() < revision, "{revision:?} is not the newest change of its key");
         let entry = Entry::next(Some(before), revision, put);
         let was_clean = before.is_live() && !self.older.has(slot);
         self.latest[slot] = entry;
@@ -124,8 +127,10 @@ impl Leaf {
             sums: Sums::default(),
         };
         self.latest.shrink_to_fit();
+        let live = self.sums.live;
         right.sums = right.recount(self.sums.turned);
         self.sums = self.recount(self.sums.turned);
+        assert_eq!(self.sums.live + right.sums.live, live, "a split loses no key");
         right
     }
 
@@ -135,6 +140,10 @@ impl Leaf {
     }
 
     pub(super) fn append(&mut self, right: &Self) {
+        debug_assert!(
+            self.len() == 0 || right.len() == 0 || self.key(self.len() - 1) < right.key(0),
+            "the keys of the right leaf are higher"
+        );
         self.older.append(&right.older, self.len());
         self.keys.append(&right.keys);
         self.latest.reserve_exact(right.latest.len());
@@ -235,6 +244,7 @@ impl Leaf {
     pub(super) fn at(&self, slot: usize, main: i64) -> Option<Entry> {
         let latest = self.latest[slot];
         let entry = if latest.main() <= main { Some(latest) } else { self.older.at(slot, main) };
+        debug_assert!(entry.is_none_or(|entry| entry.main() <= main), "a read sees no later change");
         entry.filter(|entry| entry.is_live())
     }
 

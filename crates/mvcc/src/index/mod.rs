@@ -146,9 +146,6 @@ impl Tree {
     /// key, the newest change up to `compact_revision` stays, unless it is a tombstone below `compact_revision`. Adds
     /// the removed revisions to the list, in ascending order for each key. Stops after about `budget` removed revisions
     /// and checked keys, and returns the key where to continue.
-    ///
-    /// Adds the revisions forgotten, each key's in ascending order, and stops at about `budget` of them
-    /// and of keys looked at; then returns the key to go on from.
     pub(crate) fn sweep(
         &mut self,
         from: &[u8],
@@ -157,6 +154,7 @@ impl Tree {
         dropped: &mut Vec<Revision>,
     ) -> Option<Vec<u8>> {
         let from = Some(from).filter(|from| !from.is_empty());
+        let live = self.live();
         let resume = self.root.sweep(from, compact_revision, &mut budget, dropped);
         while let Node::Inner(inner) = &*self.root.node {
             match inner.single_child() {
@@ -165,6 +163,7 @@ impl Tree {
                 None => *self = Self::default(),
             }
         }
+        assert_eq!(self.live(), live, "a compaction removes no key that exists");
         resume
     }
 }
