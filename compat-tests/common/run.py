@@ -145,14 +145,33 @@ def read_cases(tests, shape):
     return {case: outcome for case, outcome in cases.items() if case.split("/")[0] in tests}
 
 
+def suite_folder():
+    """The folder of etcd's module of tests. It is fetched if Go does not have it yet."""
+    fetched = subprocess.run(["go", "mod", "download", "-json", "go.etcd.io/etcd/tests/v3"],
+                             cwd=HERE, check=True, stdout=subprocess.PIPE, text=True).stdout
+    return json.loads(fetched)["Dir"]
+
+
+def without_etcd_variables():
+    """The environment without the variables of etcd's programs. A warning about one would confuse the suite."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "ETCDCTL_"))}
+
+
+def isolated(scratch, command):
+    """The command line that runs `command` in its own network, pid and mount namespaces."""
+    return [
+        "setpriv", "--pdeathsig", "KILL",  # a run does not outlive this process
+        "unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]),
+        "--net", "--pid", "--mount", "--fork", "--kill-child", "--mount-proc",
+        sys.executable, os.path.join(HERE, "inside.py"), scratch, *command,
+    ]
+
+
 def build(out, own_clusters, proxy):
     """Compiles the suite through the Go module here, and the programs it calls through the one of
     compat-tests, into `out`."""
     os.makedirs(out, exist_ok=True)
-    # Fetched here, since what only lists it says no folder where nothing has asked for the module yet.
-    fetched = subprocess.run(["go", "mod", "download", "-json", "go.etcd.io/etcd/tests/v3"],
-                             cwd=HERE, check=True, stdout=subprocess.PIPE, text=True).stdout
-    listed = json.loads(fetched)["Dir"]
+    listed = suite_folder()
     # The suite itself can put proxies before its members.
     tags, kind = ("e2e cluster_proxy", "-proxy") if proxy else ("e2e", "")
     module, package, suite = HERE, SUITE, os.path.join(out, f"common{kind}.test")
@@ -186,9 +205,7 @@ class Bench:
 
     def __init__(self, built, server, logs, shape):
         self.suite, self.fixtures = build(built, shape.own, shape.proxy)
-        # The programs of etcd would warn of variables that they do not know, among what the suite reads.
-        foreign = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "ETCDCTL_"))}
-        self.environment = {**foreign, **shape.environment}
+        self.environment = {**without_etcd_variables(), **shape.environment}
         self.logs = os.path.join(logs, shape.name)
         os.makedirs(self.logs, exist_ok=True)
         self.bin = tempfile.mkdtemp(prefix="etched-suite-bin-")
@@ -228,14 +245,10 @@ class Bench:
     def attempt(self, test, skip):
         """One run in namespaces of its own; None when the suite waits for a client that is gone."""
         scratch = tempfile.mkdtemp(prefix="etched-suite-")
-        command = [
-            "setpriv", "--pdeathsig", "KILL",  # a run does not outlive this process
-            "unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]),
-            "--net", "--pid", "--mount", "--fork", "--kill-child", "--mount-proc",
-            sys.executable, os.path.join(HERE, "inside.py"), scratch,
+        command = isolated(scratch, [
             self.suite, "-bin-dir", self.bin, "-test.run", f"^{test}$", "-test.v=test2json",
             f"-test.timeout={TEST_TIMEOUT_SECONDS}s",
-        ]
+        ])
         if skip:
             command += ["-test.skip", "|".join(skip)]
         log_path = os.path.join(self.logs, test + ".log")

@@ -36,7 +36,7 @@ use crate::users::permission_for;
 /// Row of the table `meta`: the compaction up to which all records are removed.
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 /// Row of the table `meta`: the newest compaction.
-const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
+pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 
 /// Settings of this member that apply depends on.
 #[derive(Debug, Clone, Copy)]

@@ -5,6 +5,7 @@
 //! ```
 //! This file decides nothing about raft.
 
+use etched_failpoints::{Failpoint, hit};
 use etched_wal::disk::Disk;
 use etched_wal::{Entry, HardState, SnapshotMark, Wal};
 
@@ -84,7 +85,9 @@ impl<D: Disk> Writer<D> {
     /// [`Error::Wal`] when the log could not be written: the process must stop.
     pub fn write(&mut self, append: &Append) -> Result<(), Error> {
         if let Some(mark) = &append.snapshot {
+            hit(Failpoint::RaftBeforeSaveSnap);
             self.wal.save_snapshot(mark)?;
+            hit(Failpoint::RaftAfterSaveSnap);
             // A write of its own, because the mark is valid only with a commit index. After a crash, entries after an
             // invalid mark would leave a gap in the log.
             self.save(HardState { commit: mark.index, ..append.hard_state }, &[])?;
@@ -123,7 +126,9 @@ impl<D: Disk> Writer<D> {
         assert!(state.commit <= last, "{state:?} commits entries that the log lacks after {last}");
         assert!(state.term >= self.saved.term, "{state:?} would replace {:?}", self.saved);
         let changed = state != self.saved;
+        hit(Failpoint::RaftBeforeSave);
         self.wal.save(changed.then_some(&state), entries, true)?;
+        hit(Failpoint::RaftAfterSave);
         self.saved = state;
         Ok(())
     }

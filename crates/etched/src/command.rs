@@ -43,6 +43,10 @@ pub fn main() -> ExitCode {
         Plan::Usage(error) => usage_error(&error),
         Plan::Refuse(code) => ExitCode::from(code),
         Plan::Start { settings, log } => {
+            if let Err(error) = etched_failpoints::start() {
+                print_err(&format!("{error}\n"));
+                return ExitCode::FAILURE;
+            }
             if settings.logging.format.is_none() && terminal::has_reader() {
                 print_err(&banner::text(&settings));
             }

@@ -150,7 +150,10 @@ impl Core {
         let (mut broke, mut last) = (false, None);
         if from < stored_until {
             self.records.scan(from, stored_until, &mut |revision, record| {
-                debug_assert!((from..stored_until).contains(&revision), "{revision:?} was not asked");
+                debug_assert!(
+                    (from..stored_until).contains(&revision),
+                    "{revision:?} was not asked"
+                );
                 debug_assert!(last < Some(revision), "storage gave {revision:?} after {last:?}");
                 last = Some(revision);
                 let flow = visit(revision, record);

@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use etched_failpoints::{Failpoint, hit};
 use etched_mvcc::Revision;
 use redb::{
     Database, ReadableDatabase, StorageBackend, TableDefinition, TableError, WriteTransaction,
@@ -133,8 +134,10 @@ impl OpenFile {
         fill: impl FnOnce(&WriteTransaction) -> std::result::Result<T, redb::Error>,
     ) -> Result<T> {
         let guard = &self.guard;
+        hit(Failpoint::BeforeStartDbTxn);
         let begun = self.db().begin_write();
         let mut writing = begun.map_err(|error| guard.redb("begin a write", error))?;
+        hit(Failpoint::AfterStartDbTxn);
         let durable = match durability {
             Durability::Buffered => redb::Durability::None,
             Durability::Checkpoint => redb::Durability::Immediate,
@@ -144,7 +147,9 @@ impl OpenFile {
         // Otherwise a start after a crash would have to read the whole file.
         writing.set_quick_repair(durability == Durability::Checkpoint);
         let value = fill(&writing).map_err(|error| guard.redb("write", error))?;
+        hit(Failpoint::BeforeCommit);
         writing.commit().map_err(|error| guard.redb("commit", error))?;
+        hit(Failpoint::AfterCommit);
         Ok(value)
     }
 

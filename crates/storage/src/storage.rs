@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use etched_failpoints::{Failpoint, hit};
 use etched_mvcc::{Record, Records, RecordsError, Revision, VisitPart};
 
 use crate::{
@@ -155,7 +156,10 @@ impl Storage {
                 if writer.format < FORMAT_VERSION {
                     put_format(writing)?;
                 }
-                put_state(writing, &state)
+                hit(Failpoint::CommitBeforePreCommitHook);
+                put_state(writing, &state)?;
+                hit(Failpoint::CommitAfterPreCommitHook);
+                Ok(())
             })
         })?;
         writer.format = FORMAT_VERSION;
@@ -169,7 +173,9 @@ impl Storage {
             journal.removed.extend(&commit.removed);
             journal.rows.extend(commit.rows.iter().cloned());
         }
+        hit(Failpoint::BeforeWritebackBuf);
         self.publish(&writer)?;
+        hit(Failpoint::AfterWritebackBuf);
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use etched_failpoints::{Failpoint, hit};
 
 use crate::background::{NextSegment, Removal};
 use crate::create::{self, Reserved};
@@ -435,8 +436,10 @@ impl<D: Disk> Wal<D> {
         self.write()?;
         if self.options.sync {
             let (path, file) = tail_of(&self.segments);
+            hit(Failpoint::WalBeforeSync);
             let synced = Times::note(&mut self.times.syncs, || file.sync_data());
             synced.map_err(|error| Error::io("sync", path, error))?;
+            hit(Failpoint::WalAfterSync);
         }
         self.synced = self.end;
         self.durable_commit = self.state.commit;

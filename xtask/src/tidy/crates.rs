@@ -18,22 +18,27 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 30] = [
+const ROOMS: [Room; 31] = [
     Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
+    Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-mvcc", may_use: &["etched-proto"], must_not_reach: &PURE },
     Room { name: "etched-watch", may_use: &["etched-proto", "etched-mvcc"], must_not_reach: &PURE },
     Room { name: "etched-lease", may_use: &["etched-proto"], must_not_reach: &PURE },
     Room { name: "etched-auth-store", may_use: &["etched-proto"], must_not_reach: &PURE },
-    Room { name: "etched-wal", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
+    Room {
+        name: "etched-wal",
+        may_use: &["etched-failpoints", "etched-proto"],
+        must_not_reach: &NET_AND_RAFT,
+    },
     Room {
         name: "etched-storage",
-        may_use: &["etched-proto", "etched-mvcc"],
+        may_use: &["etched-failpoints", "etched-proto", "etched-mvcc"],
         must_not_reach: &NET_AND_RAFT,
     },
     Room {
         name: "etched-consensus",
-        may_use: &["etched-proto", "etched-wal"],
+        may_use: &["etched-failpoints", "etched-proto", "etched-wal"],
         must_not_reach: &NET,
     },
     Room { name: "etched-tls", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -124,6 +129,7 @@ const ROOMS: [Room; 30] = [
     Room {
         name: "etched-member",
         may_use: &[
+            "etched-failpoints",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",
@@ -146,6 +152,7 @@ const ROOMS: [Room; 30] = [
     Room {
         name: "etched-api",
         may_use: &[
+            "etched-failpoints",
             "etched-proto",
             "etched-mvcc",
             "etched-watch",
@@ -211,6 +218,7 @@ const ROOMS: [Room; 30] = [
     Room {
         name: "etched",
         may_use: &[
+            "etched-failpoints",
             "etched-bolt",
             "etched-server",
             "etched-proxy",

@@ -9,19 +9,21 @@
 use std::future::{Future as _, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
+use etched_failpoints::{Failpoint, hit_without_sleeping};
 use etched_member::{network_thread, spans};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::WatchReply;
 use etched_watch::{Limits, Stream};
 use http::{Request, Response};
 use tokio::task::JoinHandle;
+use tokio::time::Sleep;
 use tonic::Status;
 
 use super::call::{Call, decode_streamed};
@@ -57,6 +59,7 @@ pub(super) fn watch(
         ticker: tokio::task::spawn_local(ticker),
         requests_ended: false,
         replies: Vec::new(),
+        delay: None,
     };
     ending.stream(replies, encoding, deadline)
 }
@@ -136,6 +139,8 @@ struct Replies {
     ticker: JoinHandle<()>,
     requests_ended: bool,
     replies: Vec<WatchReply>,
+    /// Set while a failpoint holds `replies` back.
+    delay: Option<Pin<Box<Sleep>>>,
 }
 
 impl Source for Replies {
@@ -148,13 +153,20 @@ impl Source for Replies {
             this.shared.metrics.stream_failed("receive", "watch");
             return Poll::Ready(Some(Err(status)));
         }
-        let header = this.shared.header(0);
-        match this.stream.poll_replies(cx, &header, CHUNK_BYTES, &mut this.replies) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(true) => Poll::Ready(Some(Ok(this.encode()))),
-            // The hub closes streams only when the server stops.
-            Poll::Ready(false) => Poll::Ready(Some(Err(Error::Stopped.into()))),
+        if this.delay.is_none() {
+            let header = this.shared.header(0);
+            if !ready!(this.stream.poll_replies(cx, &header, CHUNK_BYTES, &mut this.replies)) {
+                // The hub closes streams only when the server stops.
+                return Poll::Ready(Some(Err(Error::Stopped.into())));
+            }
+            let delay = hit_without_sleeping(Failpoint::BeforeSendWatchResponse);
+            this.delay = delay.map(|time| Box::pin(tokio::time::sleep(time)));
         }
+        if let Some(delay) = &mut this.delay {
+            ready!(delay.as_mut().poll(cx));
+            this.delay = None;
+        }
+        Poll::Ready(Some(Ok(this.encode())))
     }
 }
 

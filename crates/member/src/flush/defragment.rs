@@ -12,6 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etched_failpoints::{Failpoint, hit};
 use etched_storage::Retired;
 use tokio::sync::oneshot;
 
@@ -104,6 +105,7 @@ fn copy(shared: &MemberState) -> Result<Retired, Error> {
 
 fn copy_in_steps(shared: &MemberState) -> Result<Retired, Error> {
     let mut copy = shared.storage.begin_defragment()?;
+    hit(Failpoint::DefragBeforeCopy);
     let live_bytes = shared.storage.sizes()?.live_bytes;
     let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
     let mut pace = Pace::new(&shared.raft_status);

@@ -17,6 +17,7 @@
 
 pub mod defragment;
 mod deletions;
+mod failpoints;
 mod full_disk;
 pub mod queue;
 pub mod removals;
@@ -191,12 +192,14 @@ impl Flusher {
         }
         step.commit.margin = self.margin(&step);
         let (started, mut pace) = (Instant::now(), Pace::new(&self.shared.raft_status));
+        failpoints::before(&step.commit);
         if let Err(error) = self.shared.storage.commit(&step.commit, durability) {
             let Commit { removed, rows, .. } = &mut step.commit;
             self.removals.put_back(removed, rows);
             self.shared.flush.put_back(step);
             return Err(error);
         }
+        failpoints::after(&step.commit);
         self.shared.metrics.backend_commit.observe(started.elapsed().as_secs_f64());
         if !step.commit.removed.is_empty() {
             self.next_removal = Instant::now() + pace.rest(&self.shared.raft_status);

@@ -29,6 +29,7 @@ use etched_datadir::rows;
 use etched_datadir::takeover::DiskSource;
 use etched_datadir::takeover::error::TakeOverError;
 use etched_datadir::takeover::rows::check_rows;
+use etched_failpoints::{Failpoint, hit};
 use etched_metrics::received;
 use etched_mvcc::Indexing;
 use etched_storage::{Applied, Durability, Options, Storage, Sums};
@@ -297,12 +298,17 @@ pub(crate) fn install<D: Disk>(
         // The mark must be on disk before the store is replaced. Otherwise a power failure could keep the new store and
         // lose its mark.
         etched_wal::make_durable(disk, &paths.wal)?;
+        hit(Failpoint::ApplyBeforeOpenSnapshot);
         disk.rename(&file_of(folder, mark.index), &paths.store).map_err(failed("rename in"))?;
+        hit(Failpoint::RaftAfterApplySnap);
         disk.sync_dir(folder).map_err(failed("sync"))?;
     }
     for name in found {
         // A file that cannot be removed is removed by the next start.
         let _ = disk.remove(&folder.join(name));
+    }
+    if wanted.is_some() {
+        hit(Failpoint::RaftAfterWalRelease);
     }
     Ok(wanted.map(|mark| mark.index))
 }

@@ -13,6 +13,7 @@ use etched_apply::quota;
 use etched_apply::raft_request::{Decoded, Request};
 use etched_cluster::conf_change::{self, ConfChangeError};
 use etched_consensus::{ConfChangeKind, Entry, EntryKind};
+use etched_failpoints::{Failpoint, hit};
 use etched_metrics::Operation;
 use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::Applied;
@@ -107,8 +108,10 @@ impl<D: Disk> Engine<D> {
 
     fn apply_entry(&mut self, entry: &Entry) -> Result<(), Fatal> {
         if entry.kind != EntryKind::Normal {
+            hit(Failpoint::BeforeApplyOneConfChange);
             return self.apply_conf_change(entry);
         }
+        hit(Failpoint::BeforeApplyOneEntryNormal);
         with_decoded(entry, |decoded| self.apply_request(entry, decoded))
     }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use etched_cluster::conf_change::Change;
+use etched_failpoints::{Failpoint, hit};
 use etched_proto::raftpb::{self, MessageType};
 use etched_wal::disk::Disk;
 
@@ -153,6 +154,7 @@ impl<D: Disk> Engine<D> {
             }
             if output.snapshot.is_some() {
                 // The log has the snapshot's mark, and its store is complete. So the state in memory is out of date.
+                hit(Failpoint::RaftBeforeApplySnap);
                 self.stopping = true;
                 self.shared.restart_on_snapshot.send_replace(true);
                 return Ok(());
@@ -173,6 +175,10 @@ impl<D: Disk> Engine<D> {
     }
 
     pub(super) fn send(&mut self, messages: Vec<raftpb::Message>) {
+        hit(match self.node.is_leader() {
+            true => Failpoint::RaftBeforeLeaderSend,
+            false => Failpoint::RaftBeforeFollowerSend,
+        });
         let Some(transport) = self.shared.transport.get().filter(|_| !messages.is_empty()) else {
             return;
         };

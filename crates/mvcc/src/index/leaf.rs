@@ -244,7 +244,10 @@ impl Leaf {
     pub(super) fn at(&self, slot: usize, main: i64) -> Option<Entry> {
         let latest = self.latest[slot];
         let entry = if latest.main() <= main { Some(latest) } else { self.older.at(slot, main) };
-        debug_assert!(entry.is_none_or(|entry| entry.main() <= main), "a read sees no later change");
+        debug_assert!(
+            entry.is_none_or(|entry| entry.main() <= main),
+            "a read sees no later change"
+        );
         entry.filter(|entry| entry.is_live())
     }
 

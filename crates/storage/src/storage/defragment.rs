@@ -19,6 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use etched_failpoints::{Failpoint, hit};
 use etched_mvcc::Revision;
 
 use super::{Storage, Writer, room};
@@ -178,6 +179,7 @@ impl Defragmentation<'_> {
         // After an error here, the system frees the old file all at once.
         let replaced = storage.medium.keep_main_open().unwrap_or_default();
         let readers = writer.file.in_use();
+        hit(Failpoint::DefragBeforeRename);
         let old = self.install(&mut writer, &guard)?;
         drop(writer);
         drop(old);

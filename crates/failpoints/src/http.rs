@@ -1,0 +1,152 @@
+//! Serves gofail's HTTP interface, one request at a time.
+//!
+//! ```text
+//! PUT /NAME         sets the terms in the body      GET /             lists all failpoints
+//! PUT /failpoints   sets a list of failpoints       GET /NAME         returns the terms
+//! DELETE /NAME      removes the terms               GET /NAME/count   returns how often they have acted
+//! ```
+//! hyper would need a runtime, which crates such as `wal` must not depend on.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+use crate::Error;
+use crate::registry::{Registry, Settings};
+
+/// The connection of a longer request is closed.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+/// So is that of a client that is silent for this time.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+const HEADERS_MAX: usize = 32;
+
+struct Request {
+    method: String,
+    /// The path without its first slash.
+    name: String,
+    body: String,
+}
+
+pub(crate) fn serve(listener: &TcpListener, registry: &Registry) {
+    for connection in listener.incoming().flatten() {
+        // The client sees the closed connection.
+        let _ = exchange(connection, registry);
+    }
+}
+
+fn exchange(mut connection: TcpStream, registry: &Registry) -> io::Result<()> {
+    connection.set_read_timeout(Some(SILENCE_MAX))?;
+    connection.set_write_timeout(Some(SILENCE_MAX))?;
+    let (mut bytes, mut piece) = (Vec::new(), [0; 4096]);
+    let request = loop {
+        if let Some(request) = parse(&bytes)? {
+            break request;
+        }
+        let read = connection.read(&mut piece)?;
+        if read == 0 || bytes.len() + read > REQUEST_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        bytes.extend_from_slice(&piece[..read]);
+    };
+    // No failpoint can end the process before the answer is written.
+    let mut settings = registry.lock();
+    let (status, body) = answer(&request, &mut settings);
+    let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n");
+    connection.write_all((head + &body).as_bytes())
+}
+
+/// None if the request is not complete yet.
+fn parse(bytes: &[u8]) -> io::Result<Option<Request>> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut head = httparse::Request::new(&mut headers);
+    let httparse::Status::Complete(start) = head.parse(bytes).map_err(io::Error::other)? else {
+        return Ok(None);
+    };
+    let length =
+        head.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
+    let length = length.map_or(Ok(0), |header| String::from_utf8_lossy(header.value).parse());
+    let Some(body) = bytes[start..].get(..length.map_err(io::Error::other)?) else {
+        return Ok(None);
+    };
+    Ok(Some(Request {
+        method: head.method.unwrap_or_default().to_owned(),
+        name: head.path.unwrap_or_default().trim_start_matches('/').to_owned(),
+        body: String::from_utf8_lossy(body).into_owned(),
+    }))
+}
+
+/// The status and the body of the answer.
+fn answer(request: &Request, settings: &mut Settings) -> (&'static str, String) {
+    let Request { method, name, body } = request;
+    let changed = |result: Result<(), Error>| match result {
+        Ok(()) => ("204 No Content", String::new()),
+        Err(error) => ("400 Bad Request", format!("{error}\n")),
+    };
+    let found = |result: Result<String, Error>| match result {
+        Ok(text) => ("200 OK", text),
+        Err(error) => ("404 Not Found", format!("{error}\n")),
+    };
+    match (method.as_str(), name.strip_suffix("/count")) {
+        ("PUT", _) if name == "failpoints" => changed(settings.set_all(body)),
+        ("PUT", _) => changed(settings.set(name, body)),
+        ("DELETE", _) => changed(settings.remove(name)),
+        ("GET", _) if name.is_empty() => found(Ok(settings.list())),
+        ("GET", Some(name)) => found(settings.terms(name).map(|terms| terms.count.to_string())),
+        ("GET", None) => found(settings.terms(name).map(|terms| format!("{}\n", terms.text))),
+        _ => ("405 Method Not Allowed", String::new()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Failpoint;
+    use crate::terms::Action;
+
+    /// The status code and the body of the answer to a request.
+    fn ask(registry: &Registry, method: &str, path: &str, body: &str) -> (u16, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        write!(client, "{method} {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+            .unwrap();
+        exchange(listener.accept().unwrap().0, registry).unwrap();
+        let answer = io::read_to_string(client).unwrap();
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    }
+
+    #[test]
+    fn a_failpoint_is_set_counted_and_removed() {
+        let registry = Registry::new();
+        assert_eq!(ask(&registry, "PUT", "/beforeCommit", "panic").0, 204);
+        assert_eq!(registry.lock().next_action(Failpoint::BeforeCommit), Some(Action::Panic));
+        assert_eq!(registry.lock().next_action(Failpoint::AfterCommit), None);
+        assert_eq!(ask(&registry, "GET", "/beforeCommit", ""), (200, "panic\n".to_owned()));
+        assert_eq!(ask(&registry, "GET", "/beforeCommit/count", ""), (200, "1".to_owned()));
+        assert_eq!(ask(&registry, "DELETE", "/beforeCommit", "").0, 204);
+        assert_eq!(registry.lock().next_action(Failpoint::BeforeCommit), None);
+    }
+
+    #[test]
+    fn the_list_has_all_failpoints_with_their_terms() {
+        let registry = Registry::new();
+        assert_eq!(
+            ask(&registry, "PUT", "/failpoints", "afterCommit=off;walAfterSync=print").0,
+            204
+        );
+        let (_, list) = ask(&registry, "GET", "/", "");
+        assert!(list.starts_with("afterCommit=off\nafterStartDBTxn=\n"), "{list}");
+        assert!(list.contains("\nwalAfterSync=print\n"), "{list}");
+        assert_eq!(list.lines().count(), Failpoint::ALL.len());
+    }
+
+    #[test]
+    fn an_unknown_name_and_invalid_terms_are_refused() {
+        let registry = Registry::new();
+        let unknown = (400, "failpoint \"nowhere\" does not exist\n".to_owned());
+        assert_eq!(ask(&registry, "PUT", "/nowhere", "panic"), unknown);
+        assert_eq!(ask(&registry, "PUT", "/beforeCommit", "explode").0, 400);
+        assert_eq!(ask(&registry, "GET", "/beforeCommit", "").0, 404);
+        assert_eq!(ask(&registry, "POST", "/beforeCommit", "").0, 405);
+    }
+}

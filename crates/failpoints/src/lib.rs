@@ -1,0 +1,102 @@
+//! Failpoints are named places at which a test can end or delay the server. They have the names of etcd's failpoints,
+//! and a test sets them as it does with etcd's library gofail. So etcd's robustness suite runs on etched unchanged.
+//!
+//! ```text
+//! GOFAIL_FAILPOINTS, or a PUT to GOFAIL_HTTP ──terms──> Registry <──hit── the server's code
+//! ```
+//! Only a build with `cargo build -p etched --features failpoints` has them. In other builds, the functions of this
+//! file do nothing, and the variables have no effect.
+//!
+//! The crate `fail` has another syntax for terms, no counts and no HTTP interface.
+
+mod http;
+mod names;
+mod registry;
+mod terms;
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+pub use names::Failpoint;
+use registry::Registry;
+use terms::Action;
+
+const IS_ENABLED: bool = cfg!(feature = "enabled");
+
+/// The exit code of a Go program that panics.
+const PANIC_EXIT_CODE: i32 = 2;
+
+static REGISTRY: Registry = Registry::new();
+
+/// Why the failpoints cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// No failpoint has this name.
+    #[error("failpoint {0:?} does not exist")]
+    Unknown(String),
+    /// The failpoint has no terms.
+    #[error("failpoint {0:?} is disabled")]
+    Disabled(String),
+    /// The text is not in gofail's syntax, or has an action that etched lacks.
+    #[error("could not parse the terms {0:?}")]
+    Terms(String),
+    /// The address in `GOFAIL_HTTP` cannot be used.
+    #[error("cannot serve failpoints at {address}: {source}")]
+    Listen {
+        /// The address.
+        address: String,
+        /// The error of the system.
+        source: std::io::Error,
+    },
+}
+
+/// Sets the failpoints in `GOFAIL_FAILPOINTS`, and serves the address in `GOFAIL_HTTP` until the process ends.
+///
+/// # Errors
+/// A variable has an invalid value.
+pub fn start() -> Result<(), Error> {
+    if !IS_ENABLED {
+        return Ok(());
+    }
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    if let Some(list) = variable("GOFAIL_FAILPOINTS") {
+        REGISTRY.lock().set_all(&list)?;
+    }
+    let Some(address) = variable("GOFAIL_HTTP") else { return Ok(()) };
+    let served = TcpListener::bind(&address).and_then(|listener| {
+        let thread = std::thread::Builder::new().name("failpoints".to_owned());
+        thread.spawn(move || http::serve(&listener, &REGISTRY))
+    });
+    served.map(drop).map_err(|source| Error::Listen { address, source })
+}
+
+/// Does what a test has set for this failpoint. The thread may sleep, or the process may end.
+#[inline]
+pub fn hit(failpoint: Failpoint) {
+    if let Some(time) = hit_without_sleeping(failpoint) {
+        std::thread::sleep(time);
+    }
+}
+
+/// As [`hit`], but returns the time of a sleep. This is for a thread that serves other clients too.
+#[inline]
+#[must_use]
+pub fn hit_without_sleeping(failpoint: Failpoint) -> Option<Duration> {
+    if IS_ENABLED { act(failpoint) } else { None }
+}
+
+fn act(failpoint: Failpoint) -> Option<Duration> {
+    // The lock stays held until the process has ended. So a request that sets a failpoint gets its whole answer first.
+    let mut settings = REGISTRY.lock();
+    match settings.next_action(failpoint)? {
+        Action::Off => {}
+        Action::Print => eprintln!("failpoint print: {}", failpoint.name()),
+        Action::Sleep(time) => return Some(time),
+        Action::Panic => {
+            // A panic of Rust would run destructors, which a crash does not.
+            eprintln!("panic: failpoint panic: {}", failpoint.name());
+            std::process::exit(PANIC_EXIT_CODE);
+        }
+    }
+    None
+}

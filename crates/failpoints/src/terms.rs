@@ -1,0 +1,149 @@
+//! Terms say what a failpoint does each time it is hit. They have gofail's syntax:
+//!
+//! ```text
+//! 3*off->50.0%sleep("1s")->panic
+//! ```
+//! The first term whose conditions hold gives the action. `3*` holds three times, and `50.0%` holds in half of the cases.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
+
+/// What a failpoint does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    Off,
+    Print,
+    Sleep(Duration),
+    Panic,
+}
+
+#[derive(Debug)]
+enum Condition {
+    /// It holds so many more times.
+    Count(u64),
+    Percent(f64),
+}
+
+#[derive(Debug)]
+struct Term {
+    conditions: Vec<Condition>,
+    action: Action,
+}
+
+/// The terms of one failpoint.
+#[derive(Debug)]
+pub(crate) struct Terms {
+    pub(crate) text: String,
+    /// How often a term has given an action.
+    pub(crate) count: u64,
+    terms: Vec<Term>,
+}
+
+impl Terms {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let terms = text.split("->").map(Term::parse).collect::<Option<_>>()?;
+        Some(Self { text: text.to_owned(), count: 0, terms })
+    }
+
+    /// The action for one hit. None if no term holds.
+    pub(crate) fn next_action(&mut self) -> Option<Action> {
+        let holds = |term: &mut Term| term.conditions.iter_mut().all(Condition::holds);
+        let action = self.terms.iter_mut().find_map(|term| holds(term).then_some(term.action))?;
+        self.count += 1;
+        Some(action)
+    }
+}
+
+impl Term {
+    fn parse(mut text: &str) -> Option<Self> {
+        let mut conditions = Vec::new();
+        while text.starts_with(|first: char| first.is_ascii_digit()) {
+            let end = text.find(['*', '%'])?;
+            conditions.push(match &text[end..=end] {
+                "*" => Condition::Count(text[..end].parse().ok()?),
+                _ => Condition::Percent(text[..end].parse().ok()?),
+            });
+            text = &text[end + 1..];
+        }
+        let (name, argument) = match text.split_once('(') {
+            Some((name, rest)) => (name, rest.strip_suffix(')')?),
+            None => (text, ""),
+        };
+        let action = match name {
+            // No failpoint of etched uses a returned value.
+            "off" | "return" => Action::Off,
+            "print" => Action::Print,
+            "panic" => Action::Panic,
+            "sleep" => Action::Sleep(duration(argument)?),
+            _ => return None,
+        };
+        Some(Self { conditions, action })
+    }
+}
+
+impl Condition {
+    fn holds(&mut self) -> bool {
+        match self {
+            Self::Count(0) => false,
+            Self::Count(left) => {
+                *left -= 1;
+                true
+            }
+            // Each `RandomState` has other keys.
+            Self::Percent(percent) => {
+                (RandomState::new().hash_one(()) % 1_000_000) as f64 / 10_000.0 < *percent
+            }
+        }
+    }
+}
+
+/// Milliseconds, or a duration of Go in quotes.
+fn duration(text: &str) -> Option<Duration> {
+    match text.strip_prefix('"') {
+        Some(quoted) => {
+            let signed: jiff::SignedDuration = quoted.strip_suffix('"')?.parse().ok()?;
+            signed.try_into().ok()
+        }
+        None => text.parse().ok().map(Duration::from_millis),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn actions(text: &str, hits: usize) -> Vec<Option<Action>> {
+        let mut terms = Terms::parse(text).unwrap();
+        (0..hits).map(|_| terms.next_action()).collect()
+    }
+
+    #[test]
+    fn a_term_with_a_count_is_used_up_and_the_next_one_follows() {
+        let (off, panic) = (Some(Action::Off), Some(Action::Panic));
+        assert_eq!(actions("2*off->1*panic(\"why\")", 4), [off, off, panic, None]);
+    }
+
+    #[test]
+    fn a_sleep_has_milliseconds_or_a_duration_of_go() {
+        for (text, millis) in [("250", 250), ("\"1.5s\"", 1500), ("\"1m0s\"", 60_000)] {
+            let sleep = Action::Sleep(Duration::from_millis(millis));
+            assert_eq!(actions(&format!("sleep({text})"), 1), [Some(sleep)]);
+        }
+    }
+
+    #[test]
+    fn a_percentage_holds_in_about_that_part_of_the_hits() {
+        let held = |text| actions(text, 10_000).into_iter().flatten().count();
+        assert_eq!((held("0.0%off"), held("100.0%off")), (0, 10_000));
+        assert!((2000..3000).contains(&held("25.0%off")));
+    }
+
+    #[test]
+    fn other_texts_are_refused() {
+        for text in
+            ["", "3", "3*", "break", "sleep", "sleep(\"soon\")", "panic(", "off->", "1.5*off"]
+        {
+            assert!(Terms::parse(text).is_none(), "{text}");
+        }
+    }
+}
