@@ -64,15 +64,15 @@ impl Intervals {
     }
 
     /// Whether etcd finds a permission for the range from `key` to `end`, where `end` is not after `key`.
-    pub(crate) fn meet(&self, key: &[u8], end: &[u8]) -> bool {
-        self.meet_below(self.root, key, end)
+    pub(crate) fn intersects(&self, key: &[u8], end: &[u8]) -> bool {
+        self.intersects_below(self.root, key, end)
     }
 
-    fn meet_below(&self, at: usize, key: &[u8], end: &[u8]) -> bool {
+    fn intersects_below(&self, at: usize, key: &[u8], end: &[u8]) -> bool {
         let Some(node) = self.nodes.get(at) else { return false };
         let [left, right] = node.children;
         if key < &node.span.start[..] {
-            return self.meet_below(left, key, end);
+            return self.intersects_below(left, key, end);
         }
         if node.span.reaches(key) {
             return true;
@@ -80,7 +80,7 @@ impl Intervals {
         let may_be_below = node.last.as_ref().is_none_or(|last| &last[..] > key);
         may_be_below
             && &node.span.start[..] < end
-            && (self.meet_below(left, key, end) || self.meet_below(right, key, end))
+            && (self.intersects_below(left, key, end) || self.intersects_below(right, key, end))
     }
 
     fn insert(&mut self, span: Span) {
@@ -169,11 +169,11 @@ mod tests {
     #[test]
     fn a_range_that_ends_before_it_begins_is_looked_for_as_etcd_does() {
         let tree = Intervals::new(&[span(b'c', b'd'), span(b'x', b'z')]);
-        assert!(tree.meet(b"y", b"cc"));
-        assert!(!tree.meet(b"y", b"b"), "the first entry begins behind the end");
-        assert!(tree.meet(b"c", b"b"));
+        assert!(tree.intersects(b"y", b"cc"));
+        assert!(!tree.intersects(b"y", b"b"), "the first entry begins behind the end");
+        assert!(tree.intersects(b"c", b"b"));
         let other = Intervals::new(&[span(b'x', b'z'), span(b'c', b'd')]);
-        assert!(other.meet(b"y", b"b"), "another order is another tree");
+        assert!(other.intersects(b"y", b"b"), "another order is another tree");
     }
 
     /// The sum was made by etcd's own tree (`go.etcd.io/etcd/pkg/v3/adt` 3.7.1) of the same numbers.
@@ -196,7 +196,7 @@ mod tests {
             for question in 0..20 {
                 let key = 2 + next(70);
                 let end = 1 + next(u32::from(key) - 1);
-                if tree.meet(&[key], &[end]) {
+                if tree.intersects(&[key], &[end]) {
                     sum += (round + 1) * (question + 1);
                 }
             }

@@ -1,5 +1,5 @@
-//! Authentication and authorization: users, roles and permissions, which tokens are valid, and whether a request is
-//! allowed.
+//! The auth store has users, roles and simple tokens, and decides whether a request is allowed. The crate `etched-
+//! authentication` checks passwords and credentials.
 //!
 //! ```text
 //! apply   -- enable, add_user, grant_permission, ... --> Store --> rows for storage

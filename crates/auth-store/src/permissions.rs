@@ -114,7 +114,7 @@ impl Ranges {
             // A range that ends before it begins has no keys; but the user needs the permission for its first key, and
             // etcd must find that permission.
             end if end <= key => {
-                self.tree.get_or_init(|| Intervals::new(&self.granted)).meet(key, end)
+                self.tree.get_or_init(|| Intervals::new(&self.granted)).intersects(key, end)
             }
             end => span.reaches(key) && span.end.as_ref().is_none_or(|last| end <= &last[..]),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use etched_apply::raft_request::AuthRequest;
 use etched_auth_store::{Caller, ROOT, SimpleTokens};
 
-use super::{Auth, Tokens};
+use super::{Auth, TokenProvider};
 
 impl Auth {
     /// Called after a request was applied at `now`. `changed` is whether users or roles changed.
@@ -32,7 +32,7 @@ impl Auth {
     }
 
     fn simple_tokens(&self, change: impl FnOnce(&mut SimpleTokens)) {
-        if let Tokens::Simple(tokens) = &self.tokens {
+        if let TokenProvider::Simple(tokens) = &self.tokens {
             change(&mut tokens.lock());
         }
     }

@@ -45,15 +45,15 @@ const TOKEN_RANDOM_BYTES: usize = 64;
 /// Authentication and authorization of one member.
 pub struct Auth {
     users: Arc<Users>,
-    tokens: Tokens,
+    tokens: TokenProvider,
     /// Hashes and checks passwords.
     pub passwords: Passwords,
     /// Signs tokens.
     signing: Workers,
 }
 
-/// The kind of tokens.
-pub enum Tokens {
+/// Makes and checks the tokens of one kind.
+pub enum TokenProvider {
     /// There are no tokens.
     Off,
     /// Random tokens. Members know them from the applied login.
@@ -62,7 +62,7 @@ pub enum Tokens {
     Jwt(Arc<Jwt>),
 }
 
-impl Tokens {
+impl TokenProvider {
     /// Loads the keys of the configured kind. Call this before a start changes anything on the disk, because keys may
     /// be invalid.
     ///
@@ -82,7 +82,7 @@ impl Tokens {
 
 impl Auth {
     /// `users` is the replicated state that the applier changes.
-    pub fn new(tokens: Tokens, config: &AuthConfig, users: Arc<Users>) -> Self {
+    pub fn new(tokens: TokenProvider, config: &AuthConfig, users: Arc<Users>) -> Self {
         Self {
             users,
             tokens,
@@ -141,13 +141,13 @@ impl Auth {
         now: impl FnOnce() -> Duration,
     ) -> Option<Caller> {
         match &self.tokens {
-            Tokens::Off => None,
-            Tokens::Simple(tokens) => {
+            TokenProvider::Off => None,
+            TokenProvider::Simple(tokens) => {
                 let (letters, _) = token_parts(token)?;
                 let username = tokens.lock().user_of(letters, now())?;
                 Some(Caller { username, revision })
             }
-            Tokens::Jwt(jwt) => jwt.caller(token),
+            TokenProvider::Jwt(jwt) => jwt.caller(token),
         }
     }
 
@@ -159,7 +159,7 @@ impl Auth {
         applied: u64,
         now: impl FnOnce() -> Duration,
     ) -> bool {
-        let Tokens::Simple(tokens) = &self.tokens else { return false };
+        let TokenProvider::Simple(tokens) = &self.tokens else { return false };
         if !self.is_enabled() {
             return false;
         }
@@ -193,7 +193,7 @@ impl Auth {
 
     /// Random letters for a simple token that is about to be proposed. Empty for other kinds of tokens.
     pub fn draw_letters(&self) -> String {
-        if !matches!(self.tokens, Tokens::Simple(_)) {
+        if !matches!(self.tokens, TokenProvider::Simple(_)) {
             return String::new();
         }
         loop {
@@ -220,9 +220,9 @@ impl Auth {
         revision: u64,
     ) -> Result<String, Error> {
         match &self.tokens {
-            Tokens::Off => Err(Error::AuthFailed),
-            Tokens::Simple(_) => Ok(assigned),
-            Tokens::Jwt(jwt) => {
+            TokenProvider::Off => Err(Error::AuthFailed),
+            TokenProvider::Simple(_) => Ok(assigned),
+            TokenProvider::Jwt(jwt) => {
                 let jwt = Arc::clone(jwt);
                 self.signing.run(move || jwt.sign(&username, revision)).await?
             }
@@ -231,7 +231,7 @@ impl Auth {
 
     /// Removes the tokens that a replay of the log has added, because the log does not say when they were last used.
     pub fn forget_tokens(&self) {
-        if let Tokens::Simple(tokens) = &self.tokens {
+        if let TokenProvider::Simple(tokens) = &self.tokens {
             tokens.lock().forget_all();
         }
     }
@@ -264,7 +264,7 @@ mod tests {
         };
         let config = AuthConfig { token: TokenKind::Jwt(options), ..AuthConfig::default() };
         let users = Arc::new(Users::new(etched_auth_store::Store::default()));
-        let auth = Auth::new(Tokens::new(&config).expect("a key"), &config, users);
+        let auth = Auth::new(TokenProvider::new(&config).expect("a key"), &config, users);
         let busy = auth.passwords.occupy(passwords::tests::threads()).await;
         let (gate, opened) = std::sync::mpsc::channel::<()>();
         let reading = tokio::task::spawn_blocking(move || opened.recv());

@@ -16,7 +16,7 @@ pub(crate) struct Node {
 }
 
 /// Where an element's key and value lie.
-struct Place {
+struct Offsets {
     key: usize,
     value: usize,
     end: usize,
@@ -143,11 +143,11 @@ pub(crate) fn check_places(page: u64, bytes: &[u8], length: usize) -> Result<usi
 }
 
 /// Lengths are 32 bits and there are two: no sum leaves 64.
-fn place(bytes: &[u8], leaf: bool, at: usize) -> Place {
+fn place(bytes: &[u8], leaf: bool, at: usize) -> Offsets {
     let start = HEADER + at * ELEMENT;
     let number = |offset| u32_at(bytes, start + offset) as usize;
     let (position, key, value) =
         if leaf { (number(4), number(8), number(12)) } else { (number(0), number(4), 0) };
     let key_start = start + position;
-    Place { key: key_start, value: key_start + key, end: key_start + key + value }
+    Offsets { key: key_start, value: key_start + key, end: key_start + key + value }
 }

@@ -24,7 +24,7 @@ const EMPTY_PART: usize = 8;
 
 /// Where pages go.
 #[derive(Debug)]
-pub(crate) struct Pages<W> {
+pub(crate) struct PageWriter<W> {
     pub(crate) out: W,
     /// Number of the next page.
     pub(crate) next: u64,
@@ -33,7 +33,7 @@ pub(crate) struct Pages<W> {
     page: Vec<u8>,
 }
 
-impl<W: Write> Pages<W> {
+impl<W: Write> PageWriter<W> {
     pub(crate) const fn new(out: W, next: u64, measuring: bool) -> Self {
         Self { out, next, measuring, page: Vec::new() }
     }
@@ -159,7 +159,7 @@ impl Tree {
         flags: u32,
         key: &[u8],
         value: &[u8],
-        pages: &mut Pages<W>,
+        pages: &mut PageWriter<W>,
     ) -> io::Result<()> {
         let leaf = &self.levels[0];
         if !leaf.elements.is_empty() && !leaf.takes(key.len(), value.len()) {
@@ -184,7 +184,7 @@ impl Tree {
     }
 
     /// Writes what is still in memory; the root page.
-    pub(crate) fn finish<W: Write>(mut self, pages: &mut Pages<W>) -> io::Result<u64> {
+    pub(crate) fn finish<W: Write>(mut self, pages: &mut PageWriter<W>) -> io::Result<u64> {
         let mut level = 0;
         loop {
             let node = &self.levels[level];
@@ -198,7 +198,7 @@ impl Tree {
         }
     }
 
-    fn spill_leaf<W: Write>(&mut self, pages: &mut Pages<W>) -> io::Result<()> {
+    fn spill_leaf<W: Write>(&mut self, pages: &mut PageWriter<W>) -> io::Result<()> {
         self.one_leaf = false;
         let id = pages.write(&self.levels[0])?;
         let key = self.levels[0].first_key().to_vec();
@@ -213,7 +213,7 @@ impl Tree {
         level: usize,
         key: &[u8],
         child: u64,
-        pages: &mut Pages<W>,
+        pages: &mut PageWriter<W>,
     ) -> io::Result<()> {
         if level == self.levels.len() {
             self.levels.push(Node::new(false));

@@ -14,7 +14,7 @@ use std::io::{self, Sink, Write};
 
 use crate::error::{Error, Result};
 use crate::layout::{BUCKET, IS_BUCKET, KEY_BYTES_MAX, Meta, NO_FREELIST};
-use crate::tree::{PAGE_SIZE, Pages, Tree};
+use crate::tree::{PAGE_SIZE, PageWriter, Tree};
 
 /// The transaction that such a file is of; the other meta page has the one before.
 const TRANSACTION: u64 = 2;
@@ -54,7 +54,7 @@ impl Layout {
 /// Takes buckets and their contents in ascending order.
 #[derive(Debug)]
 pub struct Builder<W> {
-    pages: Pages<W>,
+    pages: PageWriter<W>,
     /// The bucket of buckets.
     root: Tree,
     bucket: Option<Open>,
@@ -88,7 +88,7 @@ impl<W: Write> Builder<W> {
     }
 
     fn new(out: W, expected: Option<Layout>) -> Self {
-        let pages = Pages::new(out, 2, expected.is_none());
+        let pages = PageWriter::new(out, 2, expected.is_none());
         Self { pages, root: Tree::new(), bucket: None, expected }
     }
 

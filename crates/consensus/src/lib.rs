@@ -36,7 +36,9 @@ mod writer;
 pub use check::InvalidMessage;
 pub use convert::{ConfChange, ConfChangeKind};
 pub use etched_wal::{Entry, EntryKind};
-pub use node::{Config, DISK_STALL_MAX, FlowLimits, Node, Output, Peer, Role, SoftState, Start};
+pub use node::{
+    Config, DISK_STALL_MAX, FlowLimits, InitialState, Node, Output, PeerProgress, Role, SoftState,
+};
 pub use reads::ReadState;
 pub use recover::{force_new_cluster, keep_committed};
 pub use writer::{Append, Writer, mark_to_open_at};

@@ -57,7 +57,7 @@ pub struct Config {
 /// syncs it, and without the sync a second crash could take back a part of what was read. If there is no snapshot for a
 /// mark, the mark is older than the entries of the log, and the caller opens the log at the previous one.
 #[derive(Debug, Clone)]
-pub struct Start {
+pub struct InitialState {
     /// Last hard state of the log.
     pub hard_state: HardState,
     /// Index and term of the entry before the first one in `entries`.
@@ -115,7 +115,7 @@ pub struct Output {
 
 /// The progress of a member, as the leader knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerProgress {
     /// Its id.
     pub id: u64,
     /// Its log matches up to this index.
@@ -159,7 +159,7 @@ const HOLD_REMEMBERED: Duration = Duration::from_secs(600);
 
 /// Entries that are kept for a follower that gets a snapshot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Hold {
+pub(crate) struct SnapshotHold {
     held: RetainedEntries,
     since: Duration,
     until: Duration,
@@ -210,7 +210,7 @@ pub struct Node {
     pub(crate) flow: Flow,
     pub(crate) stall: Stall,
     /// The entries that are kept for each follower that gets a snapshot.
-    pub(crate) holds: BTreeMap<u64, Hold>,
+    pub(crate) holds: BTreeMap<u64, SnapshotHold>,
     pub(crate) now: Duration,
 }
 
@@ -229,7 +229,7 @@ impl Node {
     ///
     /// # Errors
     /// [`Error::StoreAheadOfLog`] if the log lacks entries that the store has applied.
-    pub fn new(config: &Config, start: Start) -> Result<Self, Error> {
+    pub fn new(config: &Config, start: InitialState) -> Result<Self, Error> {
         let mut hard_state = start.hard_state;
         hard_state.commit = hard_state.commit.max(start.applied);
         let mut log = Log::new(
@@ -560,7 +560,7 @@ impl Node {
                 (before.held.bytes_max << usize::from(again)).min(HOLD_BYTES_MAX)
             });
             let held = RetainedEntries { above: mark.index, bytes_max };
-            self.holds.insert(peer, Hold { held, since: self.now, until });
+            self.holds.insert(peer, SnapshotHold { held, since: self.now, until });
         } else {
             self.raw.mut_store().remove_snapshot(peer);
         }
@@ -573,19 +573,19 @@ impl Node {
     }
 
     /// The progress of all members, by id; empty if this member is not the leader.
-    pub fn peers(&self) -> Vec<Peer> {
+    pub fn peers(&self) -> Vec<PeerProgress> {
         if !self.is_leader() {
             return Vec::new();
         }
         let progress = self.raw.raft.prs();
-        let peer = |(id, of): (&u64, &raft::Progress)| Peer {
+        let peer = |(id, of): (&u64, &raft::Progress)| PeerProgress {
             id: *id,
             matched: of.matched,
             recent_active: of.recent_active || *id == self.config.id,
             is_learner: progress.conf().learners().contains(id),
             pending_snapshot: of.pending_snapshot,
         };
-        let mut peers: Vec<Peer> = progress.iter().map(peer).collect();
+        let mut peers: Vec<PeerProgress> = progress.iter().map(peer).collect();
         peers.sort_unstable_by_key(|peer| peer.id);
         peers
     }

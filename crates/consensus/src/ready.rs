@@ -1,4 +1,4 @@
-//! Decides which results of raft may leave before the disk has them.
+//! Handles raft's `Ready`, and decides which messages may be sent before the log is synced.
 //!
 //! ```text
 //! advance ──> ready ──> entries, term, vote ──> Append ──> (disk) ──> persisted(number) ──> advance ──> ...

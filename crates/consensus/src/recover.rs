@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use etched_wal::{Entry, EntryKind, HardState};
 
-use crate::Start;
+use crate::InitialState;
 use crate::convert::{ConfChange, ConfChangeKind};
 
 /// Keeps only entries in `start` that are certainly committed, and sets its commit index to the last of them.
-/// `is_sole_voter` says whether this member is the only voter at [`Start::applied`]. `follow` applies an entry to a
+/// `is_sole_voter` says whether this member is the only voter at [`InitialState::applied`]. `follow` applies an entry to a
 /// copy of the members, and returns the same for the members after it.
 ///
 /// All entries in the log of a sole voter are committed. Otherwise, only entries up to the commit index are certain,
@@ -16,7 +16,7 @@ use crate::convert::{ConfChange, ConfChangeKind};
 /// # Errors
 /// Those of `follow`.
 pub fn keep_committed<E>(
-    start: &mut Start,
+    start: &mut InitialState,
     mut is_sole_voter: bool,
     mut follow: impl FnMut(&Entry) -> Result<bool, E>,
 ) -> Result<(), E> {

@@ -194,7 +194,7 @@ impl<D: Disk> Writer<D> {
     }
 
     /// Replaces the contents of `times` by the durations of all writes and syncs since the last call.
-    pub fn take_times(&mut self, times: &mut etched_wal::Times) {
+    pub fn take_times(&mut self, times: &mut etched_wal::IoTimes) {
         self.wal.take_times(times);
     }
 

@@ -81,7 +81,7 @@ fn no_two_attempts_and_no_two_lives_have_the_same_context() {
     for boot in [1, 2] {
         let mut group = Group::new(&[1, 2, 3]);
         let config = etched_consensus::Config { boot, ..support::config(2) };
-        let start = etched_consensus::Start {
+        let start = etched_consensus::InitialState {
             hard_state: Default::default(),
             mark: (0, 0),
             entries: Vec::new(),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use etched_consensus::{Config, Entry, Error, FlowLimits, Output, Role, Start, Writer};
+use etched_consensus::{Config, Entry, Error, FlowLimits, InitialState, Output, Role, Writer};
 use etched_proto::raftpb::ConfState;
 use etched_sim::{Loss, SimDisk};
 use etched_wal::{Options, SnapshotMark, Wal};
@@ -55,7 +55,7 @@ fn open(disk: &SimDisk, applied: &SnapshotMark) -> Result<Node, Error> {
         let wal = Wal::create(disk.clone(), dir(), b"metadata", &options())?;
         (wal, Default::default(), Vec::new())
     };
-    let start = Start {
+    let start = InitialState {
         hard_state,
         mark: (applied.index, applied.term),
         entries,
@@ -180,7 +180,7 @@ fn a_checkpoint_shortens_the_log_and_the_rest_is_replayed() {
 
 #[test]
 fn a_store_ahead_of_its_log_is_refused() {
-    let start = Start {
+    let start = InitialState {
         hard_state: Default::default(),
         mark: (0, 0),
         entries: Vec::new(),
@@ -195,7 +195,7 @@ fn a_store_ahead_of_its_log_is_refused() {
 #[test]
 fn a_store_ahead_of_the_synced_commit_index_counts_as_committed() {
     let entry = |index| Entry { term: 1, index, ..Entry::default() };
-    let start = Start {
+    let start = InitialState {
         hard_state: etched_wal::HardState { term: 1, vote: ID, commit: 1 },
         mark: (0, 0),
         entries: (1..=5).map(entry).collect(),

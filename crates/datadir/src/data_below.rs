@@ -1,4 +1,4 @@
-//! Prevents an empty store in a folder above existing data.
+//! Refuses to create an empty store in a folder if one of its subfolders has data.
 //!
 //! Packages of etcd keep their data in a folder such as `/var/lib/etcd/default`. A server that is started on
 //! `/var/lib/etcd` instead would begin with an empty store, and its clients would believe that all data is lost.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::flags::{Flag, Kind, find};
 use crate::go_values::{ValueError, quote};
-use crate::values::{Source, Values};
+use crate::values::{ValueOrigin, Values};
 
 /// An argument cannot be read; exit code 2.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,11 +133,9 @@ pub fn parse(arguments: &[String], values: &mut Values) -> Result<Vec<String>, A
             None if flag.is_switch() => "true".to_owned(),
             None => rest.next().cloned().ok_or(ArgumentError::NeedsArgument(flag.name))?,
         };
-        values.set(flag, &value, Source::Given).map_err(|reason| ArgumentError::InvalidValue {
-            flag,
-            value,
-            reason,
-        })?;
+        values
+            .set(flag, &value, ValueOrigin::Given)
+            .map_err(|reason| ArgumentError::InvalidValue { flag, value, reason })?;
     }
     Ok(rest.cloned().collect())
 }

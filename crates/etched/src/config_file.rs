@@ -13,7 +13,7 @@ use tracing::warn;
 
 use crate::flags::{self, Flag, Kind};
 use crate::go_values::{GoDuration, ValueError, io_reason};
-use crate::values::{Source, Value, Values, parse_origins, parse_urls, set_of};
+use crate::values::{Value, ValueOrigin, Values, parse_origins, parse_urls, set_of};
 use crate::yaml::Node;
 
 /// The config file keeps the server from starting.
@@ -109,7 +109,7 @@ pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
         known.extend(key.split('.').next());
         let Some(node) = find(&root, key)? else { continue };
         if let Some(value) = value_of(flag, key, node)? {
-            values.put(flag, value, Source::File);
+            values.put(flag, value, ValueOrigin::File);
         }
     }
     warn_of_unknown_keys(&root, &known);

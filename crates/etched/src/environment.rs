@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use crate::flags::{self, Flag};
 use crate::go_values::{self, ValueError, quote};
-use crate::values::{Source, Values};
+use crate::values::{ValueOrigin, Values};
 
 /// The password of root, and a file that has it. Bitnami's image of etcd has the same variables.
 const ROOT_PASSWORD: &str = "ETCD_ROOT_PASSWORD";
@@ -156,7 +156,7 @@ fn use_variable(
     value: String,
     values: &mut Values,
 ) -> Result<(), EnvironmentError> {
-    if let Err(reason) = values.set(flag, &value, Source::Given) {
+    if let Err(reason) = values.set(flag, &value, ValueOrigin::Given) {
         return Err(EnvironmentError::InvalidValue { variable, value, reason });
     }
     let shown = if flag.is_secret() { "***" } else { &value };

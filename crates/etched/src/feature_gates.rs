@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::flags::Scope;
+use crate::flags::FlagSupport;
 use crate::go_values::{NumberError, ValueError, parse_bool};
 
 /// One feature that can be switched.
@@ -17,7 +17,7 @@ pub struct Gate {
     /// What it switches.
     pub help: &'static str,
     /// What becomes of a switch away from its default.
-    pub scope: Scope,
+    pub scope: FlagSupport,
 }
 
 /// All gates of etcd 3.7, by name.
@@ -27,42 +27,42 @@ pub const GATES: [Gate; 9] = [
         beta: false,
         default: true,
         help: "compare hashes with the other members at every compaction",
-        scope: Scope::Effective,
+        scope: FlagSupport::Effective,
     },
     Gate {
         name: "FastLeaseKeepAlive",
         beta: true,
         default: true,
         help: "answer a keepalive of a known lease without waiting for apply",
-        scope: Scope::NoEffect("what is committed is applied already when a keepalive comes"),
+        scope: FlagSupport::NoEffect("what is committed is applied already when a keepalive comes"),
     },
     Gate {
         name: "InitialCorruptCheck",
         beta: false,
         default: false,
         help: "compare hashes with the other members before serving",
-        scope: Scope::Effective,
+        scope: FlagSupport::Effective,
     },
     Gate {
         name: "LeaseCheckpoint",
         beta: false,
         default: false,
         help: "keep the remaining time of leases over a change of leader",
-        scope: Scope::Effective,
+        scope: FlagSupport::Effective,
     },
     Gate {
         name: "LeaseCheckpointPersist",
         beta: false,
         default: false,
         help: "keep it over a restart too; needs LeaseCheckpoint",
-        scope: Scope::Effective,
+        scope: FlagSupport::Effective,
     },
     Gate {
         name: "PriorityRequest",
         beta: false,
         default: false,
         help: "let lease revokes pass when requests pile up; changes nothing here",
-        scope: Scope::NoEffect(
+        scope: FlagSupport::NoEffect(
             "requests do not pile up between commit and apply here, and ended leases are revoked ahead of all",
         ),
     },
@@ -71,21 +71,21 @@ pub const GATES: [Gate; 9] = [
         beta: false,
         default: false,
         help: "dial peers from the address in initial-advertise-peer-urls",
-        scope: Scope::Effective,
+        scope: FlagSupport::Effective,
     },
     Gate {
         name: "StopGRPCServiceOnDefrag",
         beta: false,
         default: false,
         help: "report NOT_SERVING while a defragmentation runs",
-        scope: Scope::Effective,
+        scope: FlagSupport::Effective,
     },
     Gate {
         name: "TxnModeWriteWithSharedBuffer",
         beta: true,
         default: true,
         help: "share one read buffer inside a transaction; changes nothing here",
-        scope: Scope::NoEffect("it concerns buffers of bbolt"),
+        scope: FlagSupport::NoEffect("it concerns buffers of bbolt"),
     },
 ];
 

@@ -24,7 +24,7 @@ pub struct Flag {
     /// Its key in a config file, dots for nesting; none when a file cannot set it.
     pub yaml: Option<&'static str>,
     /// Whether it does something.
-    pub scope: Scope,
+    pub scope: FlagSupport,
 }
 
 /// A group of flags in help; etcd's.
@@ -89,7 +89,7 @@ pub enum Kind {
 
 /// What a flag does in this version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub enum FlagSupport {
     /// What it says.
     Effective,
     /// Nothing, for this reason; a value other than the default is warned about.
@@ -138,7 +138,7 @@ impl Flag {
         default: &'static str,
         help: &'static str,
     ) -> Self {
-        Self { name, group, kind, default, help, yaml: None, scope: Scope::Effective }
+        Self { name, group, kind, default, help, yaml: None, scope: FlagSupport::Effective }
     }
 
     const fn ignored(name: &'static str) -> Self {
@@ -151,7 +151,7 @@ impl Flag {
     }
 
     const fn no_effect(mut self, why: &'static str) -> Self {
-        self.scope = Scope::NoEffect(why);
+        self.scope = FlagSupport::NoEffect(why);
         self
     }
 

@@ -6,7 +6,7 @@ use std::fmt::Write;
 pub use etched_server::ETCD_VERSION;
 
 use crate::feature_gates::GATES;
-use crate::flags::{Flag, GROUPS, Group, Kind, Scope};
+use crate::flags::{Flag, FlagSupport, GROUPS, Group, Kind};
 
 /// How the command is called; goes to stderr, also after an argument that cannot be read.
 pub const USAGE: &str = "\
@@ -100,8 +100,8 @@ fn describe(flag: &Flag) -> String {
         (_, default) => format!(" '{default}'"),
     };
     let note = match flag.scope {
-        Scope::Effective => String::new(),
-        Scope::NoEffect(reason) => format!(" No effect here: {reason}."),
+        FlagSupport::Effective => String::new(),
+        FlagSupport::NoEffect(reason) => format!(" No effect here: {reason}."),
     };
     let mut text = format!("  --{}{default}\n    {}{note}\n", flag.name, flag.help);
     if flag.kind == Kind::Gates {

@@ -6,7 +6,7 @@
 //! ```
 //! `etched man` and `etchedutl man` print them. Packages install them.
 
-use crate::flags::{GROUPS, Scope};
+use crate::flags::{FlagSupport, GROUPS};
 use crate::help;
 
 /// A manual page that is being written.
@@ -95,8 +95,8 @@ pub fn etched() -> String {
                 default => format!(" Default: {default}."),
             };
             let note = match flag.scope {
-                Scope::Effective => String::new(),
-                Scope::NoEffect(reason) => format!(" No effect here: {reason}."),
+                FlagSupport::Effective => String::new(),
+                FlagSupport::NoEffect(reason) => format!(" No effect here: {reason}."),
             };
             page.entry(&format!("--{}", flag.name), &format!("{}{default}{note}", flag.help))
         })

@@ -1,4 +1,4 @@
-//! The line that says what a server starts with: both versions and every setting.
+//! Logs the line that has both versions and every setting of a server that starts.
 //!
 //! It is etcd's `starting an etcd server` with etcd's fields in etcd's order. The flags that etcd leaves out of it follow by
 //! their names. Secrets are in no field.

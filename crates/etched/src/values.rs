@@ -53,7 +53,7 @@ impl Allowed {
 
 /// Who said it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum ValueOrigin {
     /// Nobody: the default.
     Default,
     /// An argument or an environment variable.
@@ -65,12 +65,12 @@ pub enum Source {
 /// A value for every flag.
 #[derive(Debug, Clone)]
 pub struct Values {
-    entries: Vec<(&'static Flag, Value, Source)>,
+    entries: Vec<(&'static Flag, Value, ValueOrigin)>,
 }
 
 impl Default for Values {
     fn default() -> Self {
-        let entry = |flag: &'static Flag| (flag, default_of(flag), Source::Default);
+        let entry = |flag: &'static Flag| (flag, default_of(flag), ValueOrigin::Default);
         Self { entries: flags::all().map(entry).collect() }
     }
 }
@@ -80,7 +80,7 @@ impl Values {
     ///
     /// # Errors
     /// [`ValueError`] when the text is of the wrong kind.
-    pub fn set(&mut self, flag: &Flag, text: &str, source: Source) -> Result<(), ValueError> {
+    pub fn set(&mut self, flag: &Flag, text: &str, source: ValueOrigin) -> Result<(), ValueError> {
         let (_, current, _) = &self.entries[position(flag.name)];
         let value = flag.kind.parse(text, current)?;
         self.put(flag, value, source);
@@ -88,19 +88,19 @@ impl Values {
     }
 
     /// Sets a flag to a value, which is of the flag's kind.
-    pub fn put(&mut self, flag: &Flag, value: Value, source: Source) {
+    pub fn put(&mut self, flag: &Flag, value: Value, source: ValueOrigin) {
         let entry = &mut self.entries[position(flag.name)];
         (entry.1, entry.2) = (value, source);
     }
 
     /// Who set the flag.
-    pub fn source(&self, name: &str) -> Source {
+    pub fn source(&self, name: &str) -> ValueOrigin {
         self.entries[position(name)].2
     }
 
     /// Whether somebody set the flag, be it to its default.
     pub fn is_set(&self, name: &str) -> bool {
-        self.source(name) != Source::Default
+        self.source(name) != ValueOrigin::Default
     }
 
     /// Flags whose value is not their default.

@@ -1,4 +1,4 @@
-//! A config file's text as the values that etcd's decoder gets of it.
+//! Parses a config file in YAML. Plain words get the same types as in etcd.
 //!
 //! ```text
 //! bytes --> text --> parser's events --> plain words resolved as by etcd's library --> Node

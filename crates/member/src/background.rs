@@ -1,4 +1,4 @@
-//! Threads for background work, which leaves the processor and the disk to requests first.
+//! Runs work on background threads. The work pauses between its steps while requests change the store.
 
 use std::io;
 use std::sync::atomic::Ordering;

@@ -366,7 +366,7 @@ impl Config {
     }
 
     /// The shorter one of the two times after which a slow request is logged.
-    pub fn patience(&self) -> Duration {
+    pub fn slow_request_time(&self) -> Duration {
         self.warning_apply.min(self.warning_request)
     }
 

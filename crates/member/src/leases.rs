@@ -1,4 +1,4 @@
-//! Renews leases with this member's own lessor, which works on the leader only. Others ask it: `peers/leader.rs`.
+//! The leader renews leases here. A follower forwards renewals to the leader, see `peers/leader.rs`.
 
 use etched_apply::raft_request::Field;
 use etched_authentication::NoCredentials;

@@ -1,4 +1,4 @@
-//! Checks and proposes changes of the members.
+//! Adds, removes, updates and promotes members. A promotion first checks that the learner has caught up.
 //!
 //! ```text
 //! MemberAdd ... ──> would the quorum be lost? ──> entry ──> apply: `etched_cluster::conf_change` ──> answer

@@ -1,7 +1,7 @@
 //! The state that all threads of a running member share.
 //!
 //! ```text
-//! network threads ── propose ──> Inbox ──> raft thread (owns Engine: raft, log, apply)
+//! network threads ── propose ──> Inbox ──> raft thread (owns raft, the log and apply)
 //!        │                                     │
 //!        └── read: Reader, Hub, Lessor <───────┘ writes
 //! ```
@@ -19,7 +19,7 @@ use etched_apply::raft_request::{self, Field};
 use etched_authentication::{Auth, Credentials, HasCredentials};
 use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
-use etched_metrics::{Metrics, StateValues, TimedRequest, Totals};
+use etched_metrics::{CounterValues, GaugeValues, Metrics, TimedRequest};
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, ResponseHeader};
@@ -405,11 +405,11 @@ impl MemberState {
     }
 
     /// The current values of the gauges.
-    pub fn observe(&self) -> (StateValues, Totals) {
+    pub fn observe(&self) -> (GaugeValues, CounterValues) {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
         let (db_size, db_in_use) = self.sizes();
         let watch = self.hub.counters();
-        let values = StateValues {
+        let values = GaugeValues {
             has_leader: f64::from(self.leader() != 0),
             is_leader: f64::from(self.is_leader()),
             is_learner: f64::from(self.is_learner()),
@@ -430,9 +430,9 @@ impl MemberState {
             pending_events: watch.pending_events as f64,
             wal_bytes: load(&self.raft_status.wal_bytes),
             auth_revision: self.auth.revision() as f64,
-            ..StateValues::default()
+            ..GaugeValues::default()
         };
-        (values, Totals { events: watch.events_total, ..Totals::default() })
+        (values, CounterValues { events: watch.events_total, ..CounterValues::default() })
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use etched_apply::answer::Answer;
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
-use etched_authentication::{NoCredentials, Tokens};
+use etched_authentication::{NoCredentials, TokenProvider};
 use etched_datadir::load::OpenStore;
 use etched_wal::disk::Disk;
 use prost::Message;
@@ -52,13 +52,13 @@ pub fn start<D: Disk>(
     let config = Config { cache_bytes: 1 << 20, ..config };
     let (storage, etcds) =
         open_storage(&config, disk, open, received).map_err(|error| text(&error))?;
-    let tokens = Tokens::new(&config.auth)?;
+    let tokens = TokenProvider::new(&config.auth)?;
     let begins = InitialCluster::for_restart(&config);
     let mut booted =
         boot(config, begins.as_ref(), PeerClient::default(), disk.clone(), storage, tokens, 1)
             .map_err(|error| text(&error))?;
     drop(etcds);
-    booted.engine.start().map_err(|error| text(&error))?;
+    booted.raft_thread.start().map_err(|error| text(&error))?;
     Ok(booted)
 }
 
@@ -78,13 +78,13 @@ pub fn with_member<D: Disk, T>(
     booted: MemberParts<D>,
     work: impl AsyncFnOnce(Arc<MemberState>, watch::Receiver<bool>) -> T,
 ) -> T {
-    let MemberParts { shared, engine, flusher, .. } = booted;
+    let MemberParts { shared, raft_thread, flusher, .. } = booted;
     let (ended, end) = watch::channel(false);
     let threads = [
         std::thread::spawn({
             let ended = ended.clone();
             move || {
-                let _ = engine.run();
+                let _ = raft_thread.run();
                 ended.send_replace(true);
             }
         }),
@@ -103,10 +103,10 @@ pub fn with_member<D: Disk, T>(
     crate::network_thread::enter::enter(&local, &shared, 0);
     let result = local.block_on(&runtime, work(Arc::clone(&shared), end));
     shared.flush.stop();
-    let [engine, flusher] = threads;
+    let [raft_thread, flusher] = threads;
     flusher.join().expect("the flusher does not panic");
     shared.inbox.push(Event::Stop);
-    engine.join().expect("the raft thread does not panic");
+    raft_thread.join().expect("the raft thread does not panic");
     result
 }
 

@@ -165,16 +165,16 @@ macro_rules! states {
     ($($field:ident = $name:literal, $help:literal;)*) => {
         /// Gauges that are set when somebody scrapes.
         struct States { $($field: Gauge),* }
-        /// Their values.
+        /// The values of these gauges for one scrape.
         #[derive(Debug, Default, Clone)]
-        pub struct StateValues { $(pub $field: f64),* }
+        pub struct GaugeValues { $(pub $field: f64),* }
 
         impl States {
             fn new(registry: &Registry) -> Self {
                 Self { $($field: gauge(registry, $name, $help)),* }
             }
 
-            fn set(&self, values: &StateValues) {
+            fn set(&self, values: &GaugeValues) {
                 $(self.$field.set(values.$field);)*
             }
         }
@@ -213,9 +213,9 @@ states! {
     start_time = "process_start_time_seconds", "Start time of the process since unix epoch in seconds.";
 }
 
-/// Counters whose totals other rooms keep.
+/// The values of counters that other crates keep, for one scrape.
 #[derive(Debug, Default, Clone)]
-pub struct Totals {
+pub struct CounterValues {
     /// Events put into watch streams.
     pub events: u64,
     /// CPU seconds of the process.
@@ -605,7 +605,7 @@ impl Metrics {
     }
 
     /// The text of all of these.
-    pub fn render(&self, values: &StateValues, totals: &Totals) -> Vec<u8> {
+    pub fn render(&self, values: &GaugeValues, totals: &CounterValues) -> Vec<u8> {
         self.states.set(values);
         self.scrapes_in_flight.inc();
         let mut out = Vec::with_capacity(64 << 10);

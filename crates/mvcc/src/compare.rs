@@ -7,7 +7,7 @@ use etched_proto::etcdserverpb::Compare;
 use etched_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 use crate::error::Error;
-use crate::index::{Entry, Keys};
+use crate::index::{Entry, KeyRange};
 use crate::kv::Kv;
 use crate::limit;
 use crate::record::Revision;
@@ -22,7 +22,7 @@ const BATCH: usize = limit(256, 2);
 /// A compare of the value is always false for a key that does not exist. Otherwise a missing key would equal an empty
 /// value.
 pub(crate) fn holds(core: &Core, snapshot: &Snapshot, compare: &Compare) -> Result<bool, Error> {
-    let keys = Keys::new(&compare.key, &compare.range_end);
+    let keys = KeyRange::new(&compare.key, &compare.range_end);
     let target = CompareTarget::try_from(compare.target);
     if matches!(target, Ok(CompareTarget::Value | CompareTarget::Lease)) {
         return records_hold(core, snapshot, keys, compare);
@@ -39,7 +39,7 @@ pub(crate) fn holds(core: &Core, snapshot: &Snapshot, compare: &Compare) -> Resu
 fn records_hold(
     core: &Core,
     snapshot: &Snapshot,
-    keys: Keys<'_>,
+    keys: KeyRange<'_>,
     compare: &Compare,
 ) -> Result<bool, Error> {
     let mut revisions: Vec<Revision> = Vec::new();

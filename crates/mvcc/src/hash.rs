@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 pub use crate::compaction_hashes::KvHash;
 use crate::error::Error;
-use crate::index::{Keys, Tree};
-use crate::pins::Pin;
+use crate::index::{KeyRange, Tree};
+use crate::pins::RevisionPin;
 use crate::record::{Record, Revision};
 use crate::shared::Core;
 
@@ -32,7 +32,7 @@ pub struct HashJob {
     pub(crate) compact_revision: i64,
     /// Whether the previous compaction was complete when this one began.
     pub(crate) previous_complete: bool,
-    pub(crate) _pin: Pin,
+    pub(crate) _pin: RevisionPin,
 }
 
 impl HashJob {
@@ -81,13 +81,13 @@ impl Remaining {
     /// nothing at all is kept there, etcd filters nothing, and all records that the last compaction left are hashed.
     fn of(tree: &Tree, revision: i64, compact_revision: i64, keep: Keep) -> Self {
         let mut live = false;
-        tree.visit(Keys::ALL, revision, |key, entry| {
+        tree.visit(KeyRange::ALL, revision, |key, entry| {
             live = entry.main() < revision || !tree.is_recreated(key, entry);
             if live { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let any = live || keep == Keep::Tombstone && revision >= 2;
         let mut below = Vec::new();
-        tree.visit(Keys::ALL, if any { revision } else { compact_revision }, |_, entry| {
+        tree.visit(KeyRange::ALL, if any { revision } else { compact_revision }, |_, entry| {
             if entry.main() <= compact_revision {
                 below.push(entry.revision());
             }

@@ -22,8 +22,8 @@ use crate::error::Error;
 use crate::index::{Entry, Tree};
 use crate::kv::field_len;
 use crate::limit;
-use crate::pins::Pin;
-use crate::range::{self, Measure};
+use crate::pins::RevisionPin;
+use crate::range::{self, RangeSize};
 use crate::record::{Record, RecordsError, Revision};
 use crate::shared::{Core, lost, resolve};
 
@@ -59,8 +59,8 @@ pub struct LargeRange {
     revision: i64,
     /// Keys that are not read yet.
     left: usize,
-    measure: Measure,
-    pin: Option<Pin>,
+    measure: RangeSize,
+    pin: Option<RevisionPin>,
 }
 
 /// Part of a [`LargeRange`].
@@ -76,7 +76,7 @@ pub struct Window {
 /// A record's place in the answer.
 #[derive(Clone, Copy)]
 #[repr(Rust, packed(4))]
-pub(crate) struct Place {
+pub(crate) struct RecordSlot {
     main: i64,
     sub: u32,
     at: u32,
@@ -88,15 +88,15 @@ impl LargeRange {
         core: Arc<Core>,
         request: RangeRequest,
         revision: i64,
-        measure: Measure,
-        pin: Pin,
+        measure: RangeSize,
+        pin: RevisionPin,
     ) -> Self {
         Self { core, request, revision, left: measure.keys, measure, pin: Some(pin) }
     }
 
     /// The answer without its keys. The server sets `header`.
     pub fn head(&self) -> RangeReply {
-        let Measure { more, count, .. } = self.measure;
+        let RangeSize { more, count, .. } = self.measure;
         RangeReply { more, count: count as i64, ..RangeReply::default() }
     }
 
@@ -129,11 +129,11 @@ impl LargeRange {
         let mut places = Vec::new();
         let mut end = 0;
         let (keys, next) = self.visit(&tree, bytes_max, |_, entry, len| {
-            places.push(Place::new(entry.revision(), end, len));
+            places.push(RecordSlot::new(entry.revision(), end, len));
             end += field_len(len);
         });
         drop(tree);
-        Place::sort(&mut places);
+        RecordSlot::sort(&mut places);
         if !scattered && is_scattered(&places, self.core.records.near()) {
             return Ok(None);
         }
@@ -149,7 +149,7 @@ impl LargeRange {
         self.request.key = window.next.clone();
     }
 
-    fn open(&self) -> Result<(Tree, Pin), Error> {
+    fn open(&self) -> Result<(Tree, RevisionPin), Error> {
         let shared = self.core.shared.read();
         let compact_revision = if self.pin.is_some() { -1 } else { shared.compact_revision };
         resolve(self.revision, shared.current, compact_revision)?;
@@ -203,12 +203,12 @@ impl LargeRange {
 type Put<'a> = dyn FnMut(usize, &[u8]) + 'a;
 
 /// Copies the records to their places in the answer, each as a field `kvs`. Reads them in the order of their revisions.
-pub(crate) fn copy_records(core: &Core, places: &[Place], put: &mut Put) -> Result<(), Error> {
+pub(crate) fn copy_records(core: &Core, places: &[RecordSlot], put: &mut Put) -> Result<(), Error> {
     places.chunks(BATCH).try_for_each(|batch| copy_batch(core, batch, put))
 }
 
-fn copy_batch(core: &Core, places: &[Place], put: &mut Put) -> Result<(), Error> {
-    let mut missing: Vec<Place> = Vec::new();
+fn copy_batch(core: &Core, places: &[RecordSlot], put: &mut Put) -> Result<(), Error> {
+    let mut missing: Vec<RecordSlot> = Vec::new();
     for batch in places.chunks(HOLD) {
         // The records are copied after the lock is released, because they may be large.
         let found: Vec<Option<Record>> = {
@@ -238,7 +238,7 @@ fn copy_batch(core: &Core, places: &[Place], put: &mut Put) -> Result<(), Error>
     }
 }
 
-impl Place {
+impl RecordSlot {
     /// The place of a record with `len` bytes. Its field begins at `at`.
     pub(crate) fn new(Revision { main, sub }: Revision, at: usize, len: usize) -> Self {
         let at = u32::try_from(at).expect("a window is far below 4 GiB");
@@ -287,8 +287,8 @@ fn empty_blocks(bytes: usize) -> Vec<BytesMut> {
 }
 
 /// Whether a reader would pass many other records for each one that it needs.
-fn is_scattered(places: &[Place], near: i64) -> bool {
-    let gap = |pair: &[Place]| (pair[1].main - pair[0].main).min(near);
+fn is_scattered(places: &[RecordSlot], near: i64) -> bool {
+    let gap = |pair: &[RecordSlot]| (pair[1].main - pair[0].main).min(near);
     places.windows(2).map(gap).sum::<i64>() > WASTE_MAX * places.len() as i64
 }
 

@@ -14,15 +14,15 @@ pub(crate) struct Pins(Mutex<BTreeMap<i64, usize>>);
 /// It must be made under the same lock of the shared state as the check of the revision. The writer looks for pins
 /// while it holds that lock exclusively.
 #[derive(Debug)]
-pub(crate) struct Pin {
+pub(crate) struct RevisionPin {
     pins: Arc<Pins>,
     revision: i64,
 }
 
 impl Pins {
-    pub(crate) fn pin(self: &Arc<Self>, revision: i64) -> Pin {
+    pub(crate) fn pin(self: &Arc<Self>, revision: i64) -> RevisionPin {
         *self.0.lock().entry(revision).or_insert(0) += 1;
-        Pin { pins: Arc::clone(self), revision }
+        RevisionPin { pins: Arc::clone(self), revision }
     }
 
     /// The lowest revision that is being read.
@@ -31,7 +31,7 @@ impl Pins {
     }
 }
 
-impl Drop for Pin {
+impl Drop for RevisionPin {
     fn drop(&mut self) {
         let mut pins = self.pins.0.lock();
         let count = pins.get_mut(&self.revision).expect("a pin is counted while it lives");

@@ -15,7 +15,7 @@ use etched_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etched_proto::raw::RangeReply;
 
 use crate::error::Error;
-use crate::index::{Entry, Keys, Tree};
+use crate::index::{Entry, KeyRange, Tree};
 use crate::kv::{Kv, field_len};
 use crate::limit;
 use crate::record::{Record, Revision};
@@ -55,8 +55,8 @@ pub(crate) fn has_revision_filters(request: &RangeRequest) -> bool {
     bounds.iter().any(|&bound| bound != 0)
 }
 
-pub(crate) fn keys(request: &RangeRequest) -> Keys<'_> {
-    Keys::new(&request.key, &request.range_end)
+pub(crate) fn keys(request: &RangeRequest) -> KeyRange<'_> {
+    KeyRange::new(&request.key, &request.range_end)
 }
 
 /// Refuses a sort target that does not exist. etcd panics on it, see [`Error::UnknownSortTarget`].
@@ -66,7 +66,7 @@ pub(crate) fn check_target(request: &RangeRequest) -> Result<(), Error> {
 
 /// Whether the selection at `revision` is quick enough for the lock: at most one page of keys, at the current revision.
 pub(crate) fn is_small(tree: &Tree, request: &RangeRequest, revision: i64, current: i64) -> bool {
-    if matches!(keys(request), Keys::One(_)) {
+    if matches!(keys(request), KeyRange::One(_)) {
         return true;
     }
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
@@ -121,7 +121,7 @@ pub(crate) fn passes(request: &RangeRequest, entry: Entry) -> bool {
 
 /// The size of an answer, before any of its records is read.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Measure {
+pub(crate) struct RangeSize {
     /// Keys in the answer.
     pub(crate) keys: usize,
     /// Bytes of the fields `kvs`. If the answer is not in key order, this is an upper bound.
@@ -133,11 +133,11 @@ pub(crate) struct Measure {
 }
 
 /// Measures an answer that is not only a count.
-pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Measure {
+pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> RangeSize {
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     let by_value = request.sort_target == SortTarget::Value as i32;
     let cut = if by_value { usize::MAX } else { cut(request) };
-    let (mut measure, mut passing) = (Measure::default(), 0);
+    let (mut measure, mut passing) = (RangeSize::default(), 0);
     let (mut all, mut largest) = (0, 0);
     tree.visit(keys(request), revision, |key, entry| {
         measure.count += 1;
@@ -162,7 +162,7 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Mea
     measure
 }
 
-impl Measure {
+impl RangeSize {
     /// Counts all keys in the range too.
     pub(crate) fn counted(mut self, tree: &Tree, request: &RangeRequest, revision: i64) -> Self {
         if std::mem::take(&mut self.cut_short) {

@@ -10,11 +10,11 @@ use rustc_hash::FxHashSet;
 
 use crate::error::Error;
 use crate::hash::KvHash;
-use crate::index::{Keys, Tree};
+use crate::index::{KeyRange, Tree};
 use crate::kv::Kv;
 use crate::large::{LargeRange, RangeAnswer};
-use crate::pins::Pin;
-use crate::range::{self, Measure};
+use crate::pins::RevisionPin;
+use crate::range::{self, RangeSize};
 use crate::record::{Record, RecordsError, Revision};
 use crate::shared::Core;
 use crate::stream::RangeStream;
@@ -74,7 +74,7 @@ impl Reader {
     }
 
     /// The index, the revision of the request, the current revision, and a pin that keeps the records.
-    fn at(&self, request: &RangeRequest) -> Result<(Tree, i64, i64, Pin), Error> {
+    fn at(&self, request: &RangeRequest) -> Result<(Tree, i64, i64, RevisionPin), Error> {
         let shared = self.core.shared.read();
         let (revision, current) = (shared.resolve(request.revision)?, shared.current);
         range::check_target(request)?;
@@ -93,7 +93,7 @@ impl Reader {
     ) -> Result<(RangeAnswer, i64), Error> {
         let (tree, revision, current, pin) = self.at(request)?;
         let measure = if request.count_only {
-            Measure::default()
+            RangeSize::default()
         } else {
             range::measure(&tree, request, revision)
         };
@@ -199,7 +199,7 @@ impl Reader {
     /// Number of keys in a range that exist now. `range_end` is that of a request.
     pub fn count(&self, key: &[u8], range_end: &[u8]) -> usize {
         let shared = self.core.shared.read();
-        shared.tree.count(Keys::new(key, range_end), shared.current)
+        shared.tree.count(KeyRange::new(key, range_end), shared.current)
     }
 
     /// Calls `visit` for each key in a range that exists now, in order.
@@ -208,7 +208,7 @@ impl Reader {
             let shared = self.core.shared.read();
             (shared.tree.clone(), shared.current)
         };
-        tree.visit(Keys::new(key, range_end), current, |key, _| {
+        tree.visit(KeyRange::new(key, range_end), current, |key, _| {
             visit(key);
             ControlFlow::Continue(())
         });

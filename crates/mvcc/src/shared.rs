@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::index::Tree;
 use crate::limit;
 use crate::memory::MemoryTable;
-use crate::pins::{Pin, Pins};
+use crate::pins::{Pins, RevisionPin};
 use crate::record::{Record, Records, RecordsError, Revision};
 
 /// Number of records that are looked up without releasing the lock.
@@ -47,7 +47,7 @@ pub(crate) struct Snapshot {
     pub(crate) tree: Tree,
     pub(crate) current: i64,
     pub(crate) compact_revision: i64,
-    _pin: Pin,
+    _pin: RevisionPin,
 }
 
 impl std::fmt::Debug for Core {

@@ -23,7 +23,7 @@ use crate::compact::Compaction;
 use crate::compaction_hashes::Hashes;
 use crate::error::Error;
 use crate::hash::HashJob;
-use crate::index::{Builder, Built, Entry, Keys, Tree};
+use crate::index::{Builder, Built, Entry, KeyRange, Tree};
 use crate::kv::tail_of;
 use crate::leases::Leases;
 use crate::limit;
@@ -33,7 +33,7 @@ use crate::reader::Reader;
 use crate::record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 use crate::shared::{Core, Shared};
 use crate::txn::{self, Branch, Op};
-use crate::write::{self, KeptRecords, Write};
+use crate::write::{self, KeptRecords, WriteTxn};
 
 pub use crate::compact::{CompactState, Sweep};
 
@@ -189,7 +189,7 @@ impl Store {
         leases: &mut dyn Leases,
         mode: ReplyMode,
     ) -> Result<DeleteRangeReply, Error> {
-        let keys = Keys::new(&request.key, &request.range_end);
+        let keys = KeyRange::new(&request.key, &request.range_end);
         let many = self.count(keys);
         let gone = self.write(leases, KeptRecords::default(), many, |write| write.delete(keys));
         let wanted = request.prev_kv && mode == ReplyMode::Full;
@@ -220,7 +220,7 @@ impl Store {
             match op {
                 Op::Put(request) if txn::keeps(request) => keeping.push(*request),
                 Op::Delete(request) => {
-                    let keys = Keys::new(&request.key, &request.range_end);
+                    let keys = KeyRange::new(&request.key, &request.range_end);
                     deletes += snapshot.tree.count(keys, snapshot.current);
                 }
                 _ => {}
@@ -241,7 +241,7 @@ impl Store {
         let mut keys: Vec<&Bytes> = keys.iter().collect();
         keys.sort_unstable();
         self.write(leases, KeptRecords::default(), keys.len(), |write| {
-            keys.iter().map(|key| write.delete(Keys::One(key)).len() as i64).sum()
+            keys.iter().map(|key| write.delete(KeyRange::One(key)).len() as i64).sum()
         })
     }
 
@@ -311,7 +311,7 @@ impl Store {
         self.compaction.is_complete()
     }
 
-    fn count(&self, keys: Keys<'_>) -> usize {
+    fn count(&self, keys: KeyRange<'_>) -> usize {
         let shared = self.core.shared.read();
         shared.tree.count(keys, shared.current)
     }
@@ -330,12 +330,12 @@ impl Store {
         leases: &mut dyn Leases,
         kept: KeptRecords,
         deletes: usize,
-        run: impl FnOnce(&mut Write<'_>) -> T,
+        run: impl FnOnce(&mut WriteTxn<'_>) -> T,
     ) -> T {
         let copy = (deletes > DELETE_MAX).then(|| self.core.shared.read().tree.clone());
         if let Some(mut tree) = copy {
             let begin = self.current_revision();
-            let mut write = Write { tree: &mut tree, leases, kept, begin, made: Vec::new() };
+            let mut write = WriteTxn { tree: &mut tree, leases, kept, begin, made: Vec::new() };
             let result = run(&mut write);
             let made = write.made;
             let shared = &mut *self.core.shared.write();
@@ -346,7 +346,7 @@ impl Store {
         }
         let shared = &mut *self.core.shared.write();
         let (tree, begin) = (&mut shared.tree, shared.current);
-        let mut write = Write { tree, leases, kept, begin, made: Vec::new() };
+        let mut write = WriteTxn { tree, leases, kept, begin, made: Vec::new() };
         let result = run(&mut write);
         let made = write.made;
         shared.publish(made);

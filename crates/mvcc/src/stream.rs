@@ -9,9 +9,9 @@ use etched_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::error::Error;
 use crate::index::Tree;
 use crate::kv::{Kv, field_len, varint_len};
-use crate::large::{Place, copy_records, field_head};
+use crate::large::{RecordSlot, copy_records, field_head};
 use crate::limit;
-use crate::pins::Pin;
+use crate::pins::RevisionPin;
 use crate::range::{self, Selection};
 use crate::record::Revision;
 use crate::shared::{Core, resolve};
@@ -111,7 +111,7 @@ impl RangeStream {
     }
 
     /// Returns the index, if the revision can still be read.
-    fn open(&self) -> Result<(Tree, Pin), Error> {
+    fn open(&self) -> Result<(Tree, RevisionPin), Error> {
         let shared = self.core.shared.read();
         let revision = resolve(self.request.revision, shared.current, shared.compact_revision)?;
         Ok((shared.tree.clone(), self.core.pins.pin(revision)))
@@ -176,13 +176,13 @@ impl RangeStream {
             let at = end;
             last = len as usize;
             end += field_len(last);
-            Place::new(revision, at, last)
+            RecordSlot::new(revision, at, last)
         });
-        let mut places: Vec<Place> = fields.collect();
+        let mut places: Vec<RecordSlot> = fields.collect();
         let mut chunk = Chunk::with_room(room, end);
         chunk.keys = places.len();
         chunk.kvs.put_bytes(0, end);
-        Place::sort(&mut places);
+        RecordSlot::sort(&mut places);
         copy_records(&self.core, &places, &mut |at, bytes| {
             chunk.kvs[room + at..][..bytes.len()].copy_from_slice(bytes);
         })?;

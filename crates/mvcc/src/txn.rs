@@ -16,7 +16,7 @@ use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnRepl
 
 use crate::compare;
 use crate::error::Error;
-use crate::index::{Keys, Tree};
+use crate::index::{KeyRange, Tree};
 use crate::intervals::Intervals;
 use crate::leases::Leases;
 use crate::range::{self, Selection};
@@ -42,8 +42,8 @@ pub(crate) enum Op<'a> {
 
 /// The answer to an operation, before its records are read. `revision` is that of its header.
 #[derive(Debug)]
-pub(crate) enum Part<'a> {
-    Range { request: &'a RangeRequest, keys: Pending, revision: i64 },
+pub(crate) enum OpResult<'a> {
+    Range { request: &'a RangeRequest, keys: PendingRange, revision: i64 },
     Put { prev: Option<Revision>, revision: i64 },
     Delete { deleted: i64, prev: Vec<Revision>, revision: i64 },
     Txn { succeeded: bool, parts: Vec<Self> },
@@ -51,7 +51,7 @@ pub(crate) enum Part<'a> {
 
 /// The keys of a range inside a transaction.
 #[derive(Debug)]
-pub(crate) enum Pending {
+pub(crate) enum PendingRange {
     Selected(Selection),
     /// There are too many keys to select under the lock. They are selected later, from this tree and at this revision.
     Later(Tree, i64),
@@ -117,9 +117,9 @@ impl<'a> Branch<'a> {
         let mut deleted = Intervals::default();
         self.try_for_each(&mut |op| {
             match op {
-                Op::Delete(request) => match Keys::new(&request.key, &request.range_end) {
-                    Keys::One(key) => deleted.insert_key(key),
-                    Keys::Range { from, until } => deleted.insert(from, until),
+                Op::Delete(request) => match KeyRange::new(&request.key, &request.range_end) {
+                    KeyRange::One(key) => deleted.insert_key(key),
+                    KeyRange::Range { from, until } => deleted.insert(from, until),
                 },
                 Op::Put(request) if keeps(request) && deleted.contains(&request.key) => {
                     return Err(Error::KeptKeyDeleted);
@@ -202,33 +202,33 @@ fn answer_read_only(
 }
 
 /// Makes the replies of a branch that has run.
-pub(crate) fn answer(core: &Core, parts: Vec<Part<'_>>) -> Result<Vec<OpReply>, Error> {
+pub(crate) fn answer(core: &Core, parts: Vec<OpResult<'_>>) -> Result<Vec<OpReply>, Error> {
     parts.into_iter().map(|part| answer_part(core, part)).collect()
 }
 
-fn answer_part(core: &Core, part: Part<'_>) -> Result<OpReply, Error> {
+fn answer_part(core: &Core, part: OpResult<'_>) -> Result<OpReply, Error> {
     let records = |revisions: &[Revision]| -> Result<Vec<_>, Error> {
         Ok(core.fetch(revisions)?.into_iter().map(|record| record.bytes).collect())
     };
     match part {
-        Part::Range { request, keys, revision } => {
+        OpResult::Range { request, keys, revision } => {
             let selection = match keys {
-                Pending::Selected(selection) => selection,
-                Pending::Later(tree, at) => range::select(&tree, request, at, true),
+                PendingRange::Selected(selection) => selection,
+                PendingRange::Later(tree, at) => range::select(&tree, request, at, true),
             };
             let reply = core.answer(request, selection)?;
             Ok(OpReply::Range(RangeReply { header: header(revision), ..reply }))
         }
-        Part::Put { prev, revision } => {
+        OpResult::Put { prev, revision } => {
             let prev_kv = records(prev.as_slice())?.pop();
             Ok(OpReply::Put(PutReply { header: header(revision), prev_kv }))
         }
-        Part::Delete { deleted, prev, revision } => {
+        OpResult::Delete { deleted, prev, revision } => {
             let prev_kvs = records(&prev)?;
             let reply = DeleteRangeReply { header: header(revision), deleted, prev_kvs };
             Ok(OpReply::DeleteRange(reply))
         }
-        Part::Txn { succeeded, parts } => {
+        OpResult::Txn { succeeded, parts } => {
             nested(TxnReply { header: None, succeeded, responses: answer(core, parts)? })
         }
     }

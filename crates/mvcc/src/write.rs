@@ -7,13 +7,13 @@ use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use rustc_hash::FxHashMap;
 
 use crate::error::Error;
-use crate::index::{Entry, Keys, NOW, Tree};
+use crate::index::{Entry, KeyRange, NOW, Tree};
 use crate::kv::{Kv, tail_len, tombstone};
 use crate::leases::Leases;
 use crate::range;
 use crate::record::{Record, Revision};
 use crate::shared::Core;
-use crate::txn::{Branch, Op, Part, Pending, range_revision};
+use crate::txn::{Branch, Op, OpResult, PendingRange, range_revision};
 
 /// The value and the lease that a put keeps from the previous record.
 #[derive(Debug, Clone, Default)]
@@ -26,7 +26,7 @@ pub(crate) struct Kept {
 pub(crate) type KeptRecords = FxHashMap<Revision, Kept>;
 
 /// A revision that is being made.
-pub(crate) struct Write<'a> {
+pub(crate) struct WriteTxn<'a> {
     pub(crate) tree: &'a mut Tree,
     pub(crate) leases: &'a mut dyn Leases,
     pub(crate) kept: KeptRecords,
@@ -55,7 +55,7 @@ pub(crate) fn prefetch<'a>(
     revisions.iter().zip(&records).map(|(at, record)| Ok((*at, Kept::of(*at, record)?))).collect()
 }
 
-impl<'a> Write<'a> {
+impl<'a> WriteTxn<'a> {
     /// The revision for reads inside the transaction: the new one as soon as there is a change.
     fn seen(&self) -> i64 {
         self.begin + i64::from(!self.made.is_empty())
@@ -66,7 +66,7 @@ impl<'a> Write<'a> {
     }
 
     /// Runs the operations of a branch in order. With `answer`, returns what is needed to answer them.
-    pub(crate) fn branch<'r>(&mut self, branch: &Branch<'r>, answer: bool) -> Vec<Part<'r>> {
+    pub(crate) fn branch<'r>(&mut self, branch: &Branch<'r>, answer: bool) -> Vec<OpResult<'r>> {
         let mut parts = Vec::new();
         for op in &branch.ops {
             let part = match op {
@@ -74,15 +74,15 @@ impl<'a> Write<'a> {
                 Op::Range(request) => self.range(request),
                 Op::Put(request) => {
                     let prev = self.put(request).filter(|_| request.prev_kv);
-                    Part::Put { prev: prev.map(Entry::revision), revision: self.begin + 1 }
+                    OpResult::Put { prev: prev.map(Entry::revision), revision: self.begin + 1 }
                 }
                 Op::Delete(request) => {
-                    let gone = self.delete(Keys::new(&request.key, &request.range_end));
-                    Part::delete(request, gone, self.seen())
+                    let gone = self.delete(KeyRange::new(&request.key, &request.range_end));
+                    OpResult::delete(request, gone, self.seen())
                 }
                 Op::Txn(branch) => {
                     let parts = self.branch(branch, answer);
-                    Part::Txn { succeeded: branch.succeeded, parts }
+                    OpResult::Txn { succeeded: branch.succeeded, parts }
                 }
                 Op::Empty => unreachable!("refused before the branch runs"),
             };
@@ -93,15 +93,15 @@ impl<'a> Write<'a> {
         parts
     }
 
-    fn range<'r>(&self, request: &'r RangeRequest) -> Part<'r> {
+    fn range<'r>(&self, request: &'r RangeRequest) -> OpResult<'r> {
         let revision = self.seen();
         let at = range_revision(request.revision, revision);
         let keys = if range::is_small(self.tree, request, at, revision) {
-            Pending::Selected(range::select(self.tree, request, at, true))
+            PendingRange::Selected(range::select(self.tree, request, at, true))
         } else {
-            Pending::Later(self.tree.clone(), at)
+            PendingRange::Later(self.tree.clone(), at)
         };
-        Part::Range { request, keys, revision }
+        OpResult::Range { request, keys, revision }
     }
 
     /// Puts a key. Returns its previous change, if the key existed.
@@ -158,7 +158,7 @@ impl<'a> Write<'a> {
     }
 
     /// Deletes the keys, and returns their last changes.
-    pub(crate) fn delete(&mut self, keys: Keys<'_>) -> Vec<Entry> {
+    pub(crate) fn delete(&mut self, keys: KeyRange<'_>) -> Vec<Entry> {
         let mut found: Vec<(Bytes, Entry)> = Vec::new();
         self.tree.visit(keys, NOW, |key, entry| {
             found.push((Bytes::copy_from_slice(key), entry));
@@ -178,7 +178,7 @@ impl<'a> Write<'a> {
     }
 }
 
-impl Part<'_> {
+impl OpResult<'_> {
     fn delete(request: &DeleteRangeRequest, gone: Vec<Entry>, revision: i64) -> Self {
         let prev = if request.prev_kv { &gone[..] } else { &[] };
         let prev = prev.iter().map(|entry| entry.revision()).collect();

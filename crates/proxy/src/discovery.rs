@@ -8,7 +8,7 @@ use etched_client::discovery::clients::{ClientUrl, find_client_urls};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::Refusal;
+use crate::StartError;
 
 /// How long an endpoint may take to accept a connection; etcd's.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,12 +31,13 @@ impl Discovery {
     ///
     /// # Errors
     /// The domain has no records.
-    pub async fn find(&self) -> Result<Vec<ClientUrl>, Refusal> {
+    pub async fn find(&self) -> Result<Vec<ClientUrl>, StartError> {
         let domain = &*self.domain;
         if domain.is_empty() {
             return Ok(Vec::new());
         }
-        let found = find_client_urls(domain, &self.service_suffix).await.map_err(Refusal::line)?;
+        let found =
+            find_client_urls(domain, &self.service_suffix).await.map_err(StartError::line)?;
         let endpoints: Vec<&str> = found.iter().map(|found| &*found.url).collect();
         tracing::info!("srv-server" = domain, ?endpoints, "discovered cluster from SRV");
         if self.insecure {

@@ -15,12 +15,12 @@ pub mod grpc;
 
 /// Why a proxy does not start: a text for one of the streams of the process, as it stands there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum StartError {
     Stdout(String),
     Stderr(String),
 }
 
-impl Refusal {
+impl StartError {
     /// A line on stderr.
     pub fn line(text: impl std::fmt::Display) -> Self {
         Self::Stderr(format!("{text}\n"))

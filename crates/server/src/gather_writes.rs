@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! HTTP/2 ── a write for each frame ──> BufferedSocket (keeps up to KEPT_BYTES_MAX) ──> kernel
-//!    └────────── one turn, driven by `turns` ──────────┘ at the turn's end, or when full
+//!    └────────── one turn, driven by `run_buffered` ──────────┘ at the turn's end, or when full
 //! ```
 //! The HTTP library flushes after each frame of data. On a connection with many streams, that is a system call and a
 //! packet for each stream. Here a flush waits for the end of the turn in which the connection's task runs. Nothing is
@@ -32,7 +32,7 @@ thread_local! {
     static SPARE: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A socket, for the connection that writes to it and for [`turns`].
+/// A socket, for the connection that writes to it and for [`run_buffered`].
 pub struct BufferedSocket<S>(Rc<RefCell<Gather<S>>>);
 
 impl<S> BufferedSocket<S> {
@@ -88,7 +88,7 @@ impl<S: AsyncRead + Unpin> BufferedSocket<S> {
 ///
 /// # Errors
 /// The error of the connection or of a write.
-pub async fn turns<S, C, E>(
+pub async fn run_buffered<S, C, E>(
     socket: &BufferedSocket<S>,
     mut connection: Pin<&mut C>,
 ) -> Result<(), E>
@@ -321,7 +321,7 @@ mod tests {
         });
         let mut arrived = Vec::new();
         let (sent, read) = tokio::join!(
-            turns::<_, _, io::Error>(&socket, connection.as_mut()),
+            run_buffered::<_, _, io::Error>(&socket, connection.as_mut()),
             far.read_to_end(&mut arrived)
         );
         sent.expect("sent");
@@ -358,7 +358,7 @@ mod tests {
         });
         let mut answer = [0; 15];
         tokio::select! {
-            _ = turns::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
+            _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
             read = far.read_exact(&mut answer) => assert_eq!(read.expect("read"), 15),
         }
         assert_eq!(&answer, b"a longer answer");
@@ -375,7 +375,7 @@ mod tests {
         });
         let mut answer = [0; 6];
         tokio::select! {
-            _ = turns::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
+            _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
             read = far.read_exact(&mut answer) => assert_eq!(read.expect("read"), 6),
         }
         assert_eq!(&answer, b"answer");

@@ -74,7 +74,7 @@ pub use etched_tls::{TlsInfo, Version as TlsVersion, check_cipher_suites, self_s
 #[doc(hidden)]
 pub mod parts {
     pub use crate::bind::{ListenSocket, bind};
-    pub use crate::gather_writes::{BufferedSocket, turns};
+    pub use crate::gather_writes::{BufferedSocket, run_buffered};
     pub use crate::limits::raise_descriptors;
     pub use crate::listen::{pause_after, probe};
     pub use crate::systemd::ready;

@@ -466,10 +466,10 @@ where
     let answer = move |request| answer(Arc::clone(&shared), &connection, request);
     let mut connection = http2::Connection::new(socket.handle(), remote, &config.config, answer);
     tokio::select! {
-        result = gather_writes::turns(&socket, Pin::new(&mut connection)) => return result,
+        result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
         () = wait_for_stop(stop) => connection.end(),
     }
-    let rest = gather_writes::turns(&socket, Pin::new(&mut connection));
+    let rest = gather_writes::run_buffered(&socket, Pin::new(&mut connection));
     tokio::time::timeout(drain_timeout(&config, false), rest).await.unwrap_or(Ok(()))
 }
 
@@ -502,7 +502,7 @@ where
     let connection = builder.serve_connection(TokioIo::new(socket.handle()), answer);
     let mut connection = pin!(connection);
     tokio::select! {
-        result = gather_writes::turns(&socket, connection.as_mut()) => {
+        result = gather_writes::run_buffered(&socket, connection.as_mut()) => {
             return match upgraded.take() {
                 Some(call) if result.is_ok() => {
                     let serving = exchange_messages(&ending, call, &socket, stop);
@@ -513,7 +513,7 @@ where
         }
         () = wait_for_stop(stop.clone()) => connection.as_mut().graceful_shutdown(),
     }
-    let rest = gather_writes::turns(&socket, connection);
+    let rest = gather_writes::run_buffered(&socket, connection);
     match tokio::time::timeout(drain_timeout(&ending, is_peers), rest).await {
         Ok(result) => result,
         Err(_) => Ok(()),
@@ -546,7 +546,7 @@ where
     };
     let serving = pin!(call.serve(socket.handle()));
     tokio::select! {
-        result = gather_writes::turns::<_, _, io::Error>(socket, serving) => Ok(result?),
+        result = gather_writes::run_buffered::<_, _, io::Error>(socket, serving) => Ok(result?),
         () = late => Ok(()),
     }
 }

@@ -56,10 +56,10 @@ impl Lookups {
         let failed = |reason: &dyn std::fmt::Display| {
             format!("cannot look up the names of the client: {reason}")
         };
-        let place = Place::new(&self.addresses, remote);
-        let one = Arc::clone(&place.one).acquire_owned().await.map_err(|error| failed(&error))?;
+        let entry = AddressEntry::new(&self.addresses, remote);
+        let one = Arc::clone(&entry.one).acquire_owned().await.map_err(|error| failed(&error))?;
         let turn = Arc::clone(&self.turns).acquire_owned().await;
-        let held = Held { _turn: turn.map_err(|error| failed(&error))?, _one: one, _place: place };
+        let held = Held { _turn: turn.map_err(|error| failed(&error))?, _one: one, _entry: entry };
         let (sender, receiver) = oneshot::channel();
         let thread = std::thread::Builder::new().name("names".to_owned());
         let look = move || {
@@ -77,17 +77,17 @@ impl Lookups {
 struct Held {
     _turn: OwnedSemaphorePermit,
     _one: OwnedSemaphorePermit,
-    _place: Place,
+    _entry: AddressEntry,
 }
 
 /// Keeps the semaphore of an address in the table.
-struct Place {
+struct AddressEntry {
     remote: IpAddr,
     one: Arc<Semaphore>,
     addresses: Addresses,
 }
 
-impl Place {
+impl AddressEntry {
     fn new(addresses: &Addresses, remote: IpAddr) -> Self {
         let mut known = addresses.lock();
         let one = known.entry(remote).or_insert_with(|| Arc::new(Semaphore::new(1)));
@@ -95,7 +95,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for AddressEntry {
     fn drop(&mut self) {
         let mut known = self.addresses.lock();
         // Only this value and the table have the semaphore, so no other look-up waits.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use etched_api::http::PortKind;
 use etched_api::state::Api;
-use etched_authentication::Tokens;
+use etched_authentication::TokenProvider;
 use etched_datadir::error::StartError;
 use etched_member::bootstrap::initial_cluster::InitialCluster;
 use etched_member::bootstrap::open_storage::open_storage;
@@ -65,7 +65,7 @@ pub(crate) struct Running {
     stop_peers: watch::Sender<bool>,
     catch_up: JoinHandle<()>,
     flusher: JoinHandle<()>,
-    engine: JoinHandle<()>,
+    raft_thread: JoinHandle<()>,
     /// None unless requests are traced.
     spans: Option<SpanSender>,
     addresses: Vec<String>,
@@ -279,7 +279,7 @@ pub(crate) fn start_on<D: Disk>(
         listen::bind_all(&config, &sides, &rooms, ports)?
     };
     let threads = network_threads(&config);
-    let tokens = Tokens::new(&config.auth).map_err(StartError::AuthToken)?;
+    let tokens = TokenProvider::new(&config.auth).map_err(StartError::AuthToken)?;
     let (storage, etcds) = open_storage(&config, &disk, &Storage::open, received)?;
     limits::defragment(&config, &storage.storage)?;
     // As in etcd, a new member has no data to check.
@@ -312,10 +312,10 @@ pub(crate) fn start_on<D: Disk>(
     let remotes = begins.map(|begins| begins.remotes).unwrap_or_default();
     etched_member::peers::connect(&shared, &remotes, peers.handle().clone())?;
     let flusher = spawn_flusher(&mut booted, &failed_sender);
-    booted.engine.start()?;
-    let MemberParts { engine, catch_up, .. } = booted;
+    booted.raft_thread.start()?;
+    let MemberParts { raft_thread, catch_up, .. } = booted;
     let catch_up = spawn_catch_up(catch_up, Arc::clone(&shared), failed_sender.clone());
-    let engine = spawn_engine(engine, failed_sender);
+    let raft_thread = spawn_engine(raft_thread, failed_sender);
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
     let addresses = bound.iter().map(address).collect();
@@ -335,7 +335,7 @@ pub(crate) fn start_on<D: Disk>(
         stop_peers,
         catch_up,
         flusher,
-        engine,
+        raft_thread,
         spans,
         addresses,
     })
@@ -369,7 +369,7 @@ impl Running {
         self.shared.flush.stop();
         join(self.flusher);
         self.shared.inbox.push(Event::Stop);
-        join(self.engine);
+        join(self.raft_thread);
         if let Some(transport) = self.shared.transport.get() {
             transport.stop();
         }
@@ -452,11 +452,11 @@ fn spawn_flusher<D: Disk>(
 }
 
 fn spawn_engine<D: Disk>(
-    engine: etched_member::raft::Engine<D>,
+    raft_thread: etched_member::raft::RaftThread<D>,
     failed: watch::Sender<Option<String>>,
 ) -> JoinHandle<()> {
     spawn("raft", move || {
-        if let Err(error) = engine.run() {
+        if let Err(error) = raft_thread.run() {
             let _ = failed.send(Some(error.to_string()));
         }
     })

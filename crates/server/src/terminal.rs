@@ -1,4 +1,5 @@
-//! Asks the system about a terminal. The command has no other direct system calls.
+//! Asks the system whether a terminal has a window. The function is here because the crate `etched` makes no system
+//! calls itself.
 
 use std::os::fd::AsFd;
 

@@ -4,7 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etched_storage::{Boot, Medium, Options, ReplacedFile, Result, Room, Storage, StorageBackend};
+use etched_storage::{
+    Boot, DiskSpace, Medium, Options, ReplacedFile, Result, Storage, StorageBackend,
+};
 use etched_wal::disk::{Disk as _, DiskFile as _, Open};
 
 use crate::{SimDisk, SimFile};
@@ -91,12 +93,12 @@ impl Medium for SimMedium {
         self.sync_folder()
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn room(&self) -> io::Result<DiskSpace> {
         let (available, taken) = match self.disk.left_for_store() {
             None => (1 << 40, 1 << 30),
             Some(left) => (left, self.disk.open(&self.main, Open::Write)?.size()?),
         };
-        Ok(Room { available, taken, total: 1 << 40 })
+        Ok(DiskSpace { available, taken, total: 1 << 40 })
     }
 }
 

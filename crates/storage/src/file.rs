@@ -19,7 +19,7 @@ use crate::{
     error::{Error, Result},
     guard::Guard,
     medium::Medium,
-    pages::{Pages, as_writer},
+    pages::{CheckedPages, as_writer},
     types::{Durability, FORMAT_VERSION, Options, Table},
 };
 
@@ -107,7 +107,7 @@ impl OpenFile {
 
     fn on(backend: Box<dyn StorageBackend>, guard: &Arc<Guard>, options: &Options) -> Result<Self> {
         let writes_stopped = Arc::<AtomicBool>::default();
-        let backend = Pages::new(backend, Arc::clone(&writes_stopped), options);
+        let backend = CheckedPages::new(backend, Arc::clone(&writes_stopped), options);
         let db = Database::builder()
             .set_cache_size(options.cache_bytes)
             .create_with_backend(backend)

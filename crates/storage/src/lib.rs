@@ -1,4 +1,4 @@
-//! The redb file behind the log.
+//! Stores the applied state in a redb file. This is what etcd calls its backend.
 //!
 //! The log makes writes durable. This file is filled later, so that the log can be shortened and a start does not
 //! replay all of it.
@@ -56,12 +56,13 @@ mod view;
 
 pub use error::{Error, Result};
 pub use guard::panic_line;
-pub use medium::{Medium, ReplacedFile, Room};
+pub use medium::{DiskSpace, Medium, ReplacedFile};
 /// An open file of a [`Medium`]. This is redb's own trait.
 pub use redb::StorageBackend;
 pub use retired::Retired;
 pub use storage::{Defragmentation, Storage, record_bytes};
 pub use types::{
-    Applied, Boot, Commit, Counts, Durability, FORMAT_VERSION, Margin, Options, Sizes, Sums, Table,
+    Applied, BlockChecksums, Boot, Commit, Counts, Durability, FORMAT_VERSION, Margin, Options,
+    Sizes, Table,
 };
 pub use view::View;

@@ -44,7 +44,7 @@ pub(crate) use locks_of;
 
 /// The space of a medium, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskSpace {
     /// Free for new data.
     pub available: u64,
     /// Used by the main file.
@@ -151,7 +151,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// The operating system's.
-    fn room(&self) -> io::Result<Room>;
+    fn room(&self) -> io::Result<DiskSpace>;
 }
 
 /// A file in the real file system. The copy is next to it, as `<name>.new`.
@@ -247,11 +247,11 @@ impl Medium for FileMedium {
         self.sync_folder()
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn room(&self) -> io::Result<DiskSpace> {
         let disk = rustix::fs::statvfs(self.folder())?;
         let taken =
             if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
-        Ok(Room {
+        Ok(DiskSpace {
             available: disk.f_bavail * disk.f_frsize,
             taken,
             total: disk.f_blocks * disk.f_frsize,

@@ -3,7 +3,7 @@
 //! The CRC of a record proves its contents, but not that no record is missing: a flipped byte in a page's header can
 //! hide rows. So every block of 4096 bytes is summed when it is written, or when it is read for the first time, and
 //! verified at each later read from the medium. What was damaged before the first read is found by the full scan at the
-//! start, which counts, or by the [`Sums`](crate::Sums) of the writer. This costs 4 bytes of memory for each block and
+//! start, which counts, or by the [`BlockChecksums`](crate::Sums) of the writer. This costs 4 bytes of memory for each block and
 //! about 0.2 us for each read.
 //!
 //! This module also syncs written data in small pieces. Otherwise a checkpoint or the end of a defragmentation would
@@ -51,7 +51,7 @@ pub(crate) fn as_writer<T>(write: impl FnOnce() -> T) -> T {
 
 /// The backend that redb gets. It adds the checksums to that of a medium.
 #[derive(Debug)]
-pub(crate) struct Pages {
+pub(crate) struct CheckedPages {
     inner: Box<dyn StorageBackend>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     writes_stopped: Arc<AtomicBool>,
@@ -63,7 +63,7 @@ pub(crate) struct Pages {
     unsynced_max: usize,
 }
 
-impl Pages {
+impl CheckedPages {
     /// After `writes_stopped` is set, nothing is written any more. redb makes buffered commits durable when it is
     /// dropped, but only a checkpoint may do that, because the log must have its HardState first.
     pub(crate) fn new(
@@ -149,7 +149,7 @@ fn whole_blocks(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])>
     (first..).zip(blocks).filter(|(block, _)| *block >= HEADER_BLOCKS)
 }
 
-impl StorageBackend for Pages {
+impl StorageBackend for CheckedPages {
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }
@@ -241,21 +241,22 @@ mod tests {
     }
 
     /// Pages that are synced at every piece, of which sync number `fails` fails, and how often that was tried.
-    fn counting(fails: usize) -> (Pages, Arc<AtomicUsize>) {
+    fn counting(fails: usize) -> (CheckedPages, Arc<AtomicUsize>) {
         let syncs = Arc::<AtomicUsize>::default();
         let medium = Counting(InMemoryBackend::new(), Arc::clone(&syncs), fails);
-        let pages = Pages::new(Box::new(medium), Default::default(), &options());
+        let pages = CheckedPages::new(Box::new(medium), Default::default(), &options());
         pages.set_len(4 * PIECE as u64).unwrap();
         (pages, syncs)
     }
 
-    fn write_pieces(pages: &Pages, pieces: usize) -> io::Result<()> {
+    fn write_pieces(pages: &CheckedPages, pieces: usize) -> io::Result<()> {
         let mut blocks = 0..(pieces * PIECE / BLOCK) as u64;
         blocks.try_for_each(|block| pages.write(block * BLOCK as u64, &[1; BLOCK]))
     }
 
-    fn pages() -> Pages {
-        let pages = Pages::new(Box::new(InMemoryBackend::new()), Default::default(), &options());
+    fn pages() -> CheckedPages {
+        let pages =
+            CheckedPages::new(Box::new(InMemoryBackend::new()), Default::default(), &options());
         pages.set_len(4 * BLOCK as u64).unwrap();
         pages
     }

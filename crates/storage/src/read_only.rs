@@ -21,7 +21,7 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
-use crate::medium::{FileMedium, Medium, Room, locks_of};
+use crate::medium::{DiskSpace, FileMedium, Medium, locks_of};
 
 const BLOCK: u64 = 4096;
 
@@ -88,7 +88,7 @@ impl Medium for ReadOnlyMedium {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn room(&self) -> io::Result<DiskSpace> {
         self.files.room()
     }
 }
@@ -332,7 +332,7 @@ mod tests {
             self.0.install_copy()
         }
 
-        fn room(&self) -> io::Result<Room> {
+        fn room(&self) -> io::Result<DiskSpace> {
             self.0.room()
         }
     }

@@ -174,7 +174,7 @@ pub struct Sizes {
 /// The checksums of a file's blocks. If the file is opened again with them, a block that was damaged since is found
 /// when it is read.
 #[derive(Debug, Clone, Default)]
-pub struct Sums(pub(crate) Arc<RwLock<Vec<AtomicU32>>>);
+pub struct BlockChecksums(pub(crate) Arc<RwLock<Vec<AtomicU32>>>);
 
 /// Options for opening a file.
 #[derive(Debug, Clone)]
@@ -192,7 +192,7 @@ pub struct Options {
     /// time. For filling a file that nobody uses yet. Default false.
     pub write_behind: bool,
     /// The known checksums of this file. Default none: the first read of each page counts as correct.
-    pub sums: Option<Sums>,
+    pub sums: Option<BlockChecksums>,
 }
 
 impl Default for Options {

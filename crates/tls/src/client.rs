@@ -19,10 +19,10 @@ use rustls::{
     SignatureScheme, SupportedProtocolVersion,
 };
 
+use crate::reloadable::Reloadable;
 use crate::roots::Roots;
 use crate::server::{Pair, load_pair};
 use crate::verifier::Allowed;
-use crate::watched::Watched;
 use crate::x509_v1::{self, ConvertedCertificate};
 use crate::{Error, Identity, TlsInfo, suites};
 
@@ -52,8 +52,8 @@ pub struct Client {
 
 /// What the files say now.
 struct Current {
-    pair: Option<Watched<Pair>>,
-    roots: Option<Watched<Arc<Roots>>>,
+    pair: Option<Reloadable<Pair>>,
+    roots: Option<Reloadable<Arc<Roots>>>,
     config: Arc<ClientConfig>,
 }
 
@@ -84,14 +84,14 @@ impl Client {
         let versions = suites::versions(info);
         let pair = match own {
             Some((cert, key)) => {
-                Some(Watched::new(&[cert, key], || load_pair(cert, key, &provider))?)
+                Some(Reloadable::new(&[cert, key], || load_pair(cert, key, &provider))?)
             }
             None => None,
         };
         let roots = match &trusted {
-            Some(path) => Some(Watched::new(&[path], || Roots::load(path).map(Arc::new))?),
+            Some(path) => Some(Reloadable::new(&[path], || Roots::load(path).map(Arc::new))?),
             None if takes_all => None,
-            None => Some(Watched::starting_with(Arc::default(), &[])),
+            None => Some(Reloadable::starting_with(Arc::default(), &[])),
         };
         let allowed = Allowed::new(info);
         let config = build(&provider, &versions, pair.as_ref(), roots.as_ref(), (&allowed, None))?;
@@ -144,8 +144,8 @@ impl Client {
 fn build(
     provider: &Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
-    pair: Option<&Watched<Pair>>,
-    roots: Option<&Watched<Arc<Roots>>>,
+    pair: Option<&Reloadable<Pair>>,
+    roots: Option<&Reloadable<Arc<Roots>>>,
     (allowed, server_name): (&Allowed, Option<ServerName<'static>>),
 ) -> Result<Arc<ClientConfig>, Error> {
     let roots = roots.map(|roots| Arc::clone(roots.value()));

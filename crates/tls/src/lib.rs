@@ -23,6 +23,7 @@ mod go_errors;
 mod hello;
 mod identity;
 mod info;
+mod reloadable;
 mod remote;
 mod revoked;
 mod roots;
@@ -30,7 +31,6 @@ mod self_signed;
 mod server;
 mod suites;
 mod verifier;
-mod watched;
 mod x509_v1;
 
 #[cfg(test)]

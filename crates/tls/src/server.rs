@@ -10,10 +10,10 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::reloadable::Reloadable;
 use crate::revoked::Revoked;
 use crate::roots::Roots;
 use crate::verifier::{Allowed, Revocation, Verifier};
-use crate::watched::Watched;
 use crate::{Error, Hello, TlsInfo, files, go_errors, hello, suites, verifier};
 
 /// One side's certificate and rules.
@@ -27,9 +27,9 @@ pub struct Server {
 
 /// What the files say now.
 struct Current {
-    pair: Watched<Pair>,
-    roots: Option<Watched<Arc<Roots>>>,
-    revoked: Option<Watched<Option<Arc<Revoked>>>>,
+    pair: Reloadable<Pair>,
+    roots: Option<Reloadable<Arc<Roots>>>,
+    revoked: Option<Reloadable<Option<Arc<Revoked>>>>,
     config: Arc<ServerConfig>,
 }
 
@@ -71,9 +71,9 @@ impl Server {
             );
         }
         let versions = suites::versions(&info);
-        let pair = Watched::new(&[cert, key], || load_own(cert, key, &provider))?;
+        let pair = Reloadable::new(&[cert, key], || load_own(cert, key, &provider))?;
         let roots = match &info.trusted_ca_file {
-            Some(path) => Some(Watched::new(&[path], || Roots::load(path).map(Arc::new))?),
+            Some(path) => Some(Reloadable::new(&[path], || Roots::load(path).map(Arc::new))?),
             None => None,
         };
         let revoked = info.crl_file.as_deref().map(first_list);
@@ -157,10 +157,10 @@ fn load_own(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<Pair, 
 }
 
 /// A list that cannot be read at the start does not keep the server from starting.
-fn first_list(path: &Path) -> Watched<Option<Arc<Revoked>>> {
-    Watched::new(&[path], || load_list(path)).unwrap_or_else(|error| {
+fn first_list(path: &Path) -> Reloadable<Option<Arc<Revoked>>> {
+    Reloadable::new(&[path], || load_list(path)).unwrap_or_else(|error| {
         tracing::error!(%error, "no CRL: every client certificate is refused until it is there");
-        Watched::starting_with(None, &[path])
+        Reloadable::starting_with(None, &[path])
     })
 }
 
@@ -168,8 +168,11 @@ fn load_list(path: &Path) -> Result<Option<Arc<Revoked>>, Error> {
     Ok(Some(Arc::new(Revoked::load(path)?)))
 }
 
-type Parts<'a> =
-    (&'a Watched<Pair>, Option<&'a Watched<Arc<Roots>>>, Option<&'a Watched<Option<Arc<Revoked>>>>);
+type Parts<'a> = (
+    &'a Reloadable<Pair>,
+    Option<&'a Reloadable<Arc<Roots>>>,
+    Option<&'a Reloadable<Option<Arc<Revoked>>>>,
+);
 
 fn build(
     info: &TlsInfo,
@@ -183,7 +186,7 @@ fn build(
     let verifier: Arc<dyn rustls::server::danger::ClientCertVerifier> = if info.asks_clients() {
         Arc::new(Verifier {
             roots: roots.map(|roots| Arc::clone(roots.value())).unwrap_or_default(),
-            revocation: match revoked.map(Watched::value) {
+            revocation: match revoked.map(Reloadable::value) {
                 None => Revocation::Unchecked,
                 Some(None) => Revocation::Unknown,
                 Some(Some(list)) => Revocation::Listed(Arc::clone(list)),

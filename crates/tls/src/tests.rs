@@ -87,13 +87,13 @@ pub(crate) fn revocation_list(issuer: &Issuer<'_, &KeyPair>, serials: &[u64]) ->
 }
 
 /// Files of a server, its CA, and the CA of its clients.
-struct Room {
+struct CertificateFolder {
     folder: tempfile::TempDir,
     server_ca: Made,
     client_ca: Made,
 }
 
-impl Room {
+impl CertificateFolder {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let room = Self {
@@ -204,7 +204,7 @@ fn with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateP
 
 #[test]
 fn a_client_shows_a_certificate_of_the_ca_or_is_refused() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let server = room.server();
     let known = room.client_ca.signs(params("alice"));
     let connection = room.connect(&server, &[&known]).unwrap();
@@ -216,7 +216,7 @@ fn a_client_shows_a_certificate_of_the_ca_or_is_refused() {
 
 #[test]
 fn without_a_ca_nobody_is_asked() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..room.info() };
     let connection = room.connect(&Server::new(info).unwrap(), &[]).unwrap();
     assert!(connection.peer_certificates().is_none());
@@ -224,7 +224,7 @@ fn without_a_ca_nobody_is_asked() {
 
 #[test]
 fn certificates_asked_for_without_a_ca_are_all_refused() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let info = TlsInfo { trusted_ca_file: None, ..room.info() };
     let known = room.client_ca.signs(params("alice"));
     assert!(!room.takes(&Server::new(info).unwrap(), &[&known]));
@@ -232,7 +232,7 @@ fn certificates_asked_for_without_a_ca_are_all_refused() {
 
 #[test]
 fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let takes = |usages: &[Eku]| {
         room.takes_leaf(with("a", |params| params.extended_key_usages = usages.to_vec()))
     };
@@ -246,7 +246,7 @@ fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
 
 #[test]
 fn a_certificate_counts_within_its_time_only() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let now = OffsetDateTime::now_utc();
     let takes = |from, to| {
         room.takes_leaf(with("a", |params| {
@@ -260,7 +260,7 @@ fn a_certificate_counts_within_its_time_only() {
 
 #[test]
 fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let server = room.server();
     let middle = room.client_ca.signs(authority("middle"));
     let leaf = middle.signs(params("a"));
@@ -280,7 +280,7 @@ fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
 
 #[test]
 fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let takes_under = |change: fn(&mut CertificateParams)| {
         let mut params = authority("root");
         change(&mut params);
@@ -300,7 +300,7 @@ fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
 
 #[test]
 fn a_root_says_how_many_issuers_may_stand_below_it() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let server = |roots: &[&Made]| {
         room.write("ca.pem", roots.iter().map(|root| root.pem.as_str()).collect::<String>());
         room.server()
@@ -332,7 +332,7 @@ fn a_root_says_how_many_issuers_may_stand_below_it() {
 
 #[test]
 fn a_certificate_in_the_ca_file_itself_is_trusted() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let takes = |params: CertificateParams| {
         let own = root(params);
         room.write("ca.pem", &own.pem);
@@ -349,7 +349,7 @@ fn a_certificate_in_the_ca_file_itself_is_trusted() {
 
 #[test]
 fn only_allowed_names_come_in() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let (alice, bob) = (room.client_ca.signs(params("alice")), room.client_ca.signs(params("bob")));
     let info = TlsInfo { allowed_cn: vec!["carol".into(), "alice".into()], ..room.info() };
     let server = Server::new(info).unwrap();
@@ -364,7 +364,7 @@ fn only_allowed_names_come_in() {
 
 #[test]
 fn a_server_is_held_to_the_allowed_names_too() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..room.info() };
     let server = Server::new(info).unwrap();
     room.write("servers.pem", &room.server_ca.pem);
@@ -380,7 +380,7 @@ fn a_server_is_held_to_the_allowed_names_too() {
 
 #[test]
 fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let numbered = |serial: u64| {
         let number = SerialNumber::from(serial);
         room.client_ca.signs(with("a", |params| params.serial_number = Some(number)))
@@ -403,7 +403,7 @@ fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
 
 #[test]
 fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let server = room.server();
     let client = room.client_ca.signs(params("a"));
     let other = root(authority("other"));
@@ -421,7 +421,7 @@ fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
 
 #[test]
 fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let refused = |info: TlsInfo| Server::new(info).unwrap_err().to_string();
     let cert = room.path("cert.pem");
     assert_eq!(
@@ -448,7 +448,7 @@ fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
 
 #[test]
 fn no_error_tells_what_is_in_a_key() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let secret = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
     room.write("key.pem", secret);
     let told = Server::new(room.info()).unwrap_err();

@@ -112,7 +112,7 @@ impl Transport {
     pub async fn serve(&self, remote: &str, request: Request<Incoming>) -> Response<Body> {
         let answer = match request.uri().path() {
             "/raft" => self.take_message(remote, request).await,
-            snapshot::PATH | snapshot::ROWS_PATH => self.take_snapshot(remote, request).await,
+            snapshot::PATH | snapshot::ROWS_PATH => self.receive_snapshot(remote, request).await,
             probe::PATH => Ok(probed()),
             "/raft/stream" => Ok(to_streams(request.method())),
             path if path.starts_with(STREAMS) => self.open_stream(&request),
@@ -170,7 +170,7 @@ impl Transport {
         Some((whole.freeze(), share))
     }
 
-    async fn take_snapshot(&self, remote: &str, request: Request<Incoming>) -> Answer {
+    async fn receive_snapshot(&self, remote: &str, request: Request<Incoming>) -> Answer {
         let began = Instant::now();
         self.check(&request, Method::POST)
             .inspect_err(|_| self.metrics().unknown_snapshots.add(1))?;
@@ -190,7 +190,7 @@ impl Transport {
             let reason = "wrong raft message type";
             return Err(self.refuse_snapshot(from, StatusCode::BAD_REQUEST, reason));
         }
-        let _receiving = metrics.snapshot_receive.inflight.one_more();
+        let _receiving = metrics.snapshot_receive.inflight.count_while_held();
         let said = |what: &str| {
             tracing::info!(
                 "local-member-id" = %Hex(self.local.config.id),

@@ -1,4 +1,4 @@
-//! This member, as its connections to all peers need to know it.
+//! The settings, the metrics and the handle of raft that the connections to all peers share.
 
 use std::fmt;
 use std::sync::Arc;

@@ -155,7 +155,7 @@ impl Gauge {
     }
 
     /// One more until the answer is dropped.
-    pub(crate) fn one_more(&self) -> impl Drop + use<'_> {
+    pub(crate) fn count_while_held(&self) -> impl Drop + use<'_> {
         let _ = self.0.compare_exchange(NEVER, 0, Ordering::Relaxed, Ordering::Relaxed);
         self.0.fetch_add(1, Ordering::Relaxed);
         OneMore(self)
@@ -259,7 +259,7 @@ mod tests {
     fn a_gauge_is_there_from_its_first_value_on() {
         let gauge = Gauge::default();
         assert_eq!(gauge.value(), None);
-        let one = gauge.one_more();
+        let one = gauge.count_while_held();
         assert_eq!(gauge.value(), Some(1));
         drop(one);
         assert_eq!(gauge.value(), Some(0));

@@ -1,4 +1,4 @@
-//! Sends a database to a member that has fallen behind: one POST with a message and the bytes of the database.
+//! Sends and receives snapshots. A snapshot is one POST with a raft message and the bytes of the database.
 
 use std::io;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ async fn send_now(link: &Link, message: &Message, source: SnapshotSource) -> boo
         bytes = total,
         "sending database snapshot"
     );
-    let sending = link.metrics.snapshot_send.inflight.one_more();
+    let sending = link.metrics.snapshot_send.inflight.count_while_held();
     let bytes = Arc::new(AtomicU64::new(0));
     let sent = post(link, &url, message, source, &bytes).await;
     drop(sending);

@@ -1,4 +1,4 @@
-//! etcd's write-ahead log: records, segments, repair, over a disk seam.
+//! Reads, writes and repairs etcd's write-ahead log. All access to files goes through the trait [`disk::Disk`].
 //!
 //! ```text
 //! Wal::save(state, entries) ──> record ──> segment file ──> fdatasync
@@ -40,5 +40,5 @@ pub use error::{Damage, Error};
 pub use open::{make_durable, read, read_to_damage, valid_snapshots, valid_snapshots_to_damage};
 pub use options::{Options, SEGMENT_BYTES};
 pub use segment::exists;
-pub use types::{Contents, Entry, EntryKind, HardState, Repair, SnapshotMark, Times};
+pub use types::{Contents, Entry, EntryKind, HardState, IoTimes, Repair, SnapshotMark};
 pub use wal::Wal;

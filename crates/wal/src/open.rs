@@ -17,7 +17,7 @@ use crate::create;
 use crate::disk::{self, Disk, DiskFile, Open, open_to_read};
 use crate::options::Options;
 use crate::segment::{self, Name, Reader, Record, Segment, Step};
-use crate::tail::{self, Rest};
+use crate::tail::{self, Tail};
 use crate::{Contents, Damage, Entry, EntryKind, Error, HardState, Repair, SnapshotMark};
 
 /// The segments are listed at most this often, because one of them may be removed after a listing.
@@ -415,12 +415,12 @@ impl<'a> Replay<'a> {
             return Ok(end);
         }
         match tail::rest(file, end.offset).map_err(failed)? {
-            Rest::Synced { later } => {
+            Tail::Synced { later } => {
                 let first = Box::new(stop.unwrap_or(Damage::Zeros));
                 return Err(damaged(end.offset, Damage::BeforeSynced { first, later }));
             }
-            Rest::Zeros => {}
-            Rest::Unsynced => end.dirty = true,
+            Tail::Zeros => {}
+            Tail::Unsynced => end.dirty = true,
         }
         if stop.is_some() && self.torn_end == TornEnd::Repaired {
             self.contents.repair = Some(repair(disk, path, file, end.offset)?);

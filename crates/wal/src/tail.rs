@@ -23,7 +23,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// What lies behind the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rest {
+pub(crate) enum Tail {
     /// Nothing.
     Zeros,
     /// Something that may never have been synced.
@@ -36,14 +36,14 @@ pub(crate) enum Rest {
 }
 
 /// Looks at the file from `end` on.
-pub(crate) fn rest(file: &impl DiskFile, end: u64) -> io::Result<Rest> {
+pub(crate) fn rest(file: &impl DiskFile, end: u64) -> io::Result<Tail> {
     let bytes = read_rest(file, end)?;
     if bytes.is_empty() {
-        return Ok(Rest::Zeros);
+        return Ok(Tail::Zeros);
     }
     let write = write_at_break(&bytes, file.size()? - end);
-    let later = synced_record(&bytes, write).map(|at| Rest::Synced { later: end + at as u64 });
-    Ok(later.unwrap_or(Rest::Unsynced))
+    let later = synced_record(&bytes, write).map(|at| Tail::Synced { later: end + at as u64 });
+    Ok(later.unwrap_or(Tail::Unsynced))
 }
 
 /// The file from `end` to the last chunk with anything in it.

@@ -56,14 +56,14 @@ const TIMES_MAX: usize = 1024;
 
 /// How long each write and each sync of the log took, in their order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Times {
+pub struct IoTimes {
     /// Handing bytes to the system.
     pub writes: Vec<Duration>,
     /// Waiting until bytes, or a name, are on the disk.
     pub syncs: Vec<Duration>,
 }
 
-impl Times {
+impl IoTimes {
     /// Does something and notes how long it took, unless it failed: then nothing follows that could be slow.
     pub(crate) fn note<T>(
         times: &mut Vec<Duration>,

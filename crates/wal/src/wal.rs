@@ -1,4 +1,4 @@
-//! The log as its one writer sees it.
+//! [`Wal`] appends records, syncs them, and starts new segments. A log has one writer.
 //!
 //! ```text
 //! save ──> frames in one buffer ──> one write ──> fdatasync if needed ──> at segment_bytes: cut
@@ -22,7 +22,7 @@ use crate::open::{self, Opened};
 use crate::options::Options;
 use crate::record::Encoder;
 use crate::segment::{Name, Segment, exists};
-use crate::{Contents, Entry, EntryKind, Error, HardState, SnapshotMark, Times};
+use crate::{Contents, Entry, EntryKind, Error, HardState, IoTimes, SnapshotMark};
 
 /// States that need no sync are kept in memory up to this length.
 const UNSYNCED_BYTES_MAX: usize = 64 << 10;
@@ -60,7 +60,7 @@ pub struct Wal<D: Disk = RealDisk> {
     marks: Vec<u64>,
     last_index: u64,
     appended_bytes: u64,
-    times: Times,
+    times: IoTimes,
     next: NextSegment<D::File>,
     removal: Removal,
     /// What the last call of [`Self::release_to`] was given.
@@ -109,7 +109,7 @@ impl<D: Disk> Wal<D> {
             durable_commit: 0,
             marks: vec![0],
             last_index: 0,
-            times: Times::default(),
+            times: IoTimes::default(),
             next: NextSegment::Missing,
             removal: Removal::default(),
             released: 0,
@@ -152,7 +152,7 @@ impl<D: Disk> Wal<D> {
             durable_commit: contents.hard_state.commit,
             marks: contents.snapshots.iter().map(|mark| mark.index).collect(),
             last_index,
-            times: Times::default(),
+            times: IoTimes::default(),
             next: NextSegment::Missing,
             removal: Removal::default(),
             released: 0,
@@ -319,7 +319,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Replaces the contents of `times` by the durations of all writes and syncs since the last call, up to a limit.
-    pub fn take_times(&mut self, times: &mut Times) {
+    pub fn take_times(&mut self, times: &mut IoTimes) {
         times.writes.clear();
         times.syncs.clear();
         std::mem::swap(times, &mut self.times);
@@ -422,7 +422,7 @@ impl<D: Disk> Wal<D> {
         assert!(self.synced <= self.end, "a write would replace synced bytes");
         let (path, file) = tail_of(&self.segments);
         let bytes = &self.encoder.buf;
-        let written = Times::note(&mut self.times.writes, || file.write_at(self.end, bytes));
+        let written = IoTimes::note(&mut self.times.writes, || file.write_at(self.end, bytes));
         written.map_err(|error| Error::io("write", path, error))?;
         let bytes = self.encoder.buf.len() as u64;
         self.end += bytes;
@@ -437,7 +437,7 @@ impl<D: Disk> Wal<D> {
         if self.options.sync {
             let (path, file) = tail_of(&self.segments);
             hit(Failpoint::WalBeforeSync);
-            let synced = Times::note(&mut self.times.syncs, || file.sync_data());
+            let synced = IoTimes::note(&mut self.times.syncs, || file.sync_data());
             synced.map_err(|error| Error::io("sync", path, error))?;
             hit(Failpoint::WalAfterSync);
         }
@@ -466,16 +466,16 @@ impl<D: Disk> Wal<D> {
             self.encoder.state(&self.state);
         }
         let (head, times) = (&self.encoder.buf, &mut self.times);
-        let written = Times::note(&mut times.writes, || next.write_at(0, head));
+        let written = IoTimes::note(&mut times.writes, || next.write_at(0, head));
         written.map_err(|error| Error::io("write", &from, error))?;
         if self.options.sync {
-            let synced = Times::note(&mut times.syncs, || next.sync_data());
+            let synced = IoTimes::note(&mut times.syncs, || next.sync_data());
             synced.map_err(|error| Error::io("sync", &from, error))?;
         }
         let renamed = self.disk.rename(&from, &path);
         renamed.map_err(|error| Error::io("rename", &from, error))?;
         if self.options.sync {
-            let synced = Times::note(&mut times.syncs, || self.disk.sync_dir(&self.dir));
+            let synced = IoTimes::note(&mut times.syncs, || self.disk.sync_dir(&self.dir));
             synced.map_err(|error| Error::io("sync", &self.dir, error))?;
         }
         self.end = head.len() as u64;

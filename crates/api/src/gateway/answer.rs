@@ -12,7 +12,7 @@ use http_body::Body as _;
 use tonic::Status;
 
 use super::error;
-use crate::grpc::{Body, PREFIX, Source};
+use crate::grpc::{Body, ChunkSource, PREFIX};
 
 /// Converts the answer of a unary method.
 ///
@@ -140,7 +140,7 @@ struct Pieces {
     left: usize,
 }
 
-impl Source for Pieces {
+impl ChunkSource for Pieces {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -222,7 +222,7 @@ struct PrefixedLines {
     lines: Option<Lines>,
 }
 
-impl Source for PrefixedLines {
+impl ChunkSource for PrefixedLines {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -258,7 +258,7 @@ mod tests {
     /// An answer with these chunks.
     struct Given(VecDeque<Chunk>);
 
-    impl Source for Given {
+    impl ChunkSource for Given {
         fn poll_chunk(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Chunk>> {
             Poll::Ready(self.0.pop_front())
         }

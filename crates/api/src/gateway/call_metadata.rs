@@ -239,7 +239,7 @@ mod tests {
 
     struct Nothing;
 
-    impl grpc::Source for Nothing {
+    impl grpc::ChunkSource for Nothing {
         fn poll_chunk(
             self: std::pin::Pin<&mut Self>,
             _: &mut std::task::Context<'_>,

@@ -19,7 +19,7 @@ mod error;
 mod request;
 mod routes;
 
-pub use routes::patience;
+pub use routes::half_close_timeout;
 
 use std::sync::Arc;
 

@@ -10,7 +10,7 @@ use etched_proto::schema::MessageId;
 use http_body::Body as _;
 use tonic::Status;
 
-use crate::grpc::{self, MemoryPermit, PREFIX, Source};
+use crate::grpc::{self, ChunkSource, MemoryPermit, PREFIX};
 use crate::http::request_body::HttpRequestBody;
 use crate::state::Api;
 
@@ -47,7 +47,7 @@ pub(super) async fn one(
     body: HttpRequestBody,
     message: MessageId,
     limits: Limits,
-) -> Result<Pin<Box<dyn Source>>, Status> {
+) -> Result<Pin<Box<dyn ChunkSource>>, Status> {
     let mut texts = Texts::new(body, limits);
     let first = std::future::poll_fn(|cx| texts.poll_next(cx)).await;
     let wire = match first.map(|text| Ok(json::decode(message, &text?)?)) {
@@ -76,7 +76,7 @@ pub(super) fn many(
     body: HttpRequestBody,
     message: MessageId,
     limits: Limits,
-) -> Pin<Box<dyn Source>> {
+) -> Pin<Box<dyn ChunkSource>> {
     Box::pin(Many { texts: Some(Texts::new(body, limits)), message })
 }
 
@@ -90,7 +90,7 @@ fn framed(wire: &[u8]) -> Bytes {
 
 struct Once(Option<Bytes>);
 
-impl Source for Once {
+impl ChunkSource for Once {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -104,7 +104,7 @@ struct Many {
     message: MessageId,
 }
 
-impl Source for Many {
+impl ChunkSource for Many {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

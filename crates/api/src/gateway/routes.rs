@@ -11,7 +11,7 @@ pub(super) fn method_at(path: &str) -> Option<&'static str> {
 }
 
 /// How long the answer of `path` may still take after its client has closed its side and may have left.
-pub fn patience(path: &str) -> Duration {
+pub fn half_close_timeout(path: &str) -> Duration {
     match method_at(path) {
         // These streams never end, but the client should still get the old events.
         Some("etcdserverpb.Watch/Watch" | "v3electionpb.Election/Observe") => HISTORY_TIMEOUT,

@@ -9,7 +9,7 @@ use http_body::{Frame, SizeHint};
 use tonic::Status;
 
 /// The source of the messages of a streaming answer.
-pub trait Source: Send {
+pub trait ChunkSource: Send {
     /// The next framed messages as one chunk. None is the successful end.
     fn poll_chunk(
         self: Pin<&mut Self>,
@@ -33,11 +33,11 @@ pub enum Body {
     /// The trailers of [`Body::Unary`] are due.
     Trailers,
     /// Chunks of plain HTTP. An error ends the answer early.
-    Chunks(Pin<Box<dyn Source>>),
+    Chunks(Pin<Box<dyn ChunkSource>>),
     /// An answer of the transport to another member.
     Raft(Box<etched_transport::Body>),
     /// A stream of messages.
-    Stream(Pin<Box<dyn Source>>),
+    Stream(Pin<Box<dyn ChunkSource>>),
 }
 
 impl Body {

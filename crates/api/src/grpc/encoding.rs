@@ -1,4 +1,4 @@
-//! Statuses and headers of gRPC.
+//! Writes the headers and trailers of gRPC responses. [`Encoding`] names the compression of a call.
 
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};

@@ -11,7 +11,7 @@ use tokio::task::coop::cooperative;
 use tonic::Status;
 
 use super::budget::{self, MemoryPermit};
-use super::{Encoding, GrpcRequestBody, Source};
+use super::{ChunkSource, Encoding, GrpcRequestBody};
 
 /// Bytes before a message.
 pub const PREFIX: usize = 5;
@@ -21,13 +21,13 @@ pub enum Framed {
     /// The whole message.
     Whole(Bytes),
     /// A large message: its first piece, and the source of the others. Boxed, because all other values are smaller.
-    Large(Box<(Bytes, Pin<Box<dyn Source>>)>),
+    Large(Box<(Bytes, Pin<Box<dyn ChunkSource>>)>),
 }
 
 impl Framed {
     /// Makes a message whose first piece, with the prefix, is `first`. `rest` gets the number of missing bytes, and
     /// makes the source of the other pieces.
-    pub fn pieces<S: Source + 'static>(first: Bytes, rest: impl FnOnce(usize) -> S) -> Self {
+    pub fn pieces<S: ChunkSource + 'static>(first: Bytes, rest: impl FnOnce(usize) -> S) -> Self {
         let left = announced(&first) - first.len();
         if left == 0 {
             Self::Whole(first)
@@ -37,7 +37,7 @@ impl Framed {
     }
 
     /// Returns the first piece, and the source of the others.
-    pub fn into_parts(self) -> (Bytes, Option<Pin<Box<dyn Source>>>) {
+    pub fn into_parts(self) -> (Bytes, Option<Pin<Box<dyn ChunkSource>>>) {
         match self {
             Self::Whole(bytes) => (bytes, None),
             Self::Large(large) => (large.0, Some(large.1)),

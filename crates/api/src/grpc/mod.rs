@@ -14,7 +14,7 @@ mod metrics;
 mod request_body;
 mod stream;
 
-pub use body::{Body, Source};
+pub use body::{Body, ChunkSource};
 pub use budget::{MemoryPermit, share};
 use encoding::start_headers;
 pub use encoding::{Encoding, deadline_exceeded, trailers};

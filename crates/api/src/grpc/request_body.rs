@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use tonic::Status;
 
-use super::Source;
+use super::ChunkSource;
 use crate::http2::body::RequestBody;
 
 /// The body of a request.
@@ -14,7 +14,7 @@ pub enum GrpcRequestBody {
     /// From a connection.
     Connection(RequestBody),
     /// Framed messages from the JSON gateway. An error ends the call.
-    Made(Pin<Box<dyn Source>>),
+    Made(Pin<Box<dyn ChunkSource>>),
 }
 
 impl GrpcRequestBody {

@@ -9,17 +9,17 @@ use http::Response;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
-use super::body::{Body, Source};
+use super::body::{Body, ChunkSource};
 use super::encoding::{Encoding, deadline_exceeded, start_headers};
 use super::frame::GzipMessage;
 
 /// A streaming answer with the compression of the request. It ends at `deadline` at the latest.
 pub fn stream(
-    source: impl Source + 'static,
+    source: impl ChunkSource + 'static,
     encoding: Encoding,
     deadline: Option<Instant>,
 ) -> Response<Body> {
-    let mut source: Pin<Box<dyn Source>> = Box::pin(source);
+    let mut source: Pin<Box<dyn ChunkSource>> = Box::pin(source);
     if encoding == Encoding::Gzip {
         source = Box::pin(Gzip(source));
     }
@@ -35,16 +35,16 @@ pub fn stream(
 /// A first chunk, then the others.
 pub(super) struct PrefixedSource {
     first: Option<Bytes>,
-    rest: Pin<Box<dyn Source>>,
+    rest: Pin<Box<dyn ChunkSource>>,
 }
 
 impl PrefixedSource {
-    pub(super) fn new(first: Bytes, rest: Pin<Box<dyn Source>>) -> Self {
+    pub(super) fn new(first: Bytes, rest: Pin<Box<dyn ChunkSource>>) -> Self {
         Self { first: Some(first), rest }
     }
 }
 
-impl Source for PrefixedSource {
+impl ChunkSource for PrefixedSource {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -57,9 +57,9 @@ impl Source for PrefixedSource {
 }
 
 /// Compresses each message.
-struct Gzip(Pin<Box<dyn Source>>);
+struct Gzip(Pin<Box<dyn ChunkSource>>);
 
-impl Source for Gzip {
+impl ChunkSource for Gzip {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -82,11 +82,11 @@ fn gzip_chunk(mut chunk: Bytes) -> Result<Bytes, Status> {
 
 /// Ends the stream at the deadline of the client.
 struct Until {
-    source: Pin<Box<dyn Source>>,
+    source: Pin<Box<dyn ChunkSource>>,
     end: Pin<Box<Sleep>>,
 }
 
-impl Source for Until {
+impl ChunkSource for Until {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
-use crate::grpc::{Body, Source};
+use crate::grpc::{Body, ChunkSource};
 
 /// Time to read the rest of a request after the client has closed its side. The rest is in buffers already.
 const HALF_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ struct State {
     /// Whether the whole request has been read.
     is_whole: bool,
     /// How long the answer may take after the client has closed its side.
-    patience: Duration,
+    half_close_timeout: Duration,
     /// Wakes the reader.
     reader: Option<Waker>,
 }
@@ -44,7 +44,7 @@ impl HalfCloseState {
         let mut state = self.0.lock();
         state.number += 1;
         (state.is_answering, state.is_whole) = (true, false);
-        state.patience = Duration::MAX;
+        state.half_close_timeout = Duration::MAX;
         PendingAnswer { half_close: self.clone(), number: state.number }
     }
 }
@@ -57,8 +57,8 @@ pub struct PendingAnswer {
 
 impl PendingAnswer {
     /// Sets how long the answer may take after the client has closed its side.
-    pub fn limit(&self, patience: Duration) {
-        self.half_close.0.lock().patience = patience;
+    pub fn limit(&self, half_close_timeout: Duration) {
+        self.half_close.0.lock().half_close_timeout = half_close_timeout;
     }
 
     /// Makes a receipt for the body, which reports when the whole request has arrived.
@@ -105,11 +105,11 @@ impl Receipt {
 }
 
 struct Sending {
-    source: Pin<Box<dyn Source>>,
+    source: Pin<Box<dyn ChunkSource>>,
     _answering: PendingAnswer,
 }
 
-impl Source for Sending {
+impl ChunkSource for Sending {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -138,12 +138,13 @@ impl<S> Reader<S> {
             return Poll::Ready(());
         }
         state.reader = Some(cx.waker().clone());
-        let patience = if state.is_whole { state.patience } else { HALF_REQUEST_TIMEOUT };
+        let half_close_timeout =
+            if state.is_whole { state.half_close_timeout } else { HALF_REQUEST_TIMEOUT };
         let (since, timer) = self.end.get_or_insert_with(|| {
             let now = Instant::now();
             (now, Box::pin(tokio::time::sleep_until(now)))
         });
-        let Some(due) = since.checked_add(patience) else { return Poll::Pending };
+        let Some(due) = since.checked_add(half_close_timeout) else { return Poll::Pending };
         if timer.deadline() != due {
             timer.as_mut().reset(due);
         }

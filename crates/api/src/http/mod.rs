@@ -102,7 +102,7 @@ async fn serve_http1(
     answering: PendingAnswer,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
-    answering.limit(patience(request.uri().path()));
+    answering.limit(half_close_timeout(request.uri().path()));
     let is_held_back = request.headers().contains_key(EXPECT);
     let is_long = request.body().size_hint().lower() > request_body::UNREAD_BYTES_MAX as u64;
     let request = request.map(|body| body.awaited(answering.receipt()));
@@ -115,10 +115,10 @@ async fn serve_http1(
 }
 
 /// How long an answer may still take after its client has closed its side.
-fn patience(path: &str) -> Duration {
+fn half_close_timeout(path: &str) -> Duration {
     match path.strip_prefix(pprof::PREFIX) {
         Some("profile") => Duration::ZERO,
-        _ => gateway::patience(path),
+        _ => gateway::half_close_timeout(path),
     }
 }
 

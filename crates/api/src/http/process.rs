@@ -1,12 +1,12 @@
 //! Reads the kernel's data about this process, for `/metrics` and `/debug/vars`.
 
-use etched_metrics::{StateValues, Totals};
+use etched_metrics::{CounterValues, GaugeValues};
 
 /// Clock ticks of `/proc/<pid>/stat` in a second; fixed by the kernel's interface.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Fills in the values of this process. Values that cannot be read stay 0.
-pub(super) fn observe(values: &mut StateValues, totals: &mut Totals) {
+pub(super) fn observe(values: &mut GaugeValues, totals: &mut CounterValues) {
     let stat = read("/proc/self/stat");
     // The name of the command may have spaces, so fields are counted after its closing bracket.
     let fields: Vec<f64> = stat
@@ -29,7 +29,7 @@ pub(super) fn observe(values: &mut StateValues, totals: &mut Totals) {
 
 /// The metrics of a process without a member: name, help, type and value.
 pub fn metrics() -> [(&'static str, &'static str, &'static str, f64); 5] {
-    let (mut values, mut totals) = (StateValues::default(), Totals::default());
+    let (mut values, mut totals) = (GaugeValues::default(), CounterValues::default());
     observe(&mut values, &mut totals);
     [
         (
@@ -66,8 +66,8 @@ fn resident(status: &str) -> f64 {
 pub(super) fn vars() -> String {
     let command: Vec<String> = std::env::args().collect();
     let command = serde_json::to_string(&command).expect("strings always serialize");
-    let mut values = StateValues::default();
-    observe(&mut values, &mut Totals::default());
+    let mut values = GaugeValues::default();
+    observe(&mut values, &mut CounterValues::default());
     format!(
         "{{\n\"cmdline\": {command},\n\"file_descriptor_limit\": {},\n\"memstats\": {{\"Sys\":{}}}\n}}\n",
         values.max_fds, values.resident
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn this_process_has_memory_files_and_a_start() {
-        let (mut values, mut totals) = (StateValues::default(), Totals::default());
+        let (mut values, mut totals) = (GaugeValues::default(), CounterValues::default());
         observe(&mut values, &mut totals);
         assert!(values.resident > 100_000.0);
         assert!(values.open_fds >= 1.0 && values.max_fds >= values.open_fds);

@@ -232,7 +232,7 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::grpc::Source;
+    use crate::grpc::ChunkSource;
 
     fn token_of(fields: &[(&'static str, &'static str)]) -> Option<String> {
         let mut headers = HeaderMap::new();
@@ -259,7 +259,7 @@ mod tests {
     /// An endless answer, and the number of lines that were read.
     struct Endless(Arc<AtomicUsize>);
 
-    impl Source for Endless {
+    impl ChunkSource for Endless {
         fn poll_chunk(
             self: Pin<&mut Self>,
             _: &mut Context<'_>,

@@ -10,7 +10,7 @@ use etched_proto::raw::Wire;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::grpc::{Method, Source, push_frame};
+use crate::grpc::{ChunkSource, Method, push_frame};
 use crate::state::Api;
 
 /// Chunks of one stream that may wait for the connection. With more, the task that makes them waits.
@@ -87,7 +87,7 @@ pub(super) async fn run(
     }
 }
 
-impl Source for Answers {
+impl ChunkSource for Answers {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -178,7 +178,7 @@ impl Call {
         request: PendingRequest,
         result: Result<Framed, Status>,
     ) -> Result<Framed, Status> {
-        if let Some((took, asked)) = request.later_than(self.shared.config.patience()) {
+        if let Some((took, asked)) = request.later_than(self.shared.config.slow_request_time()) {
             let (shared, method, remote) = (&*self.shared, self.method, self.connection.remote);
             SlowRequest { shared, method, remote, asked, took, result: &result }.report();
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::require_leader;
-use crate::grpc::{self, Body, Encoding, Method, Source};
+use crate::grpc::{self, Body, ChunkSource, Encoding, Method};
 use crate::state::Api;
 
 /// Counts the end of a call once. If the call is dropped before its end, the client has cancelled it.
@@ -39,7 +39,7 @@ impl Ending {
     /// Makes the streaming answer of the call. The end of the stream is the end of the call.
     pub(super) fn stream(
         self,
-        source: impl Source + 'static,
+        source: impl ChunkSource + 'static,
         encoding: Encoding,
         deadline: Option<Deadline>,
     ) -> Response<Body> {
@@ -61,11 +61,11 @@ impl Drop for Ending {
 }
 
 struct Counted {
-    source: Pin<Box<dyn Source>>,
+    source: Pin<Box<dyn ChunkSource>>,
     ending: Ending,
 }
 
-impl Source for Counted {
+impl ChunkSource for Counted {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::call::Call;
 use super::reply::reply;
-use crate::grpc::{Body, Framed, GrpcRequestBody, Method, Source, frame};
+use crate::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
 use crate::state::Api;
 
 /// `HealthCheckRequest`.
@@ -118,7 +118,7 @@ struct State {
     states: mpsc::Receiver<i32>,
 }
 
-impl Source for State {
+impl ChunkSource for State {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

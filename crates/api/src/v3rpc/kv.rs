@@ -28,7 +28,7 @@ use super::blocking::{AbortOnDrop, on_read_pool};
 use super::call::{Call, as_etcd_reads, malformed};
 use super::large_range;
 use super::reply::reply;
-use crate::grpc::{Body, Framed, GrpcRequestBody, Method, Source, push_frame};
+use crate::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, push_frame};
 use crate::state::Api;
 use crate::v3rpc::reply::mismatch;
 
@@ -375,7 +375,7 @@ impl Chunks {
     }
 }
 
-impl Source for Chunks {
+impl ChunkSource for Chunks {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -31,7 +31,7 @@ use tonic::Status;
 
 use super::blocking::on_read_pool;
 use super::reply::check_length;
-use crate::grpc::{Framed, GzipMessage, PREFIX, Source};
+use crate::grpc::{ChunkSource, Framed, GzipMessage, PREFIX};
 use crate::state::Api;
 use crate::state::large_answers::{LargeAnswers, MemoryPool, Share, UNIT};
 
@@ -160,7 +160,7 @@ struct Pieces {
     left: usize,
 }
 
-impl Source for Pieces {
+impl ChunkSource for Pieces {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -338,7 +338,7 @@ mod tests {
         vec![0, 0, 0, 0, length].into()
     }
 
-    async fn next(source: &mut Pin<Box<dyn Source>>) -> Option<Result<Bytes, Status>> {
+    async fn next(source: &mut Pin<Box<dyn ChunkSource>>) -> Option<Result<Bytes, Status>> {
         poll_fn(|cx| source.as_mut().poll_chunk(cx)).await
     }
 

@@ -12,7 +12,7 @@ use http::Response;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::grpc::{Body, Source};
+use crate::grpc::{Body, ChunkSource};
 
 /// Streams end after so many election timeouts without a leader, as in etcd.
 const PATIENCE: u32 = 3;
@@ -52,12 +52,12 @@ pub(super) fn bind(shared: &MemberState, response: Response<Body>) -> Response<B
 }
 
 struct Bound {
-    source: Pin<Box<dyn Source>>,
+    source: Pin<Box<dyn ChunkSource>>,
     lost: Pin<Box<dyn Future<Output = ()> + Send>>,
     ended: bool,
 }
 
-impl Source for Bound {
+impl ChunkSource for Bound {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -50,12 +50,12 @@ impl PendingRequest {
         Self { place, _thread: PhantomData }
     }
 
-    /// If the request has taken longer than `patience`, returns its time and its message.
-    pub(super) fn later_than(&self, patience: Duration) -> Option<(Duration, Bytes)> {
+    /// If the request has taken longer than `slow_request_time`, returns its time and its message.
+    pub(super) fn later_than(&self, slow_request_time: Duration) -> Option<(Duration, Bytes)> {
         UNDER_WAY.with_borrow(|places| {
             let (began, asked) = places.all[self.place as usize].as_ref()?;
             let took = began.elapsed();
-            (took > patience).then(|| (took, asked.clone()))
+            (took > slow_request_time).then(|| (took, asked.clone()))
         })
     }
 }

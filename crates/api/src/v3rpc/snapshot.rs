@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::Status;
 
 use super::call::Call;
-use crate::grpc::{self, Body, GrpcRequestBody, Method, Source, push_frame};
+use crate::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_frame};
 use crate::state::Api;
 
 /// Bytes of messages in one chunk, so that not every message wakes a thread.
@@ -169,7 +169,7 @@ impl Parts {
     }
 }
 
-impl Source for Parts {
+impl ChunkSource for Parts {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -9,7 +9,7 @@ use http::Response;
 use tonic::{Code, Status};
 
 use super::call::ResponseFuture;
-use crate::grpc::{Body, Source};
+use crate::grpc::{Body, ChunkSource};
 
 /// Runs `serve` as a part of `call`. The span ends with the answer, or when the client leaves.
 pub(super) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> ResponseFuture {
@@ -30,11 +30,11 @@ pub(super) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> 
 
 /// A streamed answer of a traced call.
 struct Traced {
-    source: Pin<Box<dyn Source>>,
+    source: Pin<Box<dyn ChunkSource>>,
     call: spans::Call,
 }
 
-impl Source for Traced {
+impl ChunkSource for Traced {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -27,7 +27,7 @@ use tokio::time::Sleep;
 use tonic::Status;
 
 use super::call::{Call, decode_streamed};
-use crate::grpc::{Body, GrpcRequestBody, MessageReader, Method, Source, push_frame};
+use crate::grpc::{Body, ChunkSource, GrpcRequestBody, MessageReader, Method, push_frame};
 use crate::state::Api;
 
 use pb::watch_request::RequestUnion;
@@ -143,7 +143,7 @@ struct Replies {
     delay: Option<Pin<Box<Sleep>>>,
 }
 
-impl Source for Replies {
+impl ChunkSource for Replies {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

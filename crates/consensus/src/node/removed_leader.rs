@@ -31,7 +31,8 @@ impl Node {
     /// Called when this leader has applied its own removal.
     pub(crate) fn leave(&mut self) {
         let commit = self.commit();
-        let has_all = |peer: &crate::Peer| peer.id != self.config.id && peer.matched >= commit;
+        let has_all =
+            |peer: &crate::PeerProgress| peer.id != self.config.id && peer.matched >= commit;
         let peers = self.peers().iter().filter(|peer| has_all(peer)).map(|peer| peer.id).collect();
         self.step_down();
         self.own_removal = Some(RemovedLeader { term: self.term(), peers });

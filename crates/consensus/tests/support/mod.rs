@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_consensus::{
-    Append, ConfChange, Config, Entry, EntryKind, FlowLimits, Node, Output, ReadState, SoftState,
-    Start,
+    Append, ConfChange, Config, Entry, EntryKind, FlowLimits, InitialState, Node, Output,
+    ReadState, SoftState,
 };
 use etched_proto::raftpb::{ConfState, Message, MessageType};
 
@@ -51,7 +51,7 @@ impl Member {
     }
 
     pub(crate) fn of(config: &Config, voters: &[u64], learners: &[u64]) -> Self {
-        let start = Start {
+        let start = InitialState {
             hard_state: Default::default(),
             mark: (0, 0),
             entries: Vec::new(),

@@ -1,4 +1,4 @@
-//! Keeps a flood of equal lines short.
+//! Drops some lines of the log if the same message repeats often.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use etched_proxy::Refusal;
+use etched_proxy::StartError;
 use etched_proxy::grpc::{self, KeepAlive, Resolver, Settings};
 use etched_server::{TlsInfo, TlsVersion, check_cipher_suites, self_signed};
 
@@ -245,40 +245,42 @@ pub(super) const FLAGS: [Flag; 39] = [
     STREAMS,
 ];
 
-pub(super) fn start(given: &Given, _: &[String]) -> Result<(), Refusal> {
+pub(super) fn start(given: &Given, _: &[String]) -> Result<(), StartError> {
     check(given)?;
     super::start_log(if given.is_on(DEBUG.name) { Level::Debug } else { Level::Info });
     grpc::run(settings(given)?)
 }
 
 /// Refuses values that do not go together.
-fn check(given: &Given) -> Result<(), Refusal> {
+fn check(given: &Given) -> Result<(), StartError> {
     let (prefix, ttl) = (given.text(&RESOLVER_PREFIX), number(given, &RESOLVER_TTL));
     if !prefix.is_empty() && ttl < 1 {
-        return Err(Refusal::line(format!("invalid resolver-ttl {ttl}")));
+        return Err(StartError::line(format!("invalid resolver-ttl {ttl}")));
     }
     if prefix.is_empty() && ttl > 0 {
-        return Err(Refusal::line("invalid resolver-prefix \"\""));
+        return Err(StartError::line("invalid resolver-prefix \"\""));
     }
     if !prefix.is_empty() && given.text(&ADVERTISE).is_empty() {
-        return Err(Refusal::line("invalid advertise-client-url \"\""));
+        return Err(StartError::line("invalid advertise-client-url \"\""));
     }
     if given.is_on(AUTO_TLS.name) && number(given, &VALIDITY) == 0 {
-        return Err(Refusal::line("selfSignedCertValidity is invalid,it should be greater than 0"));
+        return Err(StartError::line(
+            "selfSignedCertValidity is invalid,it should be greater than 0",
+        ));
     }
     let (min, max) = (version(given, &TLS_MIN)?, version(given, &TLS_MAX)?);
     if max.is_some() && min > max {
         let (min, max) = (given.text(&TLS_MIN), given.text(&TLS_MAX));
-        return Err(Refusal::line(format!(
+        return Err(StartError::line(format!(
             "min version ({min}) is greater than max version ({max})"
         )));
     }
     if min == Some(TlsVersion::Tls13) && !given.texts(&CIPHER_SUITES).is_empty() {
         let text = "cipher suites cannot be configured when only TLS1.3 is enabled";
-        return Err(Refusal::line(text));
+        return Err(StartError::line(text));
     }
     if !given.text(&LEASING).is_empty() {
-        return Err(Refusal::line(
+        return Err(StartError::line(
             "--experimental-leasing-prefix is not supported by etched: its cache could answer with old data",
         ));
     }
@@ -289,12 +291,12 @@ fn number(given: &Given, flag: &Flag) -> i64 {
     given.text(flag).parse().unwrap_or(i64::MAX)
 }
 
-fn version(given: &Given, flag: &Flag) -> Result<Option<TlsVersion>, Refusal> {
+fn version(given: &Given, flag: &Flag) -> Result<Option<TlsVersion>, StartError> {
     match given.text(flag) {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
         "TLS1.3" => Ok(Some(TlsVersion::Tls13)),
-        other => Err(Refusal::line(format!(
+        other => Err(StartError::line(format!(
             "{} is invalid: unexpected TLS version {} (must be one of: TLS1.2, TLS1.3)",
             flag.name,
             quote(other)
@@ -308,7 +310,7 @@ fn bytes(given: &Given, flag: &Flag, default: usize) -> usize {
 }
 
 /// The certificates for clients, generated if the flags say so.
-fn client_tls(given: &Given) -> Result<Option<TlsInfo>, Refusal> {
+fn client_tls(given: &Given) -> Result<Option<TlsInfo>, StartError> {
     let mut info = files(given, [&CERT, &KEY, &CA]);
     if info.is_none() && given.is_on(AUTO_TLS.name) {
         let folder = PathBuf::from(given.text(&DATA_DIR)).join("fixtures").join("proxy");
@@ -316,12 +318,12 @@ fn client_tls(given: &Given) -> Result<Option<TlsInfo>, Refusal> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let years = u64::try_from(number(given, &VALIDITY)).unwrap_or(u64::MAX);
-        info = Some(self_signed(&folder, &[host], years).map_err(Refusal::line)?);
+        info = Some(self_signed(&folder, &[host], years).map_err(StartError::line)?);
     }
     let Some(mut info) = info else { return Ok(None) };
     info.crl_file = path(given, &REVOKED);
     info.cipher_suites = given.texts(&CIPHER_SUITES);
-    check_cipher_suites(&info.cipher_suites).map_err(Refusal::line)?;
+    check_cipher_suites(&info.cipher_suites).map_err(StartError::line)?;
     (info.min_version, info.max_version) = (version(given, &TLS_MIN)?, version(given, &TLS_MAX)?);
     Ok(Some(info))
 }
@@ -334,7 +336,7 @@ fn files(given: &Given, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo> {
     has_one.then(|| TlsInfo { cert_file, key_file, trusted_ca_file, ..TlsInfo::default() })
 }
 
-fn settings(given: &Given) -> Result<Settings, Refusal> {
+fn settings(given: &Given) -> Result<Settings, StartError> {
     let text = |flag: &Flag| given.text(flag).to_owned();
     let time = |flag: &Flag| duration(given, flag).saturating();
     let (prefix, ttl) = (text(&RESOLVER_PREFIX), number(given, &RESOLVER_TTL));

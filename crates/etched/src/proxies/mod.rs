@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use etched_proxy::discovery::Discovery;
-use etched_proxy::{Refusal, gateway};
+use etched_proxy::{StartError, gateway};
 use tracing::dispatcher::{self, Dispatch};
 
 use crate::cobra::{Flag, Given, Kind, list};
@@ -23,7 +23,7 @@ struct Proxy {
     about: &'static str,
     start_about: &'static str,
     flags: &'static [Flag],
-    start: fn(&Given, &[String]) -> Result<(), Refusal>,
+    start: fn(&Given, &[String]) -> Result<(), StartError>,
 }
 
 const PROXIES: [Proxy; 2] = [
@@ -110,8 +110,8 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
         Ok(()) => ExitCode::SUCCESS,
         Err(refusal) => {
             match refusal {
-                Refusal::Stdout(text) => print_out(&with_gos_reasons(&text)),
-                Refusal::Stderr(text) => print_err(&with_gos_reasons(&text)),
+                StartError::Stdout(text) => print_out(&with_gos_reasons(&text)),
+                StartError::Stderr(text) => print_err(&with_gos_reasons(&text)),
             }
             ExitCode::FAILURE
         }
@@ -156,7 +156,7 @@ fn start_log(level: Level) {
     dispatcher::set_global_default(log).expect("nothing else sets the subscriber");
 }
 
-fn start_gateway(given: &Given, arguments: &[String]) -> Result<(), Refusal> {
+fn start_gateway(given: &Given, arguments: &[String]) -> Result<(), StartError> {
     start_log(Level::Info);
     tracing::info!(args = ?arguments, "Running: ");
     gateway::run(&gateway::Settings {

@@ -14,7 +14,7 @@ use super::{
 use crate::go_values::GoDuration;
 use crate::logging::{Format, Level, Output, Rotation};
 use crate::urls::{Url, join};
-use crate::values::{Allowed, Source, Values};
+use crate::values::{Allowed, ValueOrigin, Values};
 
 const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
 const WATCH_PROGRESS_DEFAULT: Duration = Duration::from_secs(600);
@@ -144,7 +144,7 @@ fn clustering(values: &Values, member: &Member) -> Clustering {
     let mut peers = values.urls("initial-advertise-peer-urls").to_vec();
     let mut clients = values.urls("advertise-client-urls").to_vec();
     // On the command line, own client URLs need own advertised ones; a file keeps the default.
-    let given = values.source("listen-client-urls") == Source::Given;
+    let given = values.source("listen-client-urls") == ValueOrigin::Given;
     if given && !values.is_set("advertise-client-urls") {
         clients.clear();
     }
@@ -196,7 +196,7 @@ fn initial_cluster(values: &Values, member: &Member, peers: &[Url]) -> String {
     if given != default {
         return given.to_owned();
     }
-    if discovers && values.source("initial-cluster") != Source::Given {
+    if discovers && values.source("initial-cluster") != ValueOrigin::Given {
         return String::new();
     }
     if member.name == "default" {

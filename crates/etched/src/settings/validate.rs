@@ -7,7 +7,7 @@ use tracing::warn;
 use super::build::{auto_compaction, tls_version};
 use super::refused::Refused;
 use super::{Security, Settings, Tls, TlsVersion, Token};
-use crate::flags::Scope;
+use crate::flags::FlagSupport;
 use crate::urls::{Scheme, Url};
 use crate::values::Values;
 
@@ -63,12 +63,12 @@ pub(super) fn combinations(values: &Values, settings: &Settings) -> Result<(), R
 /// Warns about changed settings that have no effect.
 pub(super) fn warn_without_effect(values: &Values, settings: &Settings) {
     for (flag, _) in values.changed() {
-        if let Scope::NoEffect(reason) = flag.scope {
+        if let FlagSupport::NoEffect(reason) = flag.scope {
             warn!(flag = flag.name, reason, "a setting has no effect in etched");
         }
     }
     for (gate, _) in settings.member.feature_gates.changed() {
-        if let Scope::NoEffect(reason) = gate.scope {
+        if let FlagSupport::NoEffect(reason) = gate.scope {
             warn!("feature-gate" = gate.name, reason, "a setting has no effect in etched");
         }
     }

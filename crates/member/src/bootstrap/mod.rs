@@ -12,12 +12,12 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use etched_apply::applier::{self, Applier};
 use etched_apply::state::ReplicatedState;
 use etched_apply::users::Users;
-use etched_authentication::{Auth, Tokens};
+use etched_authentication::{Auth, TokenProvider};
 use etched_cluster::conf_change;
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_consensus::{
-    ConfChange, ConfChangeKind, Config as RaftConfig, FlowLimits, Node, Start, Writer,
+    ConfChange, ConfChangeKind, Config as RaftConfig, FlowLimits, InitialState, Node, Writer,
     force_new_cluster, keep_committed, mark_to_open_at,
 };
 use etched_datadir::error::StartError;
@@ -42,7 +42,7 @@ use crate::network_thread::ReplyQueue;
 use crate::network_thread::wakes::StreamWakers;
 use crate::peers::ask::PeerClient;
 use crate::peers::message_budget::MessageBudget;
-use crate::raft::Engine;
+use crate::raft::RaftThread;
 use crate::raft::inbox::Inbox;
 use crate::raft::status::RaftStatus;
 use crate::request_id::IdGenerator;
@@ -50,7 +50,7 @@ use crate::request_id::IdGenerator;
 /// The parts of a member that is about to run. Each of them gets its own thread.
 pub struct MemberParts<D: Disk> {
     pub shared: Arc<MemberState>,
-    pub engine: Engine<D>,
+    pub raft_thread: RaftThread<D>,
     /// None once its thread runs.
     pub flusher: Option<Flusher>,
     pub catch_up: CatchUp,
@@ -66,7 +66,7 @@ pub fn boot<D: Disk>(
     peer_client: PeerClient,
     disk: D,
     found: OpenedStorage,
-    tokens: Tokens,
+    tokens: TokenProvider,
     reply_queues: usize,
 ) -> Result<MemberParts<D>, StartError> {
     let paths = config.paths();
@@ -169,15 +169,15 @@ pub fn boot<D: Disk>(
         max_learners: shared.config.max_learners,
     };
     let applier = Applier::new(store, state, options, unswept, first_rows);
-    let engine = Engine::new(node, writer, applier, Arc::clone(&shared), found.applied);
-    let engine = engine.with_replayed(replayed);
+    let raft_thread = RaftThread::new(node, writer, applier, Arc::clone(&shared), found.applied);
+    let raft_thread = raft_thread.with_replayed(replayed);
     let flusher = Flusher::new(Arc::clone(&shared), found.applied, Some(conf_state));
-    Ok(MemberParts { shared, engine, flusher: Some(flusher), catch_up })
+    Ok(MemberParts { shared, raft_thread, flusher: Some(flusher), catch_up })
 }
 
 struct OpenLog<D: Disk> {
     wal: Wal<D>,
-    start: Start,
+    start: InitialState,
     /// Whether this start created the log, or its first entries.
     begins: bool,
     member_id: u64,
@@ -203,7 +203,7 @@ impl<D: Disk> OpenLog<D> {
             // start would fail.
             return Err(StartError::Removed);
         }
-        let Start { hard_state, entries, .. } = &mut self.start;
+        let InitialState { hard_state, entries, .. } = &mut self.start;
         // A learner cannot lead, so it becomes a voter before the others are removed.
         let learns = cluster.members.get(&id).is_some_and(|own| own.is_learner);
         let context = match learns {
@@ -262,8 +262,13 @@ fn bootstrap_log<D: Disk>(
     let metadata = Metadata { node_id: Some(member_id), cluster_id: Some(cluster_id) };
     let mut wal = Wal::create(disk, dir, &metadata.encode_to_vec(), &wal_options(config))?;
     let (hard_state, entries) = save_first_entries(begins, &mut wal)?;
-    let start =
-        Start { hard_state, mark: (0, 0), entries, conf_state: ConfState::default(), applied: 0 };
+    let start = InitialState {
+        hard_state,
+        mark: (0, 0),
+        entries,
+        conf_state: ConfState::default(),
+        applied: 0,
+    };
     Ok(OpenLog { wal, start, begins: true, member_id, cluster_id })
 }
 
@@ -333,7 +338,7 @@ fn reopen_log<D: Disk>(
     passed_versions::leave_out(&mut contents.entries, &mut contents.follows, found.applied.index);
     // If the store has no `ConfState`, the log has all membership changes.
     let conf_state = found.conf_state.clone().unwrap_or_default();
-    let start = Start {
+    let start = InitialState {
         hard_state: contents.hard_state,
         mark: contents.follows,
         entries: contents.entries,

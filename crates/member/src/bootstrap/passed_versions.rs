@@ -1,4 +1,4 @@
-//! Leaves entries out of the log in memory that a new member could not apply.
+//! A new member cannot apply some old entries. So the log in memory begins after them, and that member gets a snapshot.
 //!
 //! After a downgrade, the log still has the entry that once set the higher version. So has the log of a single member
 //! that was converted from a newer etcd. This member has passed the entry, but a new member ends on it, as an etcd does.

@@ -127,10 +127,10 @@ fn copy_in_steps(shared: &MemberState) -> Result<Retired, Error> {
 /// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
 fn shrink(shared: &MemberState, mut old: Retired) {
     let Some(_turn) = shared.flush.shrinking().try_lock() else { return };
-    let patience = Instant::now() + READERS_MAX;
+    let deadline = Instant::now() + READERS_MAX;
     let mut pace = Pace::new(&shared.raft_status);
     while old.shrink(SHRINK_BYTES) {
-        if shared.flush.is_stopping() || (old.is_read() && Instant::now() > patience) {
+        if shared.flush.is_stopping() || (old.is_read() && Instant::now() > deadline) {
             return;
         }
         let rest = if old.is_read() { READERS_PAUSE } else { pace.rest(&shared.raft_status) };

@@ -80,13 +80,13 @@ pub async fn run() {
 pub struct Elapsed;
 
 /// Waits for `future`, at most until `deadline`. It must be polled on one network thread only.
-pub fn within<F: Future>(deadline: Option<Instant>, future: F) -> Within<F> {
-    Within { future, deadline, entry: Entry(None) }
+pub fn within<F: Future>(deadline: Option<Instant>, future: F) -> Timeout<F> {
+    Timeout { future, deadline, entry: Entry(None) }
 }
 
 pin_project! {
     /// See [`within`].
-    pub struct Within<F> {
+    pub struct Timeout<F> {
         #[pin]
         future: F,
         deadline: Option<Instant>,
@@ -94,7 +94,7 @@ pin_project! {
     }
 }
 
-impl<F: Future> Future for Within<F> {
+impl<F: Future> Future for Timeout<F> {
     type Output = Result<F::Output, Elapsed>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

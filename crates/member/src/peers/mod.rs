@@ -36,12 +36,12 @@ const STOPPING: &str = "the server is stopping";
 const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
 
 /// The raft thread, as the transport sees it.
-struct RaftThread {
+struct RaftHandle {
     /// Weak, because this state owns the transport, and the transport owns this.
     shared: Weak<MemberState>,
 }
 
-impl RaftThread {
+impl RaftHandle {
     /// Puts a message into the inbox, if there is room.
     fn enter(&self, message: Message) -> Result<(), MessageRefused> {
         let gone = || MessageRefused::Because(STOPPING.to_owned());
@@ -60,7 +60,7 @@ impl RaftThread {
     }
 }
 
-impl Raft for RaftThread {
+impl Raft for RaftHandle {
     fn process(&self, message: Message) -> Result<(), MessageRefused> {
         if send_snapshot::is_snapshot(&message) {
             // The log would get a snapshot mark without a store for it, and each later start would fail.
@@ -134,7 +134,7 @@ pub fn connect(
         runtime,
     };
     let bad = |error: etched_transport::Error| StartError::Bootstrap(error.to_string());
-    let raft = Arc::new(RaftThread { shared: Arc::downgrade(shared) });
+    let raft = Arc::new(RaftHandle { shared: Arc::downgrade(shared) });
     let transport = Transport::new(transport, raft).map_err(bad)?;
     for remote in remotes {
         transport.add_remote(remote.id, &remote.peer_urls).map_err(bad)?;

@@ -32,7 +32,7 @@ use etched_datadir::takeover::rows::check_rows;
 use etched_failpoints::{Failpoint, hit};
 use etched_metrics::received;
 use etched_mvcc::Indexing;
-use etched_storage::{Applied, Durability, Options, Storage, Sums};
+use etched_storage::{Applied, BlockChecksums, Durability, Options, Storage};
 use etched_transport::SnapshotBody;
 use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, DiskFile, Open, RealDisk};
@@ -198,7 +198,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
     ) -> Result<Option<PreparedIndex>, BoxError> {
         let began = Instant::now();
         let last = Cell::new(began);
-        let (mut indexing, sums) = (Some(Indexing::default()), Sums::default());
+        let (mut indexing, sums) = (Some(Indexing::default()), BlockChecksums::default());
         let options = Options { sums: Some(sums.clone()), ..import::options() };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
         import::fill(Some(&storage), Members::Kept, &mut indexing, &mut |_| (), |import| {

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use etched_mvcc::Indexing;
-use etched_storage::Sums;
+use etched_storage::BlockChecksums;
 use etched_wal::disk::Disk;
 use parking_lot::Mutex;
 
@@ -31,7 +31,7 @@ pub(super) struct Announcement {
 pub struct PreparedIndex {
     /// The index of all records.
     pub indexing: Indexing,
-    pub(crate) sums: Sums,
+    pub(crate) sums: BlockChecksums,
 }
 
 impl ReceivedSnapshots {

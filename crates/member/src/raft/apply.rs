@@ -19,7 +19,7 @@ use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::Applied;
 use etched_wal::disk::Disk;
 
-use super::Engine;
+use super::RaftThread;
 use super::own_removal::OwnRemoval;
 use crate::raft::event::{Event, Waiter};
 use crate::{report, slow_apply};
@@ -46,7 +46,7 @@ fn millis(started: Instant) -> f64 {
     started.elapsed().as_secs_f64() * 1000.0
 }
 
-impl<D: Disk> Engine<D> {
+impl<D: Disk> RaftThread<D> {
     pub(super) fn apply(&mut self, entries: Vec<Entry>) -> Result<(), Fatal> {
         if entries.is_empty() {
             return Ok(());

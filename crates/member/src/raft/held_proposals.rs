@@ -31,12 +31,12 @@ impl HeldProposals {
         }
     }
 
-    /// Takes out the oldest proposal that has waited for less than `patience`, and drops older ones.
-    pub(super) fn next(&mut self, now: Instant, patience: Duration) -> Option<Message> {
+    /// Takes out the oldest proposal that has waited for less than `timeout`, and drops older ones.
+    pub(super) fn next(&mut self, now: Instant, timeout: Duration) -> Option<Message> {
         while !self.messages.is_empty() {
             let (since, message) = self.messages.remove(0);
             self.bytes -= message.encoded_len();
-            if now.duration_since(since) < patience {
+            if now.duration_since(since) < timeout {
                 return Some(message);
             }
         }
@@ -47,11 +47,11 @@ impl HeldProposals {
         self.messages.is_empty()
     }
 
-    /// Takes out all proposals that have waited for less than `patience`, and drops the others.
-    pub(super) fn take(&mut self, now: Instant, patience: Duration) -> Vec<Message> {
+    /// Takes out all proposals that have waited for less than `timeout`, and drops the others.
+    pub(super) fn take(&mut self, now: Instant, timeout: Duration) -> Vec<Message> {
         self.bytes = 0;
         let all = std::mem::take(&mut self.messages).into_iter();
-        all.filter(|(since, _)| now.duration_since(*since) < patience)
+        all.filter(|(since, _)| now.duration_since(*since) < timeout)
             .map(|(_, message)| message)
             .collect()
     }
@@ -63,21 +63,21 @@ mod tests {
 
     #[test]
     fn what_waits_is_bounded_and_old_proposals_are_nobodys() {
-        let (mut handed, now, patience) =
+        let (mut held, now, timeout) =
             (HeldProposals::default(), Instant::now(), Duration::from_secs(7));
         let message = |context: usize| Message {
             context: Some(vec![0; context].into()),
             ..Message::default()
         };
-        handed.hold(message(1), now);
-        handed.hold(message(BYTES_MAX), now);
-        handed.hold(message(2), now + patience);
-        let taken = handed.take(now + patience, patience);
+        held.hold(message(1), now);
+        held.hold(message(BYTES_MAX), now);
+        held.hold(message(2), now + timeout);
+        let taken = held.take(now + timeout, timeout);
         assert_eq!(taken, [message(2)]);
         for _ in 0..=WAITING_MAX {
-            handed.hold(message(0), now);
+            held.hold(message(0), now);
         }
-        assert_eq!(handed.take(now, patience).len(), WAITING_MAX);
-        assert_eq!(handed.take(now, patience), []);
+        assert_eq!(held.take(now, timeout).len(), WAITING_MAX);
+        assert_eq!(held.take(now, timeout), []);
     }
 }

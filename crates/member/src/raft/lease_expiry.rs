@@ -11,9 +11,9 @@ use etched_proto::etcdserverpb as pb;
 use etched_wal::disk::Disk;
 use prost::Message as _;
 
-use super::Engine;
+use super::RaftThread;
 
-impl<D: Disk> Engine<D> {
+impl<D: Disk> RaftThread<D> {
     /// Called when the first entry of this leader's term is applied. Leases expire on this member from now on. All
     /// earlier entries are applied too, and some of them may have the remaining time of leases.
     pub(super) fn promote_lessor(&self) {

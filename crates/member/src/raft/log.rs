@@ -19,7 +19,7 @@ use etched_consensus::{Append, Error, Node, Output, Writer};
 use etched_metrics::Metrics;
 use etched_proto::etcdserverpb::AlarmType;
 use etched_wal::disk::Disk;
-use etched_wal::{SnapshotMark, Times};
+use etched_wal::{IoTimes, SnapshotMark};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -84,7 +84,7 @@ struct LockedWriter<D: Disk> {
     /// None when it is closed.
     writer: Option<Writer<D>>,
     /// Times of the last write. Kept to use its memory again.
-    times: Times,
+    times: IoTimes,
     next_reserve: Instant,
     /// Bytes of the largest write.
     largest: u64,
@@ -95,7 +95,7 @@ impl<D: Disk> Log<D> {
         shared.raft_status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
         let writer = LockedWriter {
             writer: Some(writer),
-            times: Times::default(),
+            times: IoTimes::default(),
             next_reserve: Instant::now(),
             largest: shared.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
         };
@@ -357,7 +357,7 @@ fn bytes(append: &Append) -> usize {
 }
 
 /// Counts each write and each sync of the log, and warns of slow syncs.
-fn observe(times: &Times, metrics: &Metrics) {
+fn observe(times: &IoTimes, metrics: &Metrics) {
     for took in &times.writes {
         metrics.wal_write.observe(took.as_secs_f64());
     }
@@ -414,8 +414,10 @@ mod tests {
     fn each_sync_of_the_log_is_counted_and_a_slow_one_is_logged() {
         let metrics = Metrics::new(7);
         let millis = Duration::from_millis;
-        let times =
-            Times { writes: vec![millis(1)], syncs: vec![millis(900), millis(900), millis(1500)] };
+        let times = IoTimes {
+            writes: vec![millis(1)],
+            syncs: vec![millis(900), millis(900), millis(1500)],
+        };
         let lines = Arc::<Mutex<Vec<String>>>::default();
         tracing::subscriber::with_default(Lines(Arc::clone(&lines)), || observe(&times, &metrics));
         assert_eq!(metrics.wal_write.get_sample_count(), 1);

@@ -8,7 +8,7 @@
 //! A single member writes the log on this thread. In a cluster the log has a thread of its own, and the raft thread
 //! never waits for the disk.
 //!
-//! [`Engine`] has the state of this thread. It gets events and the present time, and gives outcomes for each network
+//! [`RaftThread`] has the state of this thread. It gets events and the present time, and gives outcomes for each network
 //! thread. So tests can run it without the thread.
 
 use std::sync::Arc;
@@ -65,7 +65,7 @@ const FOREIGN_MEMORY_TIMES: usize = 4;
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// The state of the raft thread: the raft node, its log, and the replicated state.
-pub struct Engine<D: Disk> {
+pub struct RaftThread<D: Disk> {
     node: Node,
     log: Log<D>,
     applier: Applier,
@@ -106,8 +106,8 @@ pub struct Engine<D: Disk> {
     stopping: bool,
 }
 
-impl<D: Disk> Engine<D> {
-    /// Makes an engine whose store is at `applied`.
+impl<D: Disk> RaftThread<D> {
+    /// Makes the state of a raft thread whose store is at `applied`.
     pub fn new(
         node: Node,
         writer: Writer<D>,
@@ -402,9 +402,9 @@ impl<D: Disk> Engine<D> {
     fn propose_changes(&mut self) -> Result<(), Fatal> {
         // A change must not be made long after its client has seen a timeout.
         self.drop_abandoned_changes();
-        let patience = self.shared.config.request_timeout();
+        let timeout = self.shared.config.request_timeout();
         while self.node.takes_changes()
-            && let Some(message) = self.forwarded_changes.next(Instant::now(), patience)
+            && let Some(message) = self.forwarded_changes.next(Instant::now(), timeout)
         {
             self.step_proposal(message);
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use etched_apply::answer::Outcome;
 use etched_wal::disk::Disk;
 
-use super::Engine;
+use super::RaftThread;
 use crate::raft::event::Waiter;
 
 /// The longest time for which a removed member waits until another one knows of the removal.
@@ -30,7 +30,7 @@ impl OwnRemoval {
     }
 }
 
-impl<D: Disk> Engine<D> {
+impl<D: Disk> RaftThread<D> {
     /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
     pub(super) fn finish_own_removal(&mut self) {
         let is_known = *self.shared.removed.borrow();

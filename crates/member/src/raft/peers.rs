@@ -7,7 +7,7 @@ use etched_failpoints::{Failpoint, hit};
 use etched_proto::raftpb::{self, MessageType};
 use etched_wal::disk::Disk;
 
-use super::{Engine, FOREIGN_MEMORY_TIMES, Fatal};
+use super::{FOREIGN_MEMORY_TIMES, Fatal, RaftThread};
 use crate::peers::{receive_snapshot, send_snapshot};
 use crate::raft::event::Event;
 
@@ -26,7 +26,7 @@ pub(super) struct LeadershipCheck {
     since: Instant,
 }
 
-impl<D: Disk> Engine<D> {
+impl<D: Disk> RaftThread<D> {
     pub(super) fn on_peer_event(&mut self, event: Event) {
         match event {
             Event::Message(message) => self.step(*message),
@@ -107,8 +107,8 @@ impl<D: Disk> Engine<D> {
         if !self.takes_proposals() {
             return;
         }
-        let patience = self.shared.config.request_timeout();
-        for message in self.forwarded.take(Instant::now(), patience) {
+        let timeout = self.shared.config.request_timeout();
+        for message in self.forwarded.take(Instant::now(), timeout) {
             self.step_proposal(message);
         }
     }

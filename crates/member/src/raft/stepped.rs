@@ -2,7 +2,7 @@
 //! test can repeat a crash at the same place.
 //!
 //! ```text
-//! test ── message, flush, sweep ... ──> Engine, Flusher ──> disk of the test
+//! test ── message, flush, sweep ... ──> RaftThread, Flusher ──> disk of the test
 //!              └── returns when the log thread, the hashes and all events that follow are done
 //! ```
 //! Time stands still, so there is no election. The log's files must not be created on other threads, see
@@ -17,7 +17,7 @@ use etched_wal::disk::Disk;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{Engine, Fatal};
+use super::{Fatal, RaftThread};
 use crate::bootstrap::MemberParts;
 use crate::flush::Flusher;
 use crate::member_state::MemberState;
@@ -29,7 +29,7 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 /// The raft thread and the flusher, run by a test.
 pub struct SteppedMember<D: Disk> {
     pub shared: Arc<MemberState>,
-    engine: Engine<D>,
+    raft_thread: RaftThread<D>,
     flusher: Flusher,
     now: Instant,
 }
@@ -46,16 +46,16 @@ impl Drop for Bell<'_> {
 impl<D: Disk> SteppedMember<D> {
     /// A member that has just started.
     pub fn new(booted: MemberParts<D>) -> Result<Self, Error> {
-        let MemberParts { shared, engine, flusher, .. } = booted;
+        let MemberParts { shared, raft_thread, flusher, .. } = booted;
         let flusher = flusher.expect("nobody took it");
-        let mut member = Self { shared, now: engine.next_tick, engine, flusher };
+        let mut member = Self { shared, now: raft_thread.next_tick, raft_thread, flusher };
         member.settle()?;
         Ok(member)
     }
 
     /// Receives a message of another member.
     pub fn receive(&mut self, message: raftpb::Message) -> Result<(), Error> {
-        self.engine.on_event(Event::Message(Box::new(message)))?;
+        self.raft_thread.on_event(Event::Message(Box::new(message)))?;
         Ok(self.settle()?)
     }
 
@@ -63,29 +63,29 @@ impl<D: Disk> SteppedMember<D> {
     pub fn propose(&mut self, field: Field, request: &impl Message) -> Result<(), Error> {
         let id = self.shared.ids.next();
         let data = raft_request::encode_message(id, field, request);
-        self.engine.on_event(Event::Propose { id, data, waiter: None })?;
+        self.raft_thread.on_event(Event::Propose { id, data, waiter: None })?;
         Ok(self.settle()?)
     }
 
     /// Index of the last entry that is applied.
     pub const fn applied(&self) -> u64 {
-        self.engine.applied.index
+        self.raft_thread.applied.index
     }
 
     /// Whether it has installed a snapshot, and has to restart on it.
     pub const fn must_restart(&self) -> bool {
-        self.engine.stopping
+        self.raft_thread.stopping
     }
 
     /// Whether a compaction is in progress.
     pub fn is_sweeping(&self) -> bool {
-        self.engine.applier.is_sweeping()
+        self.raft_thread.applier.is_sweeping()
     }
 
     /// Removes one slice of old history.
     pub fn sweep(&mut self) -> Result<(), Error> {
         if self.is_sweeping() {
-            self.engine.sweep(self.now)?;
+            self.raft_thread.sweep(self.now)?;
         }
         Ok(())
     }
@@ -125,26 +125,26 @@ impl<D: Disk> SteppedMember<D> {
                 Ok(())
             })?;
         }
-        Ok(self.engine.log.close()?)
+        Ok(self.raft_thread.log.close()?)
     }
 
     /// Handles all events that follow from a step.
     fn settle(&mut self) -> Result<(), Fatal> {
         let mut events = Vec::new();
         loop {
-            self.engine.advance(self.now)?;
+            self.raft_thread.advance(self.now)?;
             if self.must_restart() {
                 return Ok(());
             }
             // These threads compute the hashes of compactions. A sweep waits for them.
             self.shared.threads.join();
-            self.engine.wait_for_log_thread()?;
+            self.raft_thread.wait_for_log_thread()?;
             self.shared.inbox.take(&mut events, Some(self.shared.started));
             if events.is_empty() {
                 return Ok(());
             }
             for event in events.drain(..) {
-                self.engine.on_event(event)?;
+                self.raft_thread.on_event(event)?;
             }
         }
     }
@@ -155,7 +155,7 @@ impl<D: Disk> SteppedMember<D> {
         &mut self,
         work: impl FnOnce(&MemberState, &mut Flusher) -> etched_storage::Result<()> + Send,
     ) -> Result<(), Error> {
-        let Self { shared, engine, flusher, .. } = self;
+        let Self { shared, raft_thread, flusher, .. } = self;
         let (mut events, mut later) = (Vec::new(), Vec::new());
         let mut synced = Ok(());
         let done = std::thread::scope(|scope| {
@@ -172,7 +172,7 @@ impl<D: Disk> SteppedMember<D> {
                     };
                     // A log that has failed does not answer any more.
                     if synced.is_ok() {
-                        synced = engine.sync_commit();
+                        synced = raft_thread.sync_commit();
                     }
                     if synced.is_ok() {
                         let _ = done.send(());
@@ -184,13 +184,13 @@ impl<D: Disk> SteppedMember<D> {
         synced?;
         done?;
         for event in later.into_iter().filter(|event| !matches!(event, Event::Stop)) {
-            engine.on_event(event)?;
+            raft_thread.on_event(event)?;
         }
         Ok(self.settle()?)
     }
 }
 
-impl<D: Disk> Engine<D> {
+impl<D: Disk> RaftThread<D> {
     /// Waits until the log thread has done all of its jobs.
     pub(super) fn wait_for_log_thread(&mut self) -> Result<(), Fatal> {
         // After its jobs, the log thread also reserves room for its next file, without an answer. So this asks it

@@ -181,8 +181,8 @@ impl Call {
     }
 
     /// Polls `future` as part of this call.
-    pub const fn within<F: Future>(self, future: F) -> Within<F> {
-        Within { future, call: self }
+    pub const fn within<F: Future>(self, future: F) -> InSpan<F> {
+        InSpan { future, call: self }
     }
 
     /// Ends the present operation. Notes the status of the call, and the error if it is the server's fault.
@@ -198,14 +198,14 @@ impl Call {
 
 pin_project! {
     /// See [`Call::within`].
-    pub struct Within<F> {
+    pub struct InSpan<F> {
         #[pin]
         future: F,
         call: Call,
     }
 }
 
-impl<F: Future> Future for Within<F> {
+impl<F: Future> Future for InSpan<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {

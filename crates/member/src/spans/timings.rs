@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_wal::Times;
+use etched_wal::IoTimes;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
@@ -86,7 +86,7 @@ impl Timings {
 
     /// The log was written up to `last_index`. The writes and syncs took these `times`, and the last one has just
     /// ended.
-    pub(crate) fn logged(&self, last_index: u64, times: &Times) {
+    pub(crate) fn logged(&self, last_index: u64, times: &IoTimes) {
         if self.is_idle() || times.writes.is_empty() {
             return;
         }
@@ -147,7 +147,7 @@ mod tests {
     fn moments_are_noted_only_while_a_proposal_is_followed() {
         let (timings, sent) = (Timings::default(), Instant::now());
         let millis = Duration::from_millis;
-        let times = Times { writes: vec![millis(1)], syncs: vec![millis(2), millis(3)] };
+        let times = IoTimes { writes: vec![millis(1)], syncs: vec![millis(2), millis(3)] };
         let pass = || {
             timings.taken(&[(6, Bytes::new()), (7, Bytes::new())]);
             timings.logged(4, &times);

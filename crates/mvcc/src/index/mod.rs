@@ -39,14 +39,14 @@ use node::{Child, Inner, Node, Span};
 
 /// The keys of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Keys<'a> {
+pub(crate) enum KeyRange<'a> {
     /// One key.
     One(&'a [u8]),
     /// All keys from `from` on, and below `until` if there is one.
     Range { from: &'a [u8], until: Option<&'a [u8]> },
 }
 
-impl<'a> Keys<'a> {
+impl<'a> KeyRange<'a> {
     /// Converts the fields of a request. Without an end there is one key. The end `\0` means that there is no upper
     /// bound.
     pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
@@ -116,29 +116,29 @@ impl Tree {
     }
 
     /// Number of `keys` that exist at the main revision `main`.
-    pub(crate) fn count(&self, keys: Keys<'_>, main: i64) -> usize {
+    pub(crate) fn count(&self, keys: KeyRange<'_>, main: i64) -> usize {
         match keys {
-            Keys::One(key) => usize::from(self.at(key, main).is_some()),
-            Keys::Range { .. } => self.root.count(keys.span(), main),
+            KeyRange::One(key) => usize::from(self.at(key, main).is_some()),
+            KeyRange::Range { .. } => self.root.count(keys.span(), main),
         }
     }
 
     /// Calls `visit` for each of `keys` that exists at the main revision `main`, in order, until `visit` breaks.
     pub(crate) fn visit<'a>(
         &'a self,
-        keys: Keys<'_>,
+        keys: KeyRange<'_>,
         main: i64,
         mut visit: impl FnMut(&'a [u8], Entry) -> ControlFlow<()>,
     ) {
         let _ = match keys {
-            Keys::One(key) => {
+            KeyRange::One(key) => {
                 let found = self.root.find(key);
                 let found = found.and_then(|(leaf, slot)| Some((leaf, slot, leaf.at(slot, main)?)));
                 found.map_or(ControlFlow::Continue(()), |(leaf, slot, entry)| {
                     visit(leaf.key(slot), entry)
                 })
             }
-            Keys::Range { .. } => self.root.visit(keys.span(), main, &mut visit),
+            KeyRange::Range { .. } => self.root.visit(keys.span(), main, &mut visit),
         };
     }
 

@@ -47,7 +47,7 @@ fn at(changes: &[(Revision, bool)], main: i64) -> Option<Revision> {
     (!dead).then_some(*revision)
 }
 
-fn found(tree: &Tree, keys: Keys<'_>, main: i64) -> Vec<(Vec<u8>, Revision)> {
+fn found(tree: &Tree, keys: KeyRange<'_>, main: i64) -> Vec<(Vec<u8>, Revision)> {
     let mut found = Vec::new();
     tree.visit(keys, main, |key, entry| {
         found.push((key.to_vec(), entry.revision()));
@@ -62,14 +62,14 @@ fn check(tree: &Tree, model: &Model, main: i64) {
             model.range(from.to_vec()..).take_while(|(key, _)| until.is_none_or(|u| &key[..] < u));
         inside.filter_map(|(key, changes)| Some((key.clone(), at(changes, main)?))).collect()
     };
-    assert_eq!(found(tree, Keys::ALL, main), expected(&[], None));
+    assert_eq!(found(tree, KeyRange::ALL, main), expected(&[], None));
     for (nth, until) in [(0, 40), (30, 31), (77, 3), (5, 149), (101, 101)] {
         let (from, until) = (key(nth), key(until));
-        let keys = Keys::Range { from: &from, until: Some(&until) };
+        let keys = KeyRange::Range { from: &from, until: Some(&until) };
         let expected = if from < until { expected(&from, Some(&until)) } else { Vec::new() };
         assert_eq!(tree.count(keys, main), expected.len());
         assert_eq!(found(tree, keys, main), expected);
-        let open = Keys::Range { from: &from, until: None };
+        let open = KeyRange::Range { from: &from, until: None };
         assert_eq!(tree.count(open, main), found(tree, open, main).len());
         let one = model.get(&from).and_then(|changes| at(changes, main));
         assert_eq!(tree.at(&from, main).map(Entry::revision), one);
@@ -188,7 +188,7 @@ proptest! {
         }
         let (tree, model, main) = &snapshots[snapshots.len() - 1];
         (compact_revision.max(1)..*main).step_by(5).for_each(|main| check(tree, model, main));
-        prop_assert_eq!(tree.live(), found(tree, Keys::ALL, NOW).len());
+        prop_assert_eq!(tree.live(), found(tree, KeyRange::ALL, NOW).len());
     }
 
     #[test]
@@ -203,7 +203,7 @@ proptest! {
         }
         let built = Builder::finish(builders);
         let expected: Vec<_> = model.iter().map(|(key, (at, _))| (key.clone(), *at)).collect();
-        prop_assert_eq!(found(&built.tree, Keys::ALL, NOW), expected);
+        prop_assert_eq!(found(&built.tree, KeyRange::ALL, NOW), expected);
         let leased = model.iter().filter(|(_, (_, lease))| *lease != 0);
         let leased: Vec<_> = leased.map(|(key, (_, lease))| (Bytes::from(key.clone()), *lease)).collect();
         prop_assert_eq!(built.leases, leased);
@@ -220,8 +220,8 @@ fn tree_shrinks_when_its_keys_are_deleted_and_swept() {
     for nth in (0..1000).filter(|nth| nth % 100 != 0) {
         tree.write(&name(nth), Revision { main: nth + 2000, sub: 0 }, None);
     }
-    assert_eq!(tree.count(Keys::ALL, NOW), 10);
-    assert_eq!(tree.count(Keys::ALL, 1001), 1000);
+    assert_eq!(tree.count(KeyRange::ALL, NOW), 10);
+    assert_eq!(tree.count(KeyRange::ALL, 1001), 1000);
     assert_eq!(tree.sweep(&[], 5000, usize::MAX, &mut Vec::new()), None);
     assert!(nodes(&tree.root) <= 10, "{} nodes for 10 keys", nodes(&tree.root));
 }
@@ -244,7 +244,7 @@ fn counts_at_an_old_revision_stay_true_when_nodes_merge() {
     let old = delete(&mut tree, |nth| nth % 25 > 1);
     delete(&mut tree, |nth| nth % 25 == 1);
     let counts = |tree: &Tree| -> Vec<usize> {
-        let from = |nth| tree.count(Keys::Range { from: &name(nth), until: None }, old);
+        let from = |nth| tree.count(KeyRange::Range { from: &name(nth), until: None }, old);
         (0..1000).step_by(37).map(from).collect()
     };
     let (before, nodes_before) = (counts(&tree), nodes(&tree.root));

@@ -33,7 +33,7 @@ struct Decoder<'a> {
 
 /// How a value stands in its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum FieldPosition {
     /// By itself: behind its key, and left out when it is zero unless the field [`Field::has_presence`].
     Single,
     /// In a list, behind its key.
@@ -110,7 +110,7 @@ impl<'a> Decoder<'a> {
             let problem = Problem::Oneof { name: repeated(name.raw), oneof };
             return Err(self.cursor.error(name.place, problem));
         }
-        self.value(field, Place::Single)
+        self.value(field, FieldPosition::Single)
     }
 
     fn list(&mut self, field: &Field) -> Result<(), Error> {
@@ -119,7 +119,7 @@ impl<'a> Decoder<'a> {
             return Err(self.unexpected(&open));
         }
         let long = matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
-        let place = if long { Place::Element } else { Place::Packed };
+        let place = if long { FieldPosition::Element } else { FieldPosition::Packed };
         let before = self.wire.bytes.len();
         let packed = (!long).then(|| {
             encode_key(field.number, WireType::LengthDelimited, &mut self.wire.bytes);
@@ -142,7 +142,7 @@ impl<'a> Decoder<'a> {
         Ok(())
     }
 
-    fn value(&mut self, field: &Field, place: Place) -> Result<(), Error> {
+    fn value(&mut self, field: &Field, place: FieldPosition) -> Result<(), Error> {
         if let Kind::Message(id) = field.kind {
             encode_key(field.number, WireType::LengthDelimited, &mut self.wire.bytes);
             let body = self.wire.open();
@@ -165,7 +165,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// None when the token is no value of the field.
-    fn scalar(&mut self, field: &Field, place: Place, token: &Token<'a>) -> Option<()> {
+    fn scalar(&mut self, field: &Field, place: FieldPosition, token: &Token<'a>) -> Option<()> {
         let number = match (field.kind, &token.kind) {
             (Kind::String, TokenKind::String(text)) => {
                 self.bytes(field, place, text.as_bytes());
@@ -195,8 +195,8 @@ impl<'a> Decoder<'a> {
         Some(())
     }
 
-    fn bytes(&mut self, field: &Field, place: Place, bytes: &[u8]) {
-        if place == Place::Single && bytes.is_empty() && !field.has_presence() {
+    fn bytes(&mut self, field: &Field, place: FieldPosition, bytes: &[u8]) {
+        if place == FieldPosition::Single && bytes.is_empty() && !field.has_presence() {
             return;
         }
         encode_key(field.number, WireType::LengthDelimited, &mut self.wire.bytes);
@@ -204,11 +204,11 @@ impl<'a> Decoder<'a> {
         self.wire.bytes.extend_from_slice(bytes);
     }
 
-    fn number(&mut self, field: &Field, place: Place, number: u64) {
-        if place == Place::Single && number == 0 && !field.has_presence() {
+    fn number(&mut self, field: &Field, place: FieldPosition, number: u64) {
+        if place == FieldPosition::Single && number == 0 && !field.has_presence() {
             return;
         }
-        if place != Place::Packed {
+        if place != FieldPosition::Packed {
             encode_key(field.number, WireType::Varint, &mut self.wire.bytes);
         }
         encode_varint(number, &mut self.wire.bytes);

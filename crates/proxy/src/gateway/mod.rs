@@ -20,7 +20,7 @@ use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
 
-use crate::Refusal;
+use crate::StartError;
 use crate::discovery::Discovery;
 use endpoints::Endpoints;
 
@@ -44,14 +44,14 @@ pub struct Settings {
 ///
 /// # Errors
 /// The reason why the gateway does not start, in etcd's words.
-pub fn run(settings: &Settings) -> Result<(), Refusal> {
+pub fn run(settings: &Settings) -> Result<(), StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(Refusal::line)?;
+    let runtime = runtime.map_err(StartError::line)?;
     LocalSet::new().block_on(&runtime, async {
         let records = records(settings).await?;
         check_loop(&records, &settings.listen_addr)?;
         if records.is_empty() {
-            return Err(Refusal::Stdout("no endpoints found\n".to_owned()));
+            return Err(StartError::Stdout("no endpoints found\n".to_owned()));
         }
         raise_descriptors();
         let listener = listen(&settings.listen_addr)?;
@@ -68,8 +68,8 @@ pub fn run(settings: &Settings) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// The line that Go prints.
-pub(crate) fn listen(address: &str) -> Result<TcpListener, Refusal> {
-    let failed = |error| Refusal::line(format!("listen tcp {address}: bind: {error}"));
+pub(crate) fn listen(address: &str) -> Result<TcpListener, StartError> {
+    let failed = |error| StartError::line(format!("listen tcp {address}: bind: {error}"));
     match bind(&ListenAddress::Tcp(address.to_owned()), false).map_err(failed)? {
         ListenSocket::Tcp(listener) => TcpListener::from_std(listener).map_err(failed),
         ListenSocket::Unix(_) => unreachable!("a TCP address has a TCP socket"),
@@ -100,7 +100,7 @@ async fn pass_on(mut client: TcpStream, endpoints: Rc<Endpoints>) {
 }
 
 /// What the domain lists, or else the given endpoints.
-async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, Refusal> {
+async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, StartError> {
     let found = settings.discovery.find().await?;
     if !found.is_empty() {
         return Ok(found.into_iter().map(|found| found.record).collect());
@@ -109,13 +109,13 @@ async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, Refusal> {
 }
 
 /// An endpoint as a record. Its URL scheme and path are cut off.
-fn record(endpoint: &str) -> Result<SrvRecord, Refusal> {
+fn record(endpoint: &str) -> Result<SrvRecord, StartError> {
     let address = match endpoint.split_once("://") {
         Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or_default(),
         None => endpoint,
     };
     let Some((host, port)) = split_host_port(address) else {
-        return Err(Refusal::Stdout(format!("error parsing endpoint {address:?}")));
+        return Err(StartError::Stdout(format!("error parsing endpoint {address:?}")));
     };
     // As in etcd: what is no number is port 0, where nothing answers.
     let digits = port.split(|letter: char| !letter.is_ascii_digit()).next().unwrap_or_default();
@@ -124,8 +124,8 @@ fn record(endpoint: &str) -> Result<SrvRecord, Refusal> {
 }
 
 /// Refuses endpoints that lead back to this gateway.
-fn check_loop(records: &[SrvRecord], listen_addr: &str) -> Result<(), Refusal> {
-    let refuse = |text: String| Err(Refusal::Stdout(text + "\n"));
+fn check_loop(records: &[SrvRecord], listen_addr: &str) -> Result<(), StartError> {
+    let refuse = |text: String| Err(StartError::Stdout(text + "\n"));
     let Some((host, port)) = split_host_port(listen_addr) else {
         return refuse(format!("failed to validate listen address: {listen_addr}"));
     };

@@ -1,11 +1,11 @@
-//! An answer on its way from the server to the client: its messages are counted and measured, and nothing else.
+//! Forwards an answer of the server unchanged. It counts the messages and their bytes.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_api::grpc::{Method, MethodCounters, PREFIX, Source, too_large};
+use etched_api::grpc::{ChunkSource, Method, MethodCounters, PREFIX, too_large};
 use tonic::{Code, Status};
 
 use super::message_log::MessageLog;
@@ -79,7 +79,7 @@ impl Passing {
     }
 }
 
-impl Source for Passing {
+impl ChunkSource for Passing {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use etched_api::grpc::Body;
 use etched_api::http2::{self, PREFACE, RequestBody};
 use etched_server::parts::{
-    BufferedSocket, TlsAcceptor, pause_after, probe, raise_descriptors, turns,
+    BufferedSocket, TlsAcceptor, pause_after, probe, raise_descriptors, run_buffered,
 };
 use etched_server::{Config, Tls};
 use http::header::CONTENT_TYPE;
@@ -26,7 +26,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::proxy::Proxy;
 use super::settings::Settings;
 use super::{plain_http, service};
-use crate::Refusal;
+use crate::StartError;
 use crate::gateway::listen;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -56,7 +56,7 @@ impl Listener {
     ///
     /// # Errors
     /// It is taken, or the certificates cannot be used.
-    pub(super) fn new(settings: &Settings) -> Result<Self, Refusal> {
+    pub(super) fn new(settings: &Settings) -> Result<Self, StartError> {
         raise_descriptors();
         let tcp = listen(&settings.listen_addr)?;
         let pings = !settings.ping_interval.is_zero() && !settings.ping_timeout.is_zero();
@@ -74,7 +74,7 @@ impl Listener {
         if let Some(info) = &settings.client_tls {
             tracing::info!("tls-info" = %info, "gRPC proxy server TLS");
             config.client_tls = Tls { info: info.clone(), auto_years: None };
-            secured = TlsAcceptor::for_clients(&config).map_err(Refusal::line)?.map(Rc::new);
+            secured = TlsAcceptor::for_clients(&config).map_err(StartError::line)?.map(Rc::new);
         }
         let address = &settings.listen_addr;
         tracing::info!(address, "listening for gRPC proxy client requests");
@@ -88,19 +88,19 @@ impl Listener {
     pub(super) fn for_metrics(
         settings: &Settings,
         clients: &Self,
-    ) -> Result<Option<Self>, Refusal> {
+    ) -> Result<Option<Self>, StartError> {
         let url = &settings.metrics_addr;
         if url.is_empty() {
             return Ok(None);
         }
         let Some((scheme, address)) = url.split_once("://") else {
-            return Err(Refusal::Stderr(format!("cannot parse {url:?}")));
+            return Err(StartError::Stderr(format!("cannot parse {url:?}")));
         };
         let address = address.split('/').next().unwrap_or_default();
         let tcp = listen(address)?;
         let secured = clients.secured.clone().filter(|_| scheme == "https");
         if scheme == "https" && secured.is_none() {
-            return Err(Refusal::line(format!(
+            return Err(StartError::line(format!(
                 "cannot listen on TLS for {address}: KeyFile and CertFile are not presented"
             )));
         }
@@ -158,7 +158,7 @@ where
     let config = Rc::clone(&shared.config);
     let answer = move |request| answer(shared.clone(), request, remote);
     let mut connection = http2::Connection::new(socket.handle(), Some(remote), &config, answer);
-    turns(&socket, Pin::new(&mut connection)).await
+    run_buffered(&socket, Pin::new(&mut connection)).await
 }
 
 async fn answer(
@@ -191,5 +191,5 @@ where
     builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).title_case_headers(true);
     let connection = builder.serve_connection(TokioIo::new(socket.handle()), answer);
     let mut connection = Box::pin(async { connection.await.map_err(io::Error::other) });
-    Ok(turns::<_, _, io::Error>(&socket, connection.as_mut()).await?)
+    Ok(run_buffered::<_, _, io::Error>(&socket, connection.as_mut()).await?)
 }

@@ -1,4 +1,5 @@
-//! The proxies of a cluster instead of its members: clients that ask for the members stay with the proxies.
+//! The proxy answers MemberList with the addresses of proxies. So clients that ask for the members keep using the
+//! proxies.
 //!
 //! With a resolver prefix, each proxy puts a key `PREFIX/URL` with a lease into the store, in the format of etcd's client
 //! library for gRPC endpoints. The list of members consists of these keys.

@@ -33,7 +33,7 @@ use std::rc::Rc;
 
 use tokio::task::LocalSet;
 
-use crate::Refusal;
+use crate::StartError;
 pub use settings::{Resolver, Settings};
 pub use upstream::KeepAlive;
 
@@ -43,9 +43,9 @@ use proxy::Proxy;
 ///
 /// # Errors
 /// The reason why the proxy does not start, in etcd's words.
-pub fn run(settings: Settings) -> Result<(), Refusal> {
+pub fn run(settings: Settings) -> Result<(), StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(Refusal::line)?;
+    let runtime = runtime.map_err(StartError::line)?;
     LocalSet::new().block_on(&runtime, async {
         let listener = listen::Listener::new(&settings)?;
         let metrics = listen::Listener::for_metrics(&settings, &listener)?;

@@ -1,4 +1,4 @@
-//! What waits for one client of a stream: framed messages, in their order.
+//! An outlet queues the framed messages for one stream of a client, in their order.
 //!
 //! ```text
 //! task of the stream ──push──> Outlet ──> Answer ──> HTTP/2
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use etched_api::grpc::{PREFIX, Source};
+use etched_api::grpc::{ChunkSource, PREFIX};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
@@ -208,7 +208,7 @@ impl Queue {
     }
 }
 
-impl Source for Answer {
+impl ChunkSource for Answer {
     fn poll_chunk(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -21,7 +21,7 @@ use super::renewals::Renewals;
 use super::settings::Settings;
 use super::upstream::{Dial, Upstream};
 use super::watch::Hub;
-use crate::Refusal;
+use crate::StartError;
 
 pub(super) struct Proxy {
     pub(super) settings: Settings,
@@ -42,19 +42,19 @@ impl Proxy {
     ///
     /// # Errors
     /// A domain without endpoints, or certificates that cannot be used.
-    pub(super) async fn new(settings: Settings) -> Result<Rc<Self>, Refusal> {
+    pub(super) async fn new(settings: Settings) -> Result<Rc<Self>, StartError> {
         let found = settings.discovery.find().await?;
         let found: Vec<String> = found.into_iter().map(|found| found.url).collect();
         let endpoints = if found.is_empty() { &settings.endpoints } else { &found };
-        let dial = dial(&settings).map_err(Refusal::line)?;
+        let dial = dial(&settings).map_err(StartError::line)?;
         if endpoints.is_empty() {
-            return Err(Refusal::line("etcdclient: no available endpoints"));
+            return Err(StartError::line("etcdclient: no available endpoints"));
         }
         let upstream = Upstream::new(dial, endpoints);
         let metrics = Arc::<Metrics>::default();
         let namespace = Arc::new(Namespace::new(&settings.namespace));
         let hub = Hub::new(&upstream, &metrics, &namespace, settings.max_recv_bytes);
-        let id = ProxyId::new().map_err(Refusal::line)?;
+        let id = ProxyId::new().map_err(StartError::line)?;
         Ok(Rc::new(Self {
             renewals: Rc::new(Renewals::new(&upstream)),
             hub,

@@ -1,5 +1,5 @@
-//! Whose rights a shared stream has, whether it ends without a leader, and through which proxies it went. Clients that agree in
-//! all of it can share it.
+//! Clients share a stream only if three things are equal: their credentials, whether they require a leader, and the
+//! proxies that their requests have passed.
 
 use http::{HeaderMap, HeaderValue};
 

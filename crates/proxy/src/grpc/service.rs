@@ -8,8 +8,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use etched_api::grpc::{
-    self, Body, Encoding, Framed, GrpcHeaders, GrpcRequestBody, MessageReader, Method, MethodKind,
-    Source,
+    self, Body, ChunkSource, Encoding, Framed, GrpcHeaders, GrpcRequestBody, MessageReader, Method,
+    MethodKind,
 };
 use etched_api::http2::RequestBody;
 use http::{HeaderMap, Request, Response};
@@ -171,7 +171,7 @@ struct Whole {
     count: Counting,
 }
 
-impl Source for Whole {
+impl ChunkSource for Whole {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

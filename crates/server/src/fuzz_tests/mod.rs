@@ -21,7 +21,7 @@ use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tonic::{Code, Status};
 
-use etched_api::grpc::{self, Encoding, GrpcRequestBody, MessageReader, Source};
+use etched_api::grpc::{self, ChunkSource, Encoding, GrpcRequestBody, MessageReader};
 
 const FOLDER: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -189,7 +189,7 @@ fn fuzzed_rows_of_the_cluster_are_read_or_refused() {
 /// A body in pieces.
 struct Pieces(VecDeque<Bytes>);
 
-impl Source for Pieces {
+impl ChunkSource for Pieces {
     fn poll_chunk(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use etched_api::state::Api;
 use etched_apply::raft_request::{self, Field};
-use etched_authentication::Tokens;
+use etched_authentication::TokenProvider;
 use etched_member::bootstrap::initial_cluster::InitialCluster;
 use etched_member::bootstrap::open_storage::OpenedStorage;
 use etched_member::bootstrap::{MemberParts, boot};
@@ -17,7 +17,7 @@ use etched_member::config::Config;
 use etched_member::flush::Flusher;
 use etched_member::member_state::MemberState;
 use etched_member::peers::ask::PeerClient;
-use etched_member::raft::Engine;
+use etched_member::raft::RaftThread;
 use etched_member::raft::event::Event;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::{SimDisk, SimMedium};
@@ -40,7 +40,7 @@ const TURNS_TO_REST: usize = 50;
 
 pub(crate) struct Member {
     pub(crate) shared: Arc<MemberState>,
-    engine: Engine<CountedDisk>,
+    raft_thread: RaftThread<CountedDisk>,
     flusher: Flusher,
 }
 
@@ -63,7 +63,7 @@ impl Member {
         let medium = Arc::new(SimMedium::new(&disk));
         let (storage, found) = Storage::open_on(medium, options).expect("a fresh file");
         let found = OpenedStorage { storage, boot: found, indexing: None };
-        let tokens = Tokens::new(&config().auth).expect("no keys");
+        let tokens = TokenProvider::new(&config().auth).expect("no keys");
         let begins = InitialCluster::for_restart(&config());
         let booted = boot(
             config(),
@@ -75,9 +75,9 @@ impl Member {
             1,
         );
         let booted = booted.expect("a fresh member");
-        let MemberParts { shared, mut engine, flusher, .. } = booted;
-        engine.start().expect("a fresh member");
-        Self { shared, engine, flusher: flusher.expect("nobody took it") }
+        let MemberParts { shared, mut raft_thread, flusher, .. } = booted;
+        raft_thread.start().expect("a fresh member");
+        Self { shared, raft_thread, flusher: flusher.expect("nobody took it") }
     }
 
     /// Waits until that many proposals wait for the raft thread, then lets it take them as one batch.
@@ -140,7 +140,7 @@ impl Member {
     }
 
     pub(crate) fn round(&mut self, events: &mut Vec<Event>) {
-        charge(Account::Raft, || self.engine.handle_events(events)).expect("a working disk");
+        charge(Account::Raft, || self.raft_thread.handle_events(events)).expect("a working disk");
     }
 }
 

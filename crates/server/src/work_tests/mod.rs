@@ -2,7 +2,7 @@
 //! bytes written to the log, and its syncs.
 //!
 //! ```text
-//! Client ──socket──> listen::serve ──> Inbox ──> Engine::handle_events ──> CountedDisk
+//! Client ──socket──> listen::serve ──> Inbox ──> RaftThread::handle_events ──> CountedDisk
 //! nobody's           network thread's                     raft thread's     log
 //! ```
 //! There are no times, so a busy machine gives the same numbers as an idle one. The parts of a member, which are

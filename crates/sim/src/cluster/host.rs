@@ -5,16 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use etched_consensus::{
-    ConfChange, ConfChangeKind, Config, EntryKind, Error, Node, Output, Role, Start, Writer,
+    ConfChange, ConfChangeKind, Config, EntryKind, Error, InitialState, Node, Output, Role, Writer,
     force_new_cluster, keep_committed, mark_to_open_at,
 };
 use etched_proto::raftpb::{ConfState, Message, MessageType};
 use etched_wal::disk::Disk as _;
 use etched_wal::{Entry, HardState, Options, SnapshotMark, Wal};
 
-use super::network::Letter;
+use super::network::Packet;
 use super::store::{Store, sorted};
-use super::up::{Job, Up};
+use super::up::{Job, RunningMember};
 use super::world::World;
 use crate::{Loss, SimDisk};
 use etched_fuzz::Rng;
@@ -41,7 +41,7 @@ pub(crate) struct Host {
     checkpoint: Store,
     /// Snapshots that came and have not taken its place.
     received: Vec<Store>,
-    pub(crate) up: Option<Up>,
+    pub(crate) up: Option<RunningMember>,
     lives: u64,
     /// It has applied its own removal.
     pub(crate) is_removed: bool,
@@ -151,7 +151,7 @@ impl Host {
         }
     }
 
-    fn open(&mut self, world: &mut World, forced: Option<u64>) -> Result<Up, Error> {
+    fn open(&mut self, world: &mut World, forced: Option<u64>) -> Result<RunningMember, Error> {
         let dir = Path::new(DIR);
         let (mut wal, contents, mark) = if etched_wal::exists(&self.disk, dir)? {
             let mut marks = etched_wal::valid_snapshots(&self.disk, dir)?;
@@ -171,7 +171,7 @@ impl Host {
             (wal, Default::default(), SnapshotMark::default())
         };
         let store = self.checkpoint.clone();
-        let mut start = Start {
+        let mut start = InitialState {
             hard_state: contents.hard_state,
             mark: (mark.index, mark.term),
             entries: contents.entries,
@@ -191,7 +191,7 @@ impl Host {
             boot: self.lives,
             seed: Some(world.seed),
         };
-        Ok(Up {
+        Ok(RunningMember {
             writer: Writer::new(wal, start.hard_state),
             node: Node::new(&config, start)?,
             store,
@@ -212,7 +212,7 @@ impl Host {
     /// As `--force-new-cluster`.
     fn go_alone(
         &self,
-        start: &mut Start,
+        start: &mut InitialState,
         wal: &mut Wal<SimDisk>,
         sure: u64,
         world: &mut World,
@@ -277,7 +277,7 @@ impl Host {
         }
     }
 
-    pub(crate) fn receive(&mut self, letter: Letter<Store>, world: &mut World) {
+    pub(crate) fn receive(&mut self, letter: Packet<Store>, world: &mut World) {
         let Some(up) = &mut self.up else { return };
         let is_snapshot = letter.message.r#type() == MessageType::MsgSnap;
         if is_snapshot {
@@ -307,7 +307,7 @@ impl Host {
     /// One line about it.
     pub(crate) fn summary(&self) -> String {
         let Self { id, lives, is_removed, checkpoint, .. } = self;
-        let Some(Up { node, store, jobs, .. }) = &self.up else {
+        let Some(RunningMember { node, store, jobs, .. }) = &self.up else {
             return format!("{id}: down, removed {is_removed}, checkpoint {}", checkpoint.index);
         };
         format!(

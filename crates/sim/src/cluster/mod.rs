@@ -26,7 +26,7 @@ use etched_consensus::{ConfChange, ConfChangeKind, FlowLimits};
 
 pub use checks::Outcome;
 use host::{Host, TICK_STEPS};
-pub use network::{Letter, Network, Weather};
+pub use network::{FaultRates, Network, Packet};
 use store::Write;
 use world::World;
 
@@ -112,7 +112,7 @@ impl Cluster {
         let mut rng = Rng::new(seed);
         let size = rng.pick(&[1, 2, 3, 3, 3, 3, 4, 5]);
         let founders: Vec<u64> = (1..=size).collect();
-        let weather = Weather {
+        let weather = FaultRates {
             loss: rng.pick(&[0, 1, 5, 20]),
             twice: rng.pick(&[0, 5, 20]),
             delay: rng.pick(&[1, 3, 10]),
@@ -192,7 +192,7 @@ impl Cluster {
     /// All that is broken is mended, and the cluster must get on.
     fn calm(&mut self) {
         self.world.network.heal();
-        self.world.network.weather = Weather { delay: 1, ..Weather::default() };
+        self.world.network.weather = FaultRates { delay: 1, ..FaultRates::default() };
         self.world.disk_delay = 1;
         self.world.applies = u64::MAX;
         self.world.snapshot_delay = 0;
@@ -281,7 +281,7 @@ impl Cluster {
             let id = self.hosts[at].id;
             let refuses = |other: &Host| {
                 // A learner's word does not count: the voters may still need this member.
-                let votes = |up: &up::Up| up.store.conf_state.voters.contains(&other.id);
+                let votes = |up: &up::RunningMember| up.store.conf_state.voters.contains(&other.id);
                 other.id != id
                     && other.up.as_ref().is_some_and(votes)
                     && self.world.network.connects(id, other.id)

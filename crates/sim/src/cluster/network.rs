@@ -8,7 +8,7 @@ use etched_fuzz::Rng;
 
 /// How bad it is.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Weather {
+pub struct FaultRates {
     /// Percent of messages that are lost.
     pub loss: u64,
     /// Percent of messages that come twice.
@@ -21,7 +21,7 @@ pub struct Weather {
 
 /// One message, with the state that a snapshot's transport carries beside it.
 #[derive(Debug, Clone)]
-pub struct Letter<S> {
+pub struct Packet<S> {
     /// The message of raft.
     pub message: Message,
     /// The state, for a snapshot.
@@ -32,9 +32,9 @@ pub struct Letter<S> {
 #[derive(Debug)]
 pub struct Network<S> {
     /// How bad it is now.
-    pub weather: Weather,
+    pub weather: FaultRates,
     /// By time of arrival and number.
-    letters: BTreeMap<(u64, u64), Letter<S>>,
+    letters: BTreeMap<(u64, u64), Packet<S>>,
     sent: u64,
     /// From, to: nothing gets through.
     cut: BTreeSet<(u64, u64)>,
@@ -42,13 +42,13 @@ pub struct Network<S> {
 
 impl<S: Clone> Network<S> {
     /// One in which nothing is under way.
-    pub const fn new(weather: Weather) -> Self {
+    pub const fn new(weather: FaultRates) -> Self {
         Self { weather, letters: BTreeMap::new(), sent: 0, cut: BTreeSet::new() }
     }
 
     /// When it arrives, as far as the sender can tell; `takes` are steps beside those that any message takes.
-    pub fn send(&mut self, letter: Letter<S>, step: u64, takes: u64, rng: &mut Rng) -> Option<u64> {
-        let Weather { loss, twice, delay, late } = self.weather;
+    pub fn send(&mut self, letter: Packet<S>, step: u64, takes: u64, rng: &mut Rng) -> Option<u64> {
+        let FaultRates { loss, twice, delay, late } = self.weather;
         if rng.chance(loss) {
             return None;
         }
@@ -70,17 +70,17 @@ impl<S: Clone> Network<S> {
     }
 
     /// What arrives now.
-    pub fn arrived(&mut self, step: u64) -> Vec<Letter<S>> {
+    pub fn arrived(&mut self, step: u64) -> Vec<Packet<S>> {
         let later = self.letters.split_off(&(step + 1, 0));
         let due = std::mem::replace(&mut self.letters, later);
         let cut = &self.cut;
         let passes =
-            |letter: &Letter<S>| !cut.contains(&(letter.message.from(), letter.message.to()));
+            |letter: &Packet<S>| !cut.contains(&(letter.message.from(), letter.message.to()));
         due.into_values().filter(passes).collect()
     }
 
     /// Comes again at `step`: the receiver sleeps.
-    pub fn put_off(&mut self, letter: Letter<S>, step: u64) {
+    pub fn put_off(&mut self, letter: Packet<S>, step: u64) {
         self.sent += 1;
         self.letters.insert((step, self.sent), letter);
     }

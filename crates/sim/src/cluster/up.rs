@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use etched_consensus::{Append, ConfChangeKind, Entry, Error, Node, Writer};
 use etched_proto::raftpb::{Message, MessageType};
 
-use super::network::Letter;
+use super::network::Packet;
 use super::store::{Applied, Store, sorted};
 use super::world::World;
 use crate::SimDisk;
@@ -19,7 +19,7 @@ pub(super) enum Job {
 
 /// A running member.
 #[derive(Debug)]
-pub(crate) struct Up {
+pub(crate) struct RunningMember {
     pub(crate) node: Node,
     pub(super) writer: Writer<SimDisk>,
     pub(crate) store: Store,
@@ -45,7 +45,7 @@ pub(crate) struct Up {
     pub(super) was_leader: bool,
 }
 
-impl Up {
+impl RunningMember {
     pub(super) fn write_all(&mut self, appends: Vec<Append>) -> Result<(), Error> {
         for append in &appends {
             if append.snapshot.is_some() {
@@ -80,7 +80,7 @@ impl Up {
                 self.send_snapshot(message, world);
                 continue;
             }
-            let letter = Letter { message, state: None };
+            let letter = Packet { message, state: None };
             let arrives = world.network.send(letter, world.step, 0, &mut world.rng);
             if arrives.is_none() && world.rng.chance(30) {
                 self.node.report_unreachable(to);
@@ -100,7 +100,7 @@ impl Up {
             return;
         }
         let takes = world.rng.below_u64(world.snapshot_delay + 1);
-        let letter = Letter { message, state };
+        let letter = Packet { message, state };
         let arrives = world.network.send(letter, world.step, takes, &mut world.rng);
         let said = arrives.is_some() && !world.rng.chance(10);
         self.sending.push((arrives.unwrap_or(world.step + takes), to, said));

@@ -392,8 +392,8 @@ fn a_clean_end_gives_back_the_room_reserved_for_the_log() {
 fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotten() {
     use pb::alarm_request::AlarmAction;
     let disk = SimDisk::new();
-    let MemberParts { shared, engine, flusher, .. } = start(&disk).expect("a fresh member");
-    let engine = std::thread::spawn(move || engine.run());
+    let MemberParts { shared, raft_thread, flusher, .. } = start(&disk).expect("a fresh member");
+    let raft_thread = std::thread::spawn(move || raft_thread.run());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let local = LocalSet::new();
     etched_member::network_thread::enter::enter(&local, &shared, 0);
@@ -429,7 +429,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         flusher.join().expect("no panic").expect("the flusher writes all");
     });
     shared.inbox.push(Event::Stop);
-    engine.join().expect("no panic").expect("a clean end");
+    raft_thread.join().expect("no panic").expect("a clean end");
 }
 
 #[test]

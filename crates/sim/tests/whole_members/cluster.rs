@@ -7,13 +7,13 @@ use etched_cluster::conf_change::promotion;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
-use etched_sim::cluster::{Network, Weather};
+use etched_sim::cluster::{FaultRates, Network};
 use etched_watch::Budget;
 use prost::Message as _;
 
 use crate::bugs::Bug;
 use crate::checks::{Checks, Outcome};
-use crate::host::{self, Failed, Host, Question, STEP, Up};
+use crate::host::{self, Failed, Host, Question, RunningMember, STEP};
 use crate::plan::{Action, Kind};
 use crate::requests;
 use crate::snapshots::Body;
@@ -87,7 +87,7 @@ impl Cluster {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Rng::new(!seed);
         let founders = rng.pick(&[1, 1, 2, 3, 3, 3]);
-        let weather = Weather {
+        let weather = FaultRates {
             loss: rng.pick(&[0, 0, 5, 20]),
             twice: rng.pick(&[0, 5]),
             delay: rng.pick(&[0, 0, 2]),
@@ -141,8 +141,9 @@ impl Cluster {
         for at in 0..self.hosts.len() {
             let id = self.hosts[at].id;
             let refuses = |other: &Host| {
-                let knows =
-                    |up: &Up| has_left(up, id) && host::is_voter(&up.node.conf_state(), other.id);
+                let knows = |up: &RunningMember| {
+                    has_left(up, id) && host::is_voter(&up.node.conf_state(), other.id)
+                };
                 other.id != id
                     && other.is_awake(step)
                     && other.up.as_ref().is_some_and(knows)
@@ -278,7 +279,7 @@ impl Cluster {
     /// Repairs everything. Then the cluster must work again, and all members must be equal.
     fn calm(&mut self) {
         self.world.network.heal();
-        self.world.network.weather = Weather::default();
+        self.world.network.weather = FaultRates::default();
         for host in &mut self.hosts {
             host.sleeps_until = 0;
         }
@@ -312,7 +313,7 @@ impl Cluster {
         }
     }
 
-    fn leader(&self) -> Option<&Up> {
+    fn leader(&self) -> Option<&RunningMember> {
         let running = self.hosts.iter().filter_map(|host| host.up.as_ref());
         running.filter(|up| up.node.is_leader()).max_by_key(|up| up.node.term())
     }
@@ -392,11 +393,16 @@ impl Cluster {
     }
 }
 
-fn has_left(up: &Up, id: u64) -> bool {
+fn has_left(up: &RunningMember, id: u64) -> bool {
     up.shared().cluster.read().removed.contains(&id)
 }
 
-fn act_on(up: &mut Up, kind: Kind, rng: &mut Rng, world: &mut World) -> Result<(), Failed> {
+fn act_on(
+    up: &mut RunningMember,
+    kind: Kind,
+    rng: &mut Rng,
+    world: &mut World,
+) -> Result<(), Failed> {
     match kind {
         Kind::Propose => {
             let id = world.next_request(1);

@@ -10,8 +10,8 @@ use etched_apply::state::ReplicatedState;
 use etched_cluster::initial::ClusterState;
 use etched_cluster::member::Member;
 use etched_consensus::{
-    ConfChange, ConfChangeKind, Config as RaftConfig, Entry, EntryKind, Node, Output, Role, Start,
-    Writer, mark_to_open_at,
+    ConfChange, ConfChangeKind, Config as RaftConfig, Entry, EntryKind, InitialState, Node, Output,
+    Role, Writer, mark_to_open_at,
 };
 use etched_fuzz::Rng;
 use etched_member::bootstrap::open_storage::open_storage;
@@ -20,7 +20,7 @@ use etched_member::peers::received_snapshots::ReceivedSnapshots;
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raftpb::{ConfState, Message, MessageType};
-use etched_sim::cluster::Letter;
+use etched_sim::cluster::Packet;
 use etched_sim::{Loss, SimDisk};
 use etched_storage::{Boot, View};
 use etched_wal::disk::Disk as _;
@@ -57,7 +57,7 @@ pub(crate) struct Host {
     pub(crate) id: u64,
     pub(crate) disk: SimDisk,
     received: ReceivedSnapshots,
-    pub(crate) up: Option<Up>,
+    pub(crate) up: Option<RunningMember>,
     pub(crate) lives: u64,
     pub(crate) sleeps_until: u64,
     /// When it ends for good, because another member knows of its removal.
@@ -65,7 +65,7 @@ pub(crate) struct Host {
 }
 
 /// A running member.
-pub(crate) struct Up {
+pub(crate) struct RunningMember {
     pub(crate) node: Node,
     pub(crate) writer: Writer<SimDisk>,
     pub(crate) state: State,
@@ -126,7 +126,7 @@ impl Host {
     }
 
     /// The running member, unless it is paused.
-    pub(crate) fn awake(&mut self, step: u64) -> Option<&mut Up> {
+    pub(crate) fn awake(&mut self, step: u64) -> Option<&mut RunningMember> {
         self.up.as_mut().filter(|_| self.sleeps_until <= step)
     }
 
@@ -144,7 +144,7 @@ impl Host {
         self.crash(world.rng(self.id).next_u64(), world);
     }
 
-    fn open(&mut self, world: &World) -> Result<Up, Failed> {
+    fn open(&mut self, world: &World) -> Result<RunningMember, Failed> {
         let received = std::mem::take(&mut self.received);
         let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
         let (opened, _) = open_storage(&CONFIG, &self.disk, &open, &received)?;
@@ -158,7 +158,7 @@ impl Host {
             boot: self.lives,
             seed: Some(world.seed),
         };
-        Ok(Up {
+        Ok(RunningMember {
             writer: Writer::new(log, start.hard_state),
             node: Node::new(&config, start)?,
             state: State::open(opened, world.bug)?,
@@ -170,21 +170,24 @@ impl Host {
         })
     }
 
-    fn open_log(&self, boot: &Boot, world: &World) -> Result<(Wal<SimDisk>, Start), Failed> {
+    fn open_log(&self, boot: &Boot, world: &World) -> Result<(Wal<SimDisk>, InitialState), Failed> {
         let (dir, applied) = (Path::new(LOG), boot.applied.index);
         let options = log_options(world, applied);
         let conf_state = boot.conf_state.clone().unwrap_or_default();
         if !etched_wal::exists(&self.disk, dir)? {
             let log = Wal::create(self.disk.clone(), dir, b"", &options)?;
             let (hard_state, entries) = Default::default();
-            return Ok((log, Start { hard_state, mark: (0, 0), entries, conf_state, applied }));
+            return Ok((
+                log,
+                InitialState { hard_state, mark: (0, 0), entries, conf_state, applied },
+            ));
         }
         let marks = etched_wal::valid_snapshots(&self.disk, dir)?;
         let mark = mark_to_open_at(marks, applied, world.catch_up_entries as u64);
         let mark = mark.ok_or("the store is behind its log")?;
         let (log, contents) = Wal::open(self.disk.clone(), dir, &mark, &options)?;
         let etched_wal::Contents { hard_state, follows: mark, entries, .. } = contents;
-        Ok((log, Start { hard_state, mark, entries, conf_state, applied }))
+        Ok((log, InitialState { hard_state, mark, entries, conf_state, applied }))
     }
 
     /// The machine loses its memory, and what a crash may take from its disk.
@@ -200,15 +203,15 @@ impl Host {
         });
     }
 
-    pub(crate) fn receive(&mut self, letter: Letter<Body>, world: &mut World) {
+    pub(crate) fn receive(&mut self, letter: Packet<Body>, world: &mut World) {
         if let Err(error) = self.try_receive(letter) {
             self.failed("it does not take a snapshot", &error, world);
         }
     }
 
-    fn try_receive(&mut self, letter: Letter<Body>) -> Result<(), Failed> {
+    fn try_receive(&mut self, letter: Packet<Body>) -> Result<(), Failed> {
         let Some(up) = &mut self.up else { return Ok(()) };
-        let Letter { message, state } = letter;
+        let Packet { message, state } = letter;
         let Some(body) = state else {
             // raft refuses what makes no sense any more.
             let _ = up.node.step(message);
@@ -265,7 +268,7 @@ impl Host {
     }
 }
 
-impl Up {
+impl RunningMember {
     pub(crate) fn shared(&self) -> &ReplicatedState {
         &self.state.shared
     }
@@ -340,7 +343,7 @@ impl Up {
     fn send(&mut self, id: u64, message: Message, world: &mut World) -> Result<(), Failed> {
         let (to, mut rng) = (message.to(), world.rng(id));
         if message.r#type() != MessageType::MsgSnap {
-            let letter = Letter { message, state: None };
+            let letter = Packet { message, state: None };
             let arrives = world.network.send(letter, world.step, 0, &mut rng);
             if arrives.is_none() && rng.chance(30) {
                 self.node.report_unreachable(to);
@@ -355,7 +358,7 @@ impl Up {
         };
         let body = Body::new(&view, rng.chance(50))?;
         let takes = rng.below_u64(6);
-        let letter = Letter { message, state: Some(body) };
+        let letter = Packet { message, state: Some(body) };
         let arrives = world.network.send(letter, world.step, takes, &mut rng);
         self.sending.push((arrives.unwrap_or(world.step + takes), to, arrives.is_some()));
         Ok(())

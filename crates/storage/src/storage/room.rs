@@ -8,7 +8,7 @@
 use super::{Storage, Writer};
 use crate::{
     error::{Error, Result},
-    medium::Room,
+    medium::DiskSpace,
     types::{Commit, Durability, Margin, Options},
 };
 
@@ -33,7 +33,7 @@ const BRANCH_PART: u64 = 32;
 const RECORD_HEAD_BYTES: u64 = 25;
 
 impl Margin {
-    fn bytes(self, room: &Room) -> u64 {
+    fn bytes(self, room: &DiskSpace) -> u64 {
         let whole = MARGIN_BYTES.min(room.total / MARGIN_PART);
         match self {
             Self::Data => whole,
@@ -104,7 +104,7 @@ pub(crate) fn fits_without_walk(
     Ok(room.available + writer.free_bytes >= need)
 }
 
-fn room(storage: &Storage, writer: &Writer) -> Result<Room> {
+fn room(storage: &Storage, writer: &Writer) -> Result<DiskSpace> {
     storage.medium.room().map_err(|error| writer.file.guard.io("stat", error))
 }
 
@@ -116,7 +116,7 @@ fn written_later(storage: &Storage, writer: &Writer) -> u64 {
 }
 
 /// Space that a copy of the file leaves free. If the disk got full, even for a moment, writes would fail.
-pub(crate) fn free_after_copy(room: &Room) -> u64 {
+pub(crate) fn free_after_copy(room: &DiskSpace) -> u64 {
     FREE_AFTER_COPY_BYTES.min(room.total / FREE_AFTER_COPY_PART)
 }
 

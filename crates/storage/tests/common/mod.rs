@@ -14,8 +14,8 @@ use etched_fuzz::Rng;
 use etched_mvcc::{RawRecord, Record, Revision, VisitPart};
 use etched_proto::raftpb::ConfState;
 use etched_storage::{
-    Applied, Boot, Commit, Durability, Medium, Options, ReplacedFile, Result, Room, Storage, Table,
-    View,
+    Applied, Boot, Commit, DiskSpace, Durability, Medium, Options, ReplacedFile, Result, Storage,
+    Table, View,
 };
 use redb::StorageBackend;
 
@@ -134,11 +134,11 @@ impl Medium for MemMedium {
         Ok(())
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn room(&self) -> io::Result<DiskSpace> {
         let disk = self.disk();
         let taken = disk.main.map_or(0, |id| disk.files[id].len() as u64);
         let available = disk.available.filter(|_| !disk.room_lies).unwrap_or(1 << 40);
-        Ok(Room { available, taken, total: 1 << 20 })
+        Ok(DiskSpace { available, taken, total: 1 << 20 })
     }
 }
 

@@ -2,11 +2,11 @@
 
 use time::{Duration, OffsetDateTime};
 
-use super::{Room, authority, with};
+use super::{CertificateFolder, authority, with};
 
 #[test]
 fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let now = OffsetDateTime::now_utc();
     let lasting = |days, mut params: rcgen::CertificateParams| {
         params.not_after = now + Duration::days(days);

@@ -8,7 +8,7 @@ use crate::Hello;
 
 #[test]
 fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let (server, alice) = (room.server(), room.client_ca.signs(params("alice")));
     for version in [&TLS12, &TLS13] {
         let mut roots = RootCertStore::empty();

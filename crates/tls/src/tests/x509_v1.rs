@@ -41,7 +41,7 @@ fn version1(of: &Made, issuer: &KeyPair) -> CertificateDer<'static> {
 
 /// Connects with this chain, of whatever versions.
 fn show(
-    room: &Room,
+    room: &CertificateFolder,
     chain: &[CertificateDer<'static>],
     key: &Made,
     version: &'static SupportedProtocolVersion,
@@ -61,7 +61,7 @@ fn show(
 
 #[test]
 fn a_certificate_of_version_1_is_taken_from_its_holder() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let alice = room.client_ca.signs(params("alice"));
     let older = version1(&alice, &room.client_ca.key);
     let other = room.client_ca.signs(params("mallory"));
@@ -75,7 +75,7 @@ fn a_certificate_of_version_1_is_taken_from_its_holder() {
 
 #[test]
 fn a_certificate_of_version_1_is_judged_as_any_other() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let takes =
         |chain: &[CertificateDer<'static>], key: &Made| show(&room, chain, key, &TLS13).is_ok();
     let alice = room.client_ca.signs(params("alice"));
@@ -95,7 +95,7 @@ fn a_certificate_of_version_1_is_judged_as_any_other() {
 
 #[test]
 fn nobody_signs_with_a_certificate_of_version_1_but_a_root() {
-    let room = Room::new();
+    let room = CertificateFolder::new();
     let takes =
         |chain: &[CertificateDer<'static>], key: &Made| show(&room, chain, key, &TLS13).is_ok();
     let middle = room.client_ca.signs(authority("middle"));

@@ -1,4 +1,5 @@
-//! The place of a key in the queue for its name.
+//! A call waits for a lock or an election by putting a key below its name. This module puts that key, and deletes it if
+//! the call fails.
 //!
 //! ```text
 //! Claim ──put_or_find──> QueuedKey ──> the call ──keep()──> it stays

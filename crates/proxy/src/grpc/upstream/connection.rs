@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_client::endpoint::Endpoint;
-use etched_server::parts::{BufferedSocket, turns};
+use etched_server::parts::{BufferedSocket, run_buffered};
 use h2::client::{Builder, SendRequest};
 use h2::{Ping, PingPong};
 use tokio::sync::Notify;
@@ -109,7 +109,7 @@ pub(super) async fn open(
     let mut pings = connection.ping_pong().expect("it was not taken before");
     let mut serving = Box::pin(async move {
         let mut connection = pin!(async { connection.await.map_err(io::Error::other) });
-        turns::<_, _, io::Error>(&socket, connection.as_mut()).await
+        run_buffered::<_, _, io::Error>(&socket, connection.as_mut()).await
     });
     // The system accepts connections also for a process that hangs.
     let greeted = tokio::select! {

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_api::grpc::Source;
+use etched_api::grpc::ChunkSource;
 use h2::RecvStream;
 use http::{HeaderMap, Response, StatusCode};
 use tonic::{Code, Status};
@@ -102,7 +102,7 @@ impl Received {
     }
 }
 
-impl Source for Received {
+impl ChunkSource for Received {
     fn poll_chunk(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Requests of clients to hear how far all their watchers are.
+//! Answers a client's requests for the progress of its watchers.
 //!
 //! The watchers of a client can be on several streams to the servers. Each stream is asked, and the lowest revision counts. As
 //! in etcd, there is no answer while a watcher has to catch up, and the client asks again. A watcher that has later events

@@ -17,7 +17,7 @@ const FRESH: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A value and the files it came from.
-pub(crate) struct Watched<T> {
+pub(crate) struct Reloadable<T> {
     paths: Vec<PathBuf>,
     seen: Vec<Stamp>,
     /// When they were first seen as they are.
@@ -87,7 +87,7 @@ impl Stamp {
     }
 }
 
-impl<T: PartialEq> Watched<T> {
+impl<T: PartialEq> Reloadable<T> {
     /// Reads the files for the first time.
     pub(crate) fn new(
         paths: &[&Path],
@@ -101,7 +101,7 @@ impl<T: PartialEq> Watched<T> {
         load: impl FnOnce() -> Result<T, Error>,
         now: Moment,
     ) -> Result<Self, Error> {
-        let mut watched = Watched::unread(paths, (), now);
+        let mut watched = Reloadable::unread(paths, (), now);
         watched.seen = watched.look();
         watched.again = watched.when_read(now);
         Ok(watched.with(load()?))
@@ -109,7 +109,7 @@ impl<T: PartialEq> Watched<T> {
 
     /// A value to begin with, for files that are still to be read.
     pub(crate) fn starting_with(value: T, paths: &[&Path]) -> Self {
-        Watched::unread(paths, (), Moment::now()).with(value)
+        Reloadable::unread(paths, (), Moment::now()).with(value)
     }
 
     pub(crate) fn value(&self) -> &T {
@@ -169,7 +169,7 @@ impl<T: PartialEq> Watched<T> {
     }
 }
 
-impl<T> Watched<T> {
+impl<T> Reloadable<T> {
     fn unread(paths: &[&Path], value: T, now: Moment) -> Self {
         let paths = paths.iter().map(|path| (*path).to_owned()).collect();
         Self {
@@ -182,9 +182,9 @@ impl<T> Watched<T> {
         }
     }
 
-    fn with<U>(self, value: U) -> Watched<U> {
+    fn with<U>(self, value: U) -> Reloadable<U> {
         let Self { paths, seen, since, again, failure, .. } = self;
-        Watched { paths, seen, since, again, failure, value }
+        Reloadable { paths, seen, since, again, failure, value }
     }
 
     fn look(&self) -> Vec<Stamp> {
@@ -220,7 +220,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         std::fs::write(&path, "one").unwrap();
-        let mut watched = Watched::new(&[&path], || text(&path)).unwrap();
+        let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         assert!(!watched.refresh(|| text(&path)));
         std::fs::write(&path, "two").unwrap();
         assert!(watched.refresh(|| text(&path)));
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn an_old_file_is_read_once() {
         let (_folder, path) = file("one");
-        let mut watched = Watched::new_at(&[&path], || text(&path), later(60)).unwrap();
+        let mut watched = Reloadable::new_at(&[&path], || text(&path), later(60)).unwrap();
         assert!(!watched.refresh_at(never, later(60)));
     }
 
@@ -266,7 +266,7 @@ mod tests {
     fn a_file_of_today_is_read_until_another_change_would_show() {
         let (_folder, path) = file("one");
         date(&path, SystemTime::now() - Duration::from_secs(60));
-        let mut watched = Watched::new(&[&path], || text(&path)).unwrap();
+        let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         let mut reads = 0;
         for seconds in [0, 1, 10, 10, 20] {
             watched.refresh_at(
@@ -284,7 +284,7 @@ mod tests {
     fn a_file_from_the_future_is_not_read_for_ever() {
         let (_folder, path) = file("one");
         date(&path, SystemTime::now() + Duration::from_secs(1 << 20));
-        let mut watched = Watched::new(&[&path], || text(&path)).unwrap();
+        let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         watched.refresh_at(|| text(&path), later(10));
         assert!(!watched.refresh_at(never, later(11)));
         std::fs::write(&path, "another").unwrap();
@@ -298,7 +298,7 @@ mod tests {
             let moment = later(seconds);
             Moment { clock: moment.clock - Duration::from_secs(1 << 20), ..moment }
         };
-        let mut watched = Watched::new_at(&[&path], || text(&path), back(0)).unwrap();
+        let mut watched = Reloadable::new_at(&[&path], || text(&path), back(0)).unwrap();
         watched.refresh_at(|| text(&path), back(10));
         assert!(!watched.refresh_at(never, back(11)));
     }
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn a_broken_file_is_parsed_once_until_it_changes() {
         let (_folder, path) = file("one");
-        let mut watched = Watched::new(&[&path], || text(&path)).unwrap();
+        let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         std::fs::write(&path, "broken").unwrap();
         assert!(!watched.refresh_at(|| text(&path), later(10)));
         assert!(!watched.refresh_at(never, later(11)));
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn a_file_that_could_not_be_read_is_tried_again_after_a_pause() {
         let (_folder, path) = file("one");
-        let mut watched = Watched::new(&[&path], || text(&path)).unwrap();
+        let mut watched = Reloadable::new(&[&path], || text(&path)).unwrap();
         std::fs::write(&path, "another").unwrap();
         let refused = || {
             let source = std::io::Error::from(std::io::ErrorKind::PermissionDenied);
