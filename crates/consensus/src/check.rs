@@ -281,6 +281,13 @@ fn check_snapshot(message: &Message, view: &NodeView) -> Result<(), InvalidMessa
         return Err(InvalidMessage::Snapshot("it has no place in the log"));
     }
     check_members(conf_state.as_ref().unwrap_or(&ConfState::default()))?;
+    // No leader can send this. The member would be alone at once, and a lone member installs no snapshot.
+    if conf_state
+        .as_ref()
+        .is_some_and(|state| state.voters == [view.id] && state.learners.is_empty())
+    {
+        return Err(InvalidMessage::Snapshot("its only member is the receiver"));
+    }
     if view.is_installing {
         return Err(InvalidMessage::Busy);
     }

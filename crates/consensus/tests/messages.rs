@@ -216,6 +216,8 @@ fn snapshots_without_a_place_or_with_impossible_members_are_refused() {
         snapshot(9, 5, &[]),
         snapshot(9, 5, &[1, 1]),
         snapshot(9, 5, &[0, 1]),
+        // The receiver is the only member.
+        snapshot(9, 5, &[1]),
         // Another entry than the one that is committed there.
         snapshot(1, 5, &[1, 2]),
     ] {
