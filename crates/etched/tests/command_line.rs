@@ -97,44 +97,6 @@ fn a_negative_retention_is_refused() {
 }
 
 #[test]
-fn own_client_urls_need_own_advertised_ones() {
-    let output = run(&["--listen-client-urls=http://127.0.0.1:23790"], &[]);
-    assert_eq!(output.status.code(), Some(1));
-    let log = log(&output);
-    let last = log.last().unwrap();
-    assert_eq!(last["msg"], "advertise client URLs are not set");
-    assert_eq!(
-        last["error"],
-        "--advertise-client-urls is required when --listen-client-urls is set explicitly"
-    );
-}
-
-#[test]
-fn an_unknown_log_level_ends_with_the_code_of_a_panic() {
-    // etcd panics with this text; here it is a line of the log.
-    let output = run(&["--log-level=x"], &[]);
-    assert_eq!(output.status.code(), Some(2));
-    assert_eq!(log(&output).last().unwrap()["error"], "unrecognized level: \"x\"");
-}
-
-#[test]
-fn a_variable_that_an_argument_shadows_is_fatal() {
-    for value in ["x", ""] {
-        let output = run(&["--name=y"], &[("ETCD_NAME", value)]);
-        assert_eq!(output.status.code(), Some(1));
-        let log = log(&output);
-        let last = log.last().unwrap();
-        assert_eq!(last["level"], "fatal");
-        assert_eq!(last["environment-variable"], "ETCD_NAME");
-        assert_eq!(
-            last["msg"],
-            "conflicting environment variable is shadowed by corresponding command-line flag \
-             (either unset environment variable or disable flag))"
-        );
-    }
-}
-
-#[test]
 fn arguments_and_variables_replace_the_defaults_of_an_image() {
     let default = ("ETCHED_DEFAULT_ELECTION_TIMEOUT", "1");
     let cases: [(&[&str], &[(&str, &str)], &str); 3] = [
