@@ -5,6 +5,8 @@
 //! ```
 //! The test of `compat-tests/kube/traces_test.go` records the table: depth, service, name, start and duration in
 //! microseconds, in a line for each span.
+//!
+//! A crate for plots, such as plotters, has no chart of nested spans.
 
 use std::fmt::Write;
 
