@@ -99,7 +99,7 @@ fn a_negative_retention_is_refused() {
 #[test]
 fn arguments_and_variables_replace_the_defaults_of_an_image() {
     let default = ("ETCHED_DEFAULT_ELECTION_TIMEOUT", "1");
-    let cases: [(&[&str], &[(&str, &str)], &str); 3] = [
+    let cases: [(&[_], &[_], _); 3] = [
         (&[], &[default], "--election-timeout[1ms]"),
         (&["--election-timeout=2"], &[default], "--election-timeout[2ms]"),
         (&[], &[default, ("ETCD_ELECTION_TIMEOUT", "3")], "--election-timeout[3ms]"),
