@@ -358,7 +358,7 @@ func TestARecoverySaysWhetherABackupIsNewer(t *testing.T) {
 		if said := recovered(t, data, "--from", b.place).Backup; said.IsNewer || said.Revision != last {
 			t.Errorf("beside the last directory: %+v", said)
 		}
-		if said := recovered(t, older, "--from", b.place).Backup; !said.IsNewer || said.Revision != last {
+		if said := recovered(t, older, "--from", b.place); !said.Backup.IsNewer || said.Backup.Revision != last || !said.MayMissWrites {
 			t.Errorf("beside an older copy: %+v", said)
 		}
 		dir := filepath.Join(t.TempDir(), "new")

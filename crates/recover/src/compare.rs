@@ -86,6 +86,11 @@ fn have_one_history(one: &Directory, two: &Directory) -> bool {
     {
         return false;
     }
+    // The more advanced log has all entries that are committed in the other one.
+    let (behind, ahead) = if one.last <= two.last { (one, two) } else { (two, one) };
+    if behind.committed > ahead.last.index {
+        return false;
+    }
     // No entry raises the revision by more than one.
     let (earlier, later) = if one.store.0 <= two.store.0 { (one, two) } else { (two, one) };
     let entries = i64::try_from(later.store.0 - earlier.store.0).unwrap_or(i64::MAX);
@@ -222,6 +227,14 @@ mod tests {
         assert_eq!(compare(&[before.clone(), after]), Err(Incomparable::Histories(0, 1)));
         let other = Directory { cluster_id: 8, ..before.clone() };
         assert_eq!(compare(&[before, other]), Err(Incomparable::Clusters(0, 1)));
+    }
+
+    #[test]
+    fn a_higher_term_does_not_win_over_entries_that_are_committed() {
+        let before = member(1, &[1, 5, 5], 3);
+        // The restored cluster has run for so long that its log has no entry 3 any more.
+        let after = Directory { terms: Terms::new((9, 2), &[]), ..member(2, &[2; 9], 9) };
+        assert_eq!(compare(&[before, after]), Err(Incomparable::Histories(0, 1)));
     }
 
     #[test]

@@ -92,6 +92,8 @@ pub(crate) fn run(given: &Given) -> Result<String, Failure> {
     if let Ok(compared) = &compared {
         report.backup =
             backup::compare(given, &directories[compared.best], report.uncertain_entries)?;
+        // For example, the directory is an older copy.
+        report.may_miss_writes |= report.backup.as_ref().is_some_and(|backup| backup.is_newer);
     }
     if given.is_on(APPLY.name) {
         if !unreadable.is_empty() {

@@ -21,7 +21,7 @@ pub(super) struct Report {
     most_advanced: Option<String>,
     /// Entries at the end of its log that may not have been committed.
     pub(super) uncertain_entries: u64,
-    may_miss_writes: bool,
+    pub(super) may_miss_writes: bool,
     missing_voters: Vec<String>,
     notes: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -177,6 +177,9 @@ impl Report {
     }
 
     fn missing(&self) -> String {
+        if self.backup.as_ref().is_some_and(|backup| backup.is_newer) {
+            return "acknowledged writes are missing: the backup has them".to_owned();
+        }
         let missing = self.missing_voters.join(", ");
         match (self.may_miss_writes, missing.is_empty()) {
             (true, _) => format!(
