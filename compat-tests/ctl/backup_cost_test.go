@@ -2,16 +2,21 @@ package ctl
 
 import (
 	"context"
+	"crypto/rand"
+	"encoding/hex"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -44,16 +49,60 @@ func TestABackupCostsNoMoreThanAWatcher(t *testing.T) {
 				end()
 			}
 			require.Less(t, costs["a backup"], costs["a watcher"]*5/4)
-
-			fillWithAMillionKeys(from)
-			running := inFolder(t).run(t, from.Server.URL())
-			harness.Within(t, 5*time.Minute, "a base", func() bool { return strings.Contains(running.stderr.String(), "stored a base") })
-			writeAtRate(from, 5*time.Second)
-			memory := procField(t, running.command.Process.Pid, "status", "VmHWM:")
-			t.Logf("the backup of a million keys needed %d MB of memory", memory/1000)
-			require.Less(t, memory, 100_000)
 		})
 	}
+}
+
+// This test measures too. It needs 4 GB of disk space:
+//
+//	BACKUP_MILLION=1 compat-tests/run --only TestABackupOfAMillionKeys -v ctl
+func TestABackupOfAMillionKeysNeedsLittleMemoryAndIsRestoredBesideASnapshot(t *testing.T) {
+	if os.Getenv("BACKUP_MILLION") == "" {
+		t.Skip("it measures only if BACKUP_MILLION is set")
+	}
+	from, b := sourceOf(t, harness.Etched, "--quota-backend-bytes=8000000000"), inFolder(t)
+	putAMillionKeys(from)
+	running := b.run(t, from.Server.URL())
+	harness.Within(t, 5*time.Minute, "a base", func() bool { return strings.Contains(running.stderr.String(), "stored a base") })
+	putAMillionKeys(from)
+	revision := fmt.Sprint(b.reaches(t, from))
+	snapshot := filepath.Join(t.TempDir(), "snapshot")
+	said, err := exec.Command(harness.Binary("etcdctl"), "--endpoints", from.Server.URL(), "snapshot", "save", snapshot).CombinedOutput()
+	require.NoError(t, err, string(said))
+	memory := func(after string) {
+		peak := procField(t, running.command.Process.Pid, "status", "VmHWM:") * 1024 / 1e6
+		t.Logf("after %s, backup run has needed %d MB of memory", after, peak)
+		assert.Less(t, peak, 100)
+	}
+	memory("a million keys and a million changes")
+	_, err = from.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("many/"), RangeEnd: []byte("many0")})
+	require.NoError(t, err)
+	b.reaches(t, from)
+	memory("the deletion of all keys in one request")
+	stop(t, running)
+	from.Server.Kill()
+	// The changes have outgrown the first base. The restore must not use a later one.
+	bases, err := filepath.Glob(filepath.Join(b.place, "*", "bases", "*"))
+	require.NoError(t, err)
+	for _, base := range bases[1:] {
+		require.NoError(t, os.Remove(base))
+	}
+	measureRestore(t, "etcdutl", "snapshot", "restore", snapshot)
+	measureRestore(t, "etchedutl", "backup", "restore", "--revision", revision, "--from", b.place)
+	measureRestore(t, "etchedutl", "backup", "restore", "--to", "etcd", "--revision", revision, "--from", b.place)
+}
+
+func measureRestore(t *testing.T, program string, args ...string) {
+	t.Helper()
+	data := filepath.Join(t.TempDir(), "data")
+	defer os.RemoveAll(data)
+	syscall.Sync()
+	command, began := exec.Command(harness.Binary(program), append(args, "--data-dir", data)...), time.Now()
+	said, err := command.CombinedOutput()
+	require.NoError(t, err, string(said))
+	used := command.ProcessState
+	t.Logf("%s %s: %.1f s, %.1f s of processor time, %d MB of memory", program, strings.Join(args[:len(args)-1], " "),
+		time.Since(began).Seconds(), (used.UserTime() + used.SystemTime()).Seconds(), used.SysUsage().(*syscall.Rusage).Maxrss*1024/1e6)
 }
 
 // startBeside starts what the server has to serve beside the writes.
@@ -115,15 +164,18 @@ func writeAtRate(from *Case, duration time.Duration) time.Duration {
 	return times[len(times)*99/100]
 }
 
-func fillWithAMillionKeys(from *Case) {
+// putAMillionKeys gives the same keys new values of 200 random hexadecimal digits, in transactions of 100 keys.
+func putAMillionKeys(from *Case) {
 	from.Helper()
 	const writers, keysEach = 10, 100_000
 	var group sync.WaitGroup
 	for writer := range writers {
 		group.Go(func() {
 			var puts []*pb.RequestOp
+			random := make([]byte, 100)
 			for key := range keysEach {
-				put := &pb.PutRequest{Key: fmt.Appendf(nil, "many/%d/%d", writer, key), Value: fmt.Appendf(nil, "%0200d", key)}
+				_, _ = rand.Read(random)
+				put := &pb.PutRequest{Key: fmt.Appendf(nil, "many/%d/%d", writer, key), Value: hex.AppendEncode(nil, random)}
 				puts = append(puts, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
 				if len(puts) == 100 {
 					if _, err := from.KV.Txn(from.T.Context(), &pb.TxnRequest{Success: puts}); err != nil {

@@ -20,16 +20,6 @@ import (
 	"etched.local/compat-tests/harness"
 )
 
-// stores waits until a revision is in the backup.
-func (b backups) stores(t *testing.T, revision int64) {
-	t.Helper()
-	harness.Eventually(t, fmt.Sprintf("revision %d in the backup", revision), func() bool {
-		var status struct{ Revision int64 }
-		said, err := b.command("status", "--from", b.place, "-w", "json").Output()
-		return err == nil && json.Unmarshal(said, &status) == nil && status.Revision >= revision
-	})
-}
-
 // refuses runs a command that has to fail with one line, which has these words.
 func (b backups) refuses(t *testing.T, words, name string, more ...string) {
 	t.Helper()

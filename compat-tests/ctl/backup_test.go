@@ -29,6 +29,8 @@ const patience = time.Minute
 type backups struct {
 	place string
 	env   []string
+	// only is the timeline whose status counts, if there are several.
+	only string
 }
 
 func inFolder(t *testing.T) backups {
@@ -76,12 +78,18 @@ func (b backups) must(t *testing.T, name string, more ...string) string {
 func (b backups) reaches(t *testing.T, from *Case) int64 {
 	t.Helper()
 	revision := from.Put("last", "1").Header.Revision
+	b.stores(t, revision)
+	return revision
+}
+
+// stores waits until a revision is in the backup.
+func (b backups) stores(t *testing.T, revision int64) {
+	t.Helper()
 	harness.Within(t, patience, fmt.Sprintf("revision %d in the backup", revision), func() bool {
 		var status struct{ Revision int64 }
-		said, err := b.command("status", "--from", b.place, "-w", "json").Output()
+		said, err := b.command("status", "--from", b.place, "--timeline", b.only, "-w", "json").Output()
 		return err == nil && json.Unmarshal(said, &status) == nil && status.Revision >= revision
 	})
-	return revision
 }
 
 // restores is how many random revisions are compared with the server. BACKUP_REVISIONS makes the tests longer.
@@ -170,10 +178,7 @@ func TestABackupMissesNoRevisionThoughItAndItsServerAreKilled(t *testing.T) {
 		advance(from, load)
 		end()
 		b.matches(t, from, 1)
-		var timelines []struct {
-			Ranges []struct{ FirstRevision int64 }
-		}
-		require.NoError(t, json.Unmarshal([]byte(b.must(t, "list", "-w", "json")), &timelines))
+		timelines := b.timelines(t)
 		if len(timelines) != 1 || len(timelines[0].Ranges) != 1 || timelines[0].Ranges[0].FirstRevision != 1 {
 			t.Errorf("there is a gap: %+v", timelines)
 		}
@@ -201,6 +206,7 @@ func TestABackupThatACompactionOvertakesReportsTheGapAndBeginsWithANewBase(t *te
 			from.Put("seen", strconv.Itoa(number))
 		}
 		b.matches(t, from, compacted+1)
+		require.Contains(t, b.must(t, "list"), fmt.Sprintf("revisions 3 to %d are missing", compacted-1))
 		stop(t, running)
 	})
 }
@@ -224,13 +230,28 @@ func TestABackupInAnObjectStoreSurvivesItsFaults(t *testing.T) {
 	advance(from, 40)
 	store.start()
 	end()
+	b.reaches(t, from)
+	// A full one refuses pieces, and gets them later.
+	failures := strings.Count(running.stderr.String(), "; trying again")
+	store.setQuota("1")
+	putMegabytes(from, 2)
+	harness.Within(t, patience, "a refused piece", func() bool {
+		store.shell("s3.bucket.quota.enforce -apply")
+		from.Put("full", "1")
+		return strings.Count(running.stderr.String(), "; trying again") > failures
+	})
+	store.setQuota("1000")
 	b.matches(t, from, 1)
 	stop(t, running)
 	wrong := backups{place: b.place, env: store.env("wrong")}
-	said, err := wrong.command("list", "--from", b.place).CombinedOutput()
-	if err == nil || strings.Count(string(said), "\n") != 1 || !strings.HasPrefix(string(said), "Error: cannot use s3://backups/one: ") {
-		t.Errorf("wrong credentials: %v: %s", err, said)
+	data := filepath.Join(t.TempDir(), "data")
+	for _, words := range [][]string{{"restore", "--from", b.place, "--data-dir", data}, {"run", "--to", b.place, "--endpoints", from.Server.URL()}} {
+		said, err := wrong.command(words...).CombinedOutput()
+		if err == nil || strings.Count(string(said), "\n") != 1 || !strings.HasPrefix(string(said), "Error: cannot use s3://backups/one: ") {
+			t.Errorf("%s with wrong credentials: %v: %s", words[0], err, said)
+		}
 	}
+	require.NoDirExists(t, data)
 }
 
 func TestABackupHasNoFileThatOthersCanRead(t *testing.T) {
@@ -250,18 +271,21 @@ func TestABackupHasNoFileThatOthersCanRead(t *testing.T) {
 		}
 		return nil
 	}))
-	metric := func(name string) float64 {
-		_, after, _ := strings.Cut(get(t, "http://"+metrics+"/metrics"), "\netched_backup_"+name+" ")
-		value, err := strconv.ParseFloat(strings.SplitN(after, "\n", 2)[0], 64)
-		require.NoError(t, err)
-		return value
-	}
 	// Nobody writes, and the backup has to know that.
-	until := metric("stored_until_seconds")
+	until := backupMetric(t, metrics, "stored_until_seconds")
 	harness.Eventually(t, "the backup knows of no later changes", func() bool {
-		return metric("stored_until_seconds") > until+2 && metric("behind_seconds") < 5
+		return backupMetric(t, metrics, "stored_until_seconds") > until+2 && backupMetric(t, metrics, "behind_seconds") < 5
 	})
 	stop(t, running)
+	b.refuses(t, "s behind: it ends at ", "status", "--max-behind", "1ms")
+}
+
+func backupMetric(t *testing.T, address, name string) float64 {
+	t.Helper()
+	_, after, _ := strings.Cut(get(t, "http://"+address+"/metrics"), "\netched_backup_"+name+" ")
+	value, err := strconv.ParseFloat(strings.SplitN(after, "\n", 2)[0], 64)
+	require.NoError(t, err)
+	return value
 }
 
 // serviceCommands are the command lines of the backup's systemd unit and of its objects for Kubernetes.

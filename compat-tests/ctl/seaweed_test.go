@@ -22,6 +22,7 @@ type seaweed struct {
 	program string
 	args    []string
 	s3      string
+	master  string
 	process *exec.Cmd
 }
 
@@ -57,11 +58,24 @@ func startSeaweed(t *testing.T) *seaweed {
 	s.s3 = "http://127.0.0.1:" + s.args[slices.Index(s.args, "-s3.port")+1]
 	t.Cleanup(s.kill)
 	s.start()
-	shell := exec.Command(program, "shell", "-master", "127.0.0.1:"+master+"."+calls)
-	shell.Stdin = strings.NewReader("s3.bucket.create -name backups\n")
-	said, err := shell.CombinedOutput()
-	require.NoError(t, err, string(said))
+	s.master = "127.0.0.1:" + master + "." + calls
+	s.shell("s3.bucket.create -name backups")
 	return s
+}
+
+// shell runs commands of SeaweedFS' own shell, one in each line.
+func (s *seaweed) shell(commands string) {
+	s.t.Helper()
+	shell := exec.Command(s.program, "shell", "-master", s.master)
+	shell.Stdin = strings.NewReader(commands + "\n")
+	said, err := shell.CombinedOutput()
+	require.NoError(s.t, err, string(said))
+}
+
+// setQuota limits the bucket. SeaweedFS compares its size with the limit only when it is told to.
+func (s *seaweed) setQuota(megabytes string) {
+	s.t.Helper()
+	s.shell("s3.bucket.quota -name backups -op set -sizeMB " + megabytes + "\ns3.bucket.quota.enforce -apply")
 }
 
 // env has the credentials for its only user.

@@ -1,5 +1,6 @@
 //! Opens a backup, and finds the revision of a time.
 
+use std::cmp::Reverse;
 use std::fs::File;
 
 use etched_mvcc::Revision;
@@ -56,44 +57,88 @@ impl Backup {
         &self.place
     }
 
-    /// The revision at a time, in the timeline that was the newest one then.
+    /// Leaves out all timelines except the one with this name.
     ///
     /// # Errors
-    /// [`Error::BeforeBegin`], [`Error::AfterEnd`], and those of reading a piece.
+    /// [`Error::NoTimeline`].
+    pub fn only(mut self, name: &str) -> Result<Self, Error> {
+        self.timelines.retain(|timeline| timeline.name.to_string() == name);
+        if self.timelines.is_empty() {
+            return Err(Error::NoTimeline(name.to_owned()));
+        }
+        Ok(self)
+    }
+
+    /// Of the timelines that `fits` accepts, the one that was written last. The names do not say that: a restored cluster
+    /// may have a lower id. None if none of them has a base.
+    ///
+    /// # Errors
+    /// [`Error::TwoTimelines`] if another one of them was written at the same time.
+    pub fn newest(&self, fits: impl Fn(&Timeline) -> bool) -> Result<Option<&Timeline>, Error> {
+        let fitting = self.timelines.iter().filter(|timeline| fits(timeline));
+        let mut found: Vec<_> =
+            fitting.filter_map(|timeline| Some((timeline.times()?, timeline))).collect();
+        found.sort_by_key(|((_, until), _)| *until);
+        let Some(((since, _), newest)) = found.pop() else { return Ok(None) };
+        match found.pop() {
+            Some(((_, until), other)) if until > since => {
+                Err(Error::TwoTimelines(other.name, newest.name))
+            }
+            _ => Ok(Some(newest)),
+        }
+    }
+
+    /// The revision at a time, in the timeline that was written then.
+    ///
+    /// # Errors
+    /// [`Error::BeforeBegin`], [`Error::AfterEnd`], [`Error::TwoTimelines`], and those of reading a piece.
     pub async fn at(&self, time: Millis) -> Result<Moment, Error> {
         match self.find(time).await {
             // A running backup may have merged this piece with others after the place was listed.
-            Err(Error::Missing { .. }) => Self::open(self.place.clone()).await?.find(time).await,
+            Err(Error::Missing { .. }) => {
+                let mut timelines = Vec::new();
+                for timeline in &self.timelines {
+                    timelines.push(Timeline::list(&self.place, timeline.name).await?);
+                }
+                Self { place: self.place.clone(), timelines }.find(time).await
+            }
             found => found,
         }
     }
 
-    async fn find(&self, time: Millis) -> Result<Moment, Error> {
-        let known = self.timelines.iter().map(|timeline| (timeline, moments(timeline)));
-        let known: Vec<_> = known.filter(|(_, moments)| !moments.is_empty()).collect();
-        let begin = |moments: &[Piece]| moments.iter().map(|moment| moment.since).min();
-        let begun = known.iter().filter(|(_, moments)| begin(moments) <= Some(time));
-        let Some((timeline, moments)) = begun.max_by_key(|(_, moments)| begin(moments)) else {
-            let begin = known.iter().filter_map(|(_, moments)| begin(moments)).min();
-            return Err(begin.map_or_else(
-                || Error::Empty(self.place.name().to_owned()),
-                |begin| Error::BeforeBegin { begin },
-            ));
+    fn timeline_at(&self, time: Millis) -> Result<&Timeline, Error> {
+        let covers = |timeline: &Timeline| {
+            timeline.times().is_some_and(|(since, until)| (since..=until).contains(&time))
         };
-        let timeline = timeline.name;
-        let covering = moments.iter().filter(|piece| piece.since <= time && time <= piece.until);
-        // A piece knows more than a base, which has only one moment.
-        let best = covering.max_by_key(|piece| (piece.since < piece.until, piece.since, piece.end));
+        self.newest(covers)?.ok_or_else(|| {
+            let times = || self.timelines.iter().filter_map(Timeline::times);
+            let end = times().map(|(_, until)| until).filter(|until| *until < time).max();
+            match (end, times().map(|(since, _)| since).min()) {
+                (Some(end), _) => Error::AfterEnd { end },
+                (None, Some(begin)) => Error::BeforeBegin { begin },
+                (None, None) => Error::NoBase,
+            }
+        })
+    }
+
+    async fn find(&self, time: Millis) -> Result<Moment, Error> {
+        let timeline = self.timeline_at(time)?;
+        let covering =
+            timeline.moments().filter(|piece| piece.since <= time && time <= piece.until);
+        // A piece knows more than a base, which has only one moment. While a watch catches up, all its pieces have the
+        // same time, and only the first one has the state at that time.
+        let best = covering
+            .max_by_key(|piece| (piece.since < piece.until, piece.since, Reverse(piece.start)));
         if let Some(piece) = best {
-            let revision = self.revision_within(timeline, *piece, time).await?;
-            return Ok(Moment { timeline, revision, pause: None });
+            let revision = self.revision_within(timeline.name, piece, time).await?;
+            return Ok(Moment { timeline: timeline.name, revision, pause: None });
         }
-        let before = moments.iter().filter(|piece| piece.until < time);
-        let before = before.max_by_key(|piece| piece.until).expect("the timeline had begun");
-        let after = moments.iter().map(|piece| piece.since).filter(|since| *since > time).min();
-        let after = after.ok_or(Error::AfterEnd { end: before.until })?;
-        let revision = before.end.main - 1;
-        Ok(Moment { timeline, revision, pause: Some((before.until, after)) })
+        let before = timeline.moments().filter(|piece| piece.until < time);
+        let before = before.max_by_key(|piece| (piece.until, Reverse(piece.start)));
+        let after = timeline.moments().map(|piece| piece.since).filter(|since| *since > time).min();
+        let (before, after) = before.zip(after).expect("the timeline has earlier and later times");
+        let revision = self.revision_within(timeline.name, before, before.until).await?;
+        Ok(Moment { timeline: timeline.name, revision, pause: Some((before.until, after)) })
     }
 
     async fn revision_within(
@@ -155,13 +200,4 @@ impl Backup {
         let Some(last) = states.max_by_key(|state| state.time) else { return Ok(None) };
         self.place.read(&format!("{}/states/{last}", timeline.name)).await.map(Some)
     }
-}
-
-/// Which revisions were the last ones at which times. A base knows that of one moment.
-fn moments(timeline: &Timeline) -> Vec<Piece> {
-    let base = timeline.bases.iter().map(|base| {
-        let end = Revision::start_of(base.revision + 1);
-        Piece { start: end, end, since: base.time, until: base.time }
-    });
-    timeline.pieces.iter().copied().chain(base).collect()
 }

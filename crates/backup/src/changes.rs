@@ -53,7 +53,8 @@ impl Keys {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        *self.start <= *key && self.end.as_ref().is_none_or(|end| *key < **end)
+        // A restore that raises the revision leaves a record without a key.
+        !key.is_empty() && *self.start <= *key && self.end.as_ref().is_none_or(|end| *key < **end)
     }
 }
 
@@ -80,6 +81,13 @@ impl Change {
 pub struct Part {
     pub changes: Vec<Change>,
     pub leases: Vec<Lease>,
+}
+
+impl Part {
+    /// The TTLs that are known. A lease that has ended keeps the TTL that an earlier piece or the base has.
+    pub(crate) fn ttls(&self) -> impl Iterator<Item = (i64, i64)> {
+        self.leases.iter().filter(|lease| lease.ttl > 0).map(|lease| (lease.id, lease.ttl))
+    }
 }
 
 /// Reads changes. It has one piece in memory.
@@ -189,7 +197,7 @@ mod tests {
         ] {
             assert_eq!(keys.contains(key), inside, "{key:?}");
         }
-        assert!(Keys::with_prefix(b"").contains(b"\xff"));
+        assert!(Keys::with_prefix(b"").contains(b"\xff") && !Keys::all().contains(b""));
         assert!(Keys::with_prefix(b"\xff").contains(b"\xff\xff"));
         assert!(!Keys::with_prefix(b"\xff").contains(b"\xfe"));
         assert!(Keys::one(b"/a").contains(b"/a") && !Keys::one(b"/a").contains(b"/a\0"));

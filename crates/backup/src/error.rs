@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::io;
 
-use crate::names::Millis;
+use crate::names::{Millis, TimelineName};
 
 /// An error of a backup.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +26,19 @@ pub enum Error {
         "revision {0} cannot be restored: the backup has no changes for it, or no base below it"
     )]
     NoRevision(i64),
+    #[error(
+        "revisions {first} to {last} are missing, so later ones cannot be restored; the last one before them needs --revision {}",
+        first - 1
+    )]
+    MissingRevisions { first: i64, last: i64 },
+    #[error(
+        "two clusters were backed up to this place at the same time: add --timeline {0} or --timeline {1}"
+    )]
+    TwoTimelines(TimelineName, TimelineName),
+    #[error("the backup has no timeline {0:?}")]
+    NoTimeline(String),
+    #[error("the backup has no base yet")]
+    NoBase,
     #[error("the backup begins later")]
     BeforeBegin { begin: Millis },
     #[error("the backup ends earlier")]

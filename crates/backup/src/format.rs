@@ -8,10 +8,13 @@
 
 use std::io::Read as _;
 
+use bytes::Bytes;
 use etched_proto::authpb::{Role, User};
 use etched_proto::etcdserverpb::{AlarmMember, Member};
 use etched_proto::leasepb::Lease;
-use etched_proto::mvccpb::Event;
+use etched_proto::mvccpb::event::EventType;
+use etched_proto::mvccpb::{Event, KeyValue};
+use prost::Message as _;
 
 /// A skippable frame of 12 bytes, with the version of the format.
 const HEAD: [u8; 12] = *b"\x50\x2A\x4D\x18\x0C\x00\x00\x00ebk1";
@@ -30,6 +33,40 @@ pub(crate) struct PieceContent {
     /// The leases of the keys in these events, with their TTLs. So each piece can be read without the ones before it.
     #[prost(message, repeated, tag = "2")]
     pub(crate) leases: Vec<Lease>,
+    /// Also in a piece without changes.
+    #[prost(message, optional, tag = "3")]
+    pub(crate) last_change: Option<LastChange>,
+}
+
+/// The last change of the last complete revision. A cluster that does not have it has another history, although its id,
+/// its term and its revision may fit.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct LastChange {
+    #[prost(int64, tag = "1")]
+    pub(crate) revision: i64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) key: Bytes,
+    /// None if the key was deleted.
+    #[prost(fixed32, optional, tag = "3")]
+    pub(crate) checksum: Option<u32>,
+}
+
+impl LastChange {
+    pub(crate) fn of(event: &Event) -> Option<Self> {
+        let kv = event.kv.as_ref()?;
+        let checksum = (event.r#type() == EventType::Put).then(|| checksum(kv));
+        Some(Self { revision: kv.mod_revision, key: kv.key.clone(), checksum })
+    }
+}
+
+/// Covers a key, its value, its revisions and its lease.
+pub(crate) fn checksum(kv: &KeyValue) -> u32 {
+    crc32c::crc32c(&kv.encode_to_vec())
+}
+
+/// The memory of a decoded event. That of a deletion is ten times as much as its bytes.
+pub(crate) fn memory(event: &Event) -> usize {
+    size_of::<Event>() + event.encoded_len()
 }
 
 /// Changes that were seen at the same time.

@@ -60,7 +60,7 @@ pub use format::{Auth, State};
 pub use names::{Base, Millis, Piece, StateName, TimelineName};
 pub use place::Place;
 pub use prune::{Keep, Pruned, prune};
-pub use restore::{RestoreError, Restored, restore};
+pub use restore::{RestoreError, Restored, UNKNOWN_TTL, restore};
 pub use restore_keys::{KeysError, KeysPlan, KeysRestored, restore_keys};
 pub use run::cluster::{Access, ClusterError};
 pub use run::{RunError, Settings, block_on, run};

@@ -10,11 +10,11 @@ use etched_proto::leasepb::Lease;
 use prost::Message as _;
 
 use crate::error::Error;
-use crate::format::PieceContent;
+use crate::format::{PieceContent, memory};
 use crate::names::{Piece, TimelineName};
 use crate::place::Place;
 
-/// Bytes of a merged piece before compression. A piece that is already larger stays as it is.
+/// Memory of the events of a merged piece. A piece that is already larger stays as it is.
 const MERGED_BYTES_MAX: usize = 4 << 20;
 
 /// Merges pieces that are in ascending order. Returns the pieces that now have their changes.
@@ -34,7 +34,7 @@ pub(crate) async fn merge(
             Err(Error::Missing { .. }) => continue,
             content => content?,
         };
-        let bytes = content.encoded_len();
+        let bytes = content.batches.iter().flat_map(|batch| &batch.events).map(memory).sum();
         if !group.takes(piece, bytes) {
             merged.extend(std::mem::take(&mut group).store(place, timeline).await?);
         }
@@ -70,6 +70,7 @@ impl Group {
         self.pieces.push(piece);
         self.content.batches.extend(content.batches);
         self.content.leases.extend(content.leases);
+        self.content.last_change = content.last_change;
         self.bytes += bytes;
     }
 

@@ -57,8 +57,10 @@ pub async fn prune(backup: &Backup, keep: Keep) -> Result<Pruned, Error> {
 pub(crate) async fn prune_at(backup: &Backup, keep: Keep, now: Millis) -> Result<Pruned, Error> {
     let mut pruned = Pruned::default();
     for (at, timeline) in backup.timelines.iter().enumerate() {
-        let next = backup.timelines.get(at + 1);
-        let is_last = next.is_none_or(|next| next.name.cluster != timeline.name.cluster);
+        // A timeline without a base replaces nothing.
+        let replaces =
+            |next: &Timeline| next.name.cluster == timeline.name.cluster && !next.bases.is_empty();
+        let is_last = !backup.timelines[at + 1..].iter().any(replaces);
         let old = old(timeline, is_last, keep, now);
         remove(backup.place(), timeline, &old, now, &mut pruned).await?;
     }
@@ -68,12 +70,15 @@ pub(crate) async fn prune_at(backup: &Backup, keep: Keep, now: Millis) -> Result
 fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
     let last_base =
         |time| timeline.bases.iter().filter(|base| base.time <= time).max_by_key(by_time);
-    let Some(first) = timeline.bases.iter().min_by_key(by_time) else { return Old::default() };
-    let ended = timeline.pieces.iter().map(|piece| piece.until).max().unwrap_or(first.time);
+    let Some((first, (_, ended))) = timeline.bases.iter().min_by_key(by_time).zip(timeline.times())
+    else {
+        return Old::default();
+    };
     let since = now - Millis::from(keep.hours) * HOUR;
     // An old timeline can be too old as a whole. The last one is what the cluster is now.
     let all_since = (is_last || ended >= since).then(|| last_base(since).unwrap_or(first));
     let days = (0..Millis::from(keep.days)).map(|day| (now / DAY - day + 1) * DAY - 1);
+    let days = days.take_while(|end| *end >= first.time);
     let daily = days.filter(|end| is_last || end - DAY < ended).filter_map(last_base);
     let kept: BTreeSet<Base> = daily.copied().collect();
     let is_recent = |time| all_since.is_some_and(|base| time >= base.time);

@@ -9,7 +9,7 @@
 //! All members of a new cluster need equal data, also if they are restored at different times. So the directory has only
 //! the leases that keys are attached to at the revision, and no alarms, which concern the old members.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -38,7 +38,7 @@ use crate::timeline::Timeline;
 
 /// The TTL in seconds of a lease that had ended before the backup could ask for its TTL. Its keys exist at the restored
 /// revision, and must end too.
-pub(crate) const UNKNOWN_TTL: i64 = 60;
+pub const UNKNOWN_TTL: i64 = 60;
 
 /// The reason why a revision cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +54,8 @@ pub enum RestoreError {
 pub struct Restored {
     /// Users and roles had changed between this time and the revision, and the directory has the older ones.
     pub old_users: Option<Millis>,
+    /// Leases whose TTL the backup does not have. They get [`UNKNOWN_TTL`].
+    pub unknown_leases: usize,
 }
 
 /// Makes the data directory of `plan`, whose fields `snapshot` and `skip_hash_check` are not used. Puts a temporary file
@@ -101,6 +103,7 @@ async fn fill(
         last_record: base.revision.min(revision),
         parts: to_come.into(),
         failure: RefCell::default(),
+        unknown_leases: Cell::default(),
     };
     let progress = Arc::clone(progress);
     let making = tokio::task::spawn_blocking(move || make(&plan, &contents, server, &progress));
@@ -112,8 +115,8 @@ async fn fill(
             break;
         }
     }
-    making.await.expect("a restore does not panic")?;
-    Ok(Restored { old_users })
+    let unknown_leases = making.await.expect("a restore does not panic")?;
+    Ok(Restored { old_users, unknown_leases })
 }
 
 /// The base to begin with. If it has other users than the revision had, also returns its time. Passwords are only in
@@ -136,17 +139,18 @@ async fn base_for(
     Ok((newest, Some(newest.time)))
 }
 
+/// Returns the number of leases whose TTL is not known.
 fn make(
     plan: &Restore,
     contents: &Contents,
     server: Server,
     progress: &Progress,
-) -> Result<(), RestoreError> {
+) -> Result<usize, RestoreError> {
     let mut tell = |done, total| progress.set(done, total);
     let made = make_directory(plan, contents, server, &mut tell);
     match contents.failure.take() {
         Some(error) => Err(error.into()),
-        None => Ok(made?),
+        None => Ok(made.map(|()| contents.unknown_leases.get())?),
     }
 }
 
@@ -158,6 +162,7 @@ struct Contents {
     parts: RefCell<mpsc::Receiver<Result<Option<Part>, Error>>>,
     /// Why the pieces could not be read.
     failure: RefCell<Option<Error>>,
+    unknown_leases: Cell<usize>,
 }
 
 impl RestoreSource for Contents {
@@ -184,7 +189,9 @@ impl RestoreSource for Contents {
                 _ => give_pairs(&name, &bucket, filling)?,
             }
         }
-        for lease in leases.attached() {
+        for (id, ttl) in leases.attached() {
+            self.unknown_leases.update(|count| count + usize::from(ttl.is_none()));
+            let lease = Lease { id, ttl: ttl.unwrap_or(UNKNOWN_TTL), remaining_ttl: 0 };
             let row = lease.encode_to_vec().into();
             filling.pair(etcd::LEASE, &lease.id.to_be_bytes(), row)?;
         }
@@ -240,7 +247,7 @@ fn give_changes(
     leases: &mut Leases,
     filling: &mut Import<'_, '_>,
 ) -> Result<(), ImportError> {
-    leases.ttls.extend(part.leases.iter().map(|lease| (lease.id, lease.ttl)));
+    leases.ttls.extend(part.ttls());
     for Change { revision, event, .. } in part.changes {
         let tombstone = event.r#type() == EventType::Delete;
         let mut kv = event.kv.unwrap_or_default();
@@ -295,13 +302,10 @@ impl Leases {
         Ok(())
     }
 
-    /// The leases that have keys, in the order of their ids.
-    fn attached(self) -> impl Iterator<Item = Lease> {
+    /// The leases that have keys and their TTLs, in the order of their ids.
+    fn attached(self) -> impl Iterator<Item = (i64, Option<i64>)> {
         let ids: BTreeSet<i64> = self.of_keys.into_values().collect();
-        ids.into_iter().map(move |id| {
-            let ttl = self.ttls.get(&id).copied().filter(|ttl| *ttl > 0);
-            Lease { id, ttl: ttl.unwrap_or(UNKNOWN_TTL), remaining_ttl: 0 }
-        })
+        ids.into_iter().map(move |id| (id, self.ttls.get(&id).copied().filter(|ttl| *ttl > 0)))
     }
 }
 

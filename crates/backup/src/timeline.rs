@@ -32,25 +32,17 @@ impl Timeline {
         let bases = names(place, &format!("{name}/bases")).await?;
         let states = names(place, &format!("{name}/states")).await?;
         let pieces = names(place, &format!("{name}/changes")).await?;
-        Ok(Self { name, bases, pieces, states })
+        let mut timeline = Self { name, bases, pieces, states };
+        if timeline.missing().is_some() {
+            // A list that is made during a merge may have neither the small pieces nor the large one.
+            timeline.pieces = names(place, &format!("{name}/changes")).await?;
+        }
+        Ok(timeline)
     }
 
     /// The revisions that can be restored.
     pub fn spans(&self) -> Vec<Span> {
-        let span = |base: &Base| {
-            let start = Revision::start_of(base.revision + 1);
-            let end = self.chain(start).last().map_or(start, |piece| piece.end);
-            // Later pieces without changes say that this revision was still the newest one.
-            let times =
-                self.pieces.iter().filter(|piece| piece.end == end).map(|piece| piece.until);
-            Span {
-                first: base.floor.max(1),
-                last: end.main - 1,
-                since: base.time,
-                until: times.max().unwrap_or(base.time).max(base.time),
-            }
-        };
-        let mut spans: Vec<Span> = self.bases.iter().map(span).collect();
+        let mut spans = self.spans_of_bases();
         spans.sort_by_key(|span| span.first);
         spans.dedup_by(|next, span| {
             let joined = next.first <= span.last + 1;
@@ -64,10 +56,62 @@ impl Timeline {
         spans
     }
 
-    /// Times in which nothing was watching. A change from such a time is in the backup, but not its moment.
+    /// For each base, the revisions that can be restored from it.
+    pub fn spans_of_bases(&self) -> Vec<Span> {
+        let span = |base: &Base| {
+            let start = Revision::start_of(base.revision + 1);
+            let end = self.chain(start).last().map_or(start, |piece| piece.end);
+            // Later pieces without changes say that this revision was still the newest one.
+            let times =
+                self.pieces.iter().filter(|piece| piece.end == end).map(|piece| piece.until);
+            Span {
+                first: base.floor.max(1),
+                last: end.main - 1,
+                since: base.time,
+                until: times.max().unwrap_or(base.time).max(base.time),
+            }
+        };
+        self.bases.iter().map(span).collect()
+    }
+
+    /// The first and the last revision that are missing after the last span, if later changes are stored.
+    pub fn missing(&self) -> Option<(i64, i64)> {
+        let end = self.end()?;
+        let next = self.pieces.iter().find(|piece| piece.start > end)?.start;
+        Some((end.main, next.main - i64::from(next.sub == 0)))
+    }
+
+    /// The span with the newest revision.
+    ///
+    /// # Errors
+    /// [`Error::NoBase`], and [`Error::MissingRevisions`] if the newest revision cannot be restored.
+    pub fn last_span(&self) -> Result<Span, Error> {
+        match self.missing() {
+            Some((first, last)) => Err(Error::MissingRevisions { first, last }),
+            None => self.spans().pop().ok_or(Error::NoBase),
+        }
+    }
+
+    /// Which revisions were the last ones at which times. A base knows that of one moment.
+    pub(crate) fn moments(&self) -> impl Iterator<Item = Piece> {
+        let bases = self.bases.iter().map(|base| {
+            let end = Revision::start_of(base.revision + 1);
+            Piece { start: end, end, since: base.time, until: base.time }
+        });
+        self.pieces.iter().copied().chain(bases)
+    }
+
+    /// The first and the last moment. None if there is no base.
+    pub(crate) fn times(&self) -> Option<(Millis, Millis)> {
+        self.bases.first()?;
+        let since = self.moments().map(|moment| moment.since).min();
+        since.zip(self.moments().map(|moment| moment.until).max())
+    }
+
+    /// Times in which nothing was watching, or whose pieces were removed. A change from such a time may be in the backup,
+    /// but not its moment.
     pub fn pauses(&self) -> Vec<(Millis, Millis)> {
-        let mut times: Vec<_> =
-            self.pieces.iter().map(|piece| (piece.since, piece.until)).collect();
+        let mut times: Vec<_> = self.moments().map(|piece| (piece.since, piece.until)).collect();
         times.sort_unstable();
         let mut pauses = Vec::new();
         let mut seen = times.first().map_or(0, |&(since, _)| since);
@@ -189,7 +233,7 @@ mod tests {
             assert_eq!(found, base, "revision {revision}");
         }
         assert!(gap.newest_base(43).is_err());
-        assert_eq!(gap.pauses(), [(8, 9)]);
+        assert_eq!(gap.pauses(), [(4, 5), (8, 9)]);
     }
 
     #[test]

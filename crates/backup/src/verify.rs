@@ -51,22 +51,24 @@ pub async fn verify(
     revision: Option<i64>,
     access: Option<&Access>,
 ) -> Result<Verified, VerifyError> {
-    let last = |timeline: &Timeline| timeline.spans().last().map(|span| span.last);
-    let mut timelines = backup.timelines.iter().rev();
-    let none = || Error::Empty(backup.place().name().to_owned());
-    let mut timeline =
-        timelines.clone().find(|timeline| last(timeline).is_some()).ok_or_else(none)?;
+    let cluster = access.map(Cluster::new).transpose()?;
+    let mut id = None;
+    if let Some(cluster) = &cluster {
+        id = Some(cluster.id().await?);
+    }
+    let is_asked = |timeline: &Timeline| id.is_none_or(|id| timeline.name.cluster == id);
+    if let Some(id) = id.filter(|_| !backup.timelines.iter().any(is_asked)) {
+        return Err(VerifyError::OtherCluster(id));
+    }
+    let timeline = backup.newest(is_asked)?.ok_or(Error::NoBase)?;
+    let revision = match revision {
+        Some(revision) => revision,
+        None => timeline.last_span()?.last,
+    };
     let mut theirs = None;
-    if let Some(access) = access {
-        let cluster = Cluster::new(access)?;
-        let id = cluster.id().await?;
-        timeline = timelines
-            .find(|timeline| timeline.name.cluster == id)
-            .ok_or(VerifyError::OtherCluster(id))?;
-        let revision = revision.or(last(timeline)).ok_or_else(none)?;
+    if let Some(cluster) = &cluster {
         theirs = Some(cluster.hash(revision).await?);
     }
-    let revision = revision.or(last(timeline)).ok_or_else(none)?;
     let ours =
         restored_hash(backup, timeline, revision, theirs.map(|hash| hash.compact_revision)).await?;
     match theirs {

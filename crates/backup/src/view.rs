@@ -121,7 +121,7 @@ impl View {
         let (mut changes_end, mut leases) = (0, BTreeMap::new());
         let mut changes = backup.changes(timeline, base.revision + 1..=revision, keys.clone())?;
         while let Some(part) = changes.next().await? {
-            leases.extend(part.leases.iter().map(|lease| (lease.id, lease.ttl)));
+            leases.extend(part.ttls());
             for Change { revision, time, event } in part.changes {
                 let row = Row { time, sub: revision.sub, event: Some(event) }.encode_to_vec();
                 let length = u32::try_from(row.len()).expect("an object has at most 1 GiB");
@@ -150,7 +150,7 @@ impl View {
     /// Those of the snapshot.
     pub fn ttl(&self, lease: i64) -> Result<Option<i64>, Error> {
         if let Some(ttl) = self.leases.get(&lease) {
-            return Ok(Some(*ttl).filter(|ttl| *ttl > 0));
+            return Ok(Some(*ttl));
         }
         let bucket = self.database.root().bucket(etcd::LEASE.as_bytes())?;
         let row = bucket.map(|bucket| bucket.get(&lease.to_be_bytes())).transpose()?.flatten();

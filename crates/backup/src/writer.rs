@@ -2,6 +2,9 @@
 //!
 //! The caller decides when a piece is complete, and stops reading its watch while [`Writer::is_full`]. So an object
 //! store that is slow or away slows the watch down, but does not fill the memory.
+//!
+//! A change gets the time at which it arrives. That time is wrong while the watch is behind the cluster. Then the caller
+//! asks the cluster for its revision, and the pieces cover no later time until this revision has arrived.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +15,14 @@ use prost::Message as _;
 
 use crate::changes::follow;
 use crate::error::Error;
-use crate::format::{Batch, PieceContent, State};
+use crate::format::{Batch, LastChange, PieceContent, State, memory};
 use crate::names::{Millis, Piece, StateName, TimelineName};
 use crate::place::Place;
 
-/// Bytes of events after which a piece must be stored. One answer of a watch may come on top.
+/// Memory of events after which a piece must be stored. One answer of a watch may come on top.
 const PIECE_BYTES: usize = 4 << 20;
+/// The time of a change is at most this much too late. After a longer delay, there is a pause between two pieces.
+const DELAY_MAX: Millis = 2000;
 
 /// The writer of a timeline.
 #[derive(Debug)]
@@ -32,6 +37,11 @@ pub struct Writer {
     arriving: Revision,
     since: Millis,
     until: Millis,
+    /// A revision that has not arrived, and a time at which it was the last one of the cluster.
+    awaited: Option<(i64, Millis)>,
+    /// The time of the last stored change. The next piece covers no earlier time.
+    pub(crate) stored_time: Millis,
+    pub(crate) last_change: Option<LastChange>,
     content: PieceContent,
     bytes: usize,
     /// Bytes of all objects that this writer has stored.
@@ -50,6 +60,9 @@ impl Writer {
             arriving: Revision::start_of(start.main),
             since: now,
             until: now,
+            awaited: None,
+            stored_time: now,
+            last_change: None,
             content: PieceContent::default(),
             bytes: 0,
             stored: 0,
@@ -75,8 +88,7 @@ impl Writer {
     /// # Errors
     /// [`Error::Gap`]. The writer then has the changes before the gap.
     pub fn add(&mut self, events: Vec<Event>, complete: bool, now: Millis) -> Result<(), Error> {
-        self.seen(now);
-        let mut batch = Batch { time: self.until, events: Vec::with_capacity(events.len()) };
+        let last_change = events.last().and_then(LastChange::of);
         let mut gap = Ok(());
         for event in events {
             let got = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -87,24 +99,52 @@ impl Writer {
             self.arriving = Revision { sub: revision.sub + 1, ..revision };
             if revision >= self.end {
                 self.end = self.arriving;
-                self.bytes += event.encoded_len();
-                batch.events.push(event);
+                self.collect(event, got, now);
             }
         }
         if complete && gap.is_ok() && self.arriving.sub > 0 {
             self.arriving = Revision::start_of(self.arriving.main + 1);
             self.end = self.end.max(self.arriving);
+            self.last_change = last_change;
         }
-        if !batch.events.is_empty() {
-            self.content.batches.push(batch);
-        }
+        self.seen(now);
         gap
+    }
+
+    fn collect(&mut self, event: Event, revision: i64, now: Millis) {
+        let awaited = self.awaited.filter(|(awaited, _)| revision <= *awaited);
+        let time = awaited.map_or(now, |(_, time)| time).max(self.until);
+        self.bytes += memory(&event);
+        match self.content.batches.last_mut() {
+            Some(batch) if batch.time >= time => batch.events.push(event),
+            _ => self.content.batches.push(Batch { time, events: vec![event] }),
+        }
+    }
+
+    /// Whether the watch has been silent or unread for so long that the caller must ask the cluster for its revision.
+    pub(crate) fn is_late(&self, now: Millis) -> bool {
+        self.awaited.is_none() && now - self.until > DELAY_MAX
+    }
+
+    /// Notes that the cluster had this revision at this time.
+    pub(crate) fn expect(&mut self, revision: i64, time: Millis) {
+        self.awaited.get_or_insert((revision, time.max(self.until + 1)));
+        self.seen(time);
     }
 
     /// Notes that the watch has reported all changes up to this time.
     pub fn seen(&mut self, now: Millis) {
+        let time = match self.awaited {
+            Some((revision, _)) if revision >= self.end.main => return,
+            Some((_, time)) => time,
+            None => now,
+        };
+        if self.awaited.take().is_some() && self.has_changes() && time - self.until > DELAY_MAX {
+            self.since = time;
+        }
+        self.since = self.since.max(self.stored_time);
         // A clock may be set back. The order of the pieces must not change then.
-        self.until = self.until.max(now);
+        self.until = self.until.max(time).max(self.since);
     }
 
     /// Whether the piece must be stored before more events are added.
@@ -158,7 +198,9 @@ impl Writer {
         }
         let piece = Piece { start, end, since, until };
         let name = format!("{}/changes/{piece}", self.timeline);
+        self.content.last_change = self.last_change.clone();
         self.stored += self.place.put(&name, &self.content.encode_to_vec()).await?;
+        self.stored_time = self.content.batches.last().map_or(self.stored_time, |batch| batch.time);
         (self.start, self.since) = (end, until);
         (self.content, self.bytes) = (PieceContent::default(), 0);
         Ok(Some(piece))

@@ -12,7 +12,7 @@ use etched_client::endpoint::Endpoint;
 use etched_mvcc::KvHash;
 use etched_proto::authpb::{Role, User};
 use etched_proto::etcdserverpb as pb;
-use etched_proto::mvccpb::Event;
+use etched_proto::mvccpb::{Event, KeyValue};
 use etched_tls::TlsInfo;
 use futures_util::stream;
 use tokio::sync::mpsc;
@@ -20,7 +20,8 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status, Streaming};
 
-use crate::format::{Auth, State};
+use crate::format::{Auth, LastChange, State, checksum};
+use crate::names::{Millis, now};
 
 mod keys;
 
@@ -39,6 +40,10 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// etcd's answer for a revision before the last compaction.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+/// etcd's answer for a revision that it has not reached.
+const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
+/// A key for reads that ask only whether a revision can be read.
+const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// Where a cluster is, and who the backup is for it.
 #[derive(Debug, Clone, Default)]
@@ -51,6 +56,16 @@ pub struct Access {
     pub skip_verify: bool,
     /// Name and password of a user with the role root.
     pub user: Option<(String, String)>,
+}
+
+impl Access {
+    /// Asks the cluster for its id.
+    ///
+    /// # Errors
+    /// [`ClusterError`].
+    pub async fn cluster_id(&self) -> Result<u64, ClusterError> {
+        Cluster::new(self)?.id().await
+    }
 }
 
 /// The reason why a cluster gives no answer.
@@ -93,6 +108,8 @@ pub(crate) struct Now {
     pub(super) revision: i64,
     pub(super) raft_term: u64,
     pub(super) auth: Auth,
+    /// When the answer arrived.
+    pub(super) time: Millis,
 }
 
 /// The members of a cluster.
@@ -108,6 +125,8 @@ pub(crate) struct Cluster {
 #[derive(Clone)]
 pub(crate) struct Session {
     channel: Channel,
+    /// The place of the member among the endpoints.
+    endpoint: usize,
 }
 
 /// A client of one service over this connection.
@@ -135,13 +154,10 @@ impl Cluster {
     pub(crate) async fn connect(&self) -> Result<(Session, Now), ClusterError> {
         let mut last = ClusterError::Lost("there are no endpoints".to_owned());
         for _ in 0..self.endpoints.len() {
-            let attempt = self.attempts.fetch_add(1, Ordering::Relaxed);
-            let endpoint = &self.endpoints[attempt % self.endpoints.len()];
-            let opened = timeout(DIAL_TIMEOUT, self.open(endpoint)).await;
-            last = match opened.unwrap_or_else(|_| Err(ClusterError::Lost("no answer".to_owned())))
-            {
+            let endpoint = self.attempts.fetch_add(1, Ordering::Relaxed) % self.endpoints.len();
+            last = match in_time(self.open(endpoint)).await {
                 Err(ClusterError::Lost(reason)) => {
-                    ClusterError::Lost(format!("{}: {reason}", endpoint.authority))
+                    ClusterError::Lost(format!("{}: {reason}", self.endpoints[endpoint].authority))
                 }
                 opened => return opened,
             };
@@ -149,13 +165,25 @@ impl Cluster {
         Err(last)
     }
 
-    async fn open(&self, endpoint: &Endpoint) -> Result<(Session, Now), ClusterError> {
-        let opened = Channel::open(endpoint, &self.tls).await;
-        let mut channel = opened.map_err(|error| ClusterError::Lost(error.to_string()))?;
+    /// Another connection to the same member, for a watch or a snapshot. While nobody reads such a stream, it can fill
+    /// the window of its connection, which the answers of other requests need too.
+    pub(super) async fn for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
+        let mut channel = in_time(self.dial(session.endpoint)).await?;
+        channel.token = session.channel.token.clone();
+        Ok(Session { channel, endpoint: session.endpoint })
+    }
+
+    async fn dial(&self, endpoint: usize) -> Result<Channel, ClusterError> {
+        let opened = Channel::open(&self.endpoints[endpoint], &self.tls).await;
+        opened.map_err(|error| ClusterError::Lost(error.to_string()))
+    }
+
+    async fn open(&self, endpoint: usize) -> Result<(Session, Now), ClusterError> {
+        let mut channel = self.dial(endpoint).await?;
         if let Some(user) = self.user.clone() {
             channel.log_in(user).await?;
         }
-        let session = Session { channel };
+        let session = Session { channel, endpoint };
         match session.ask_now().await {
             Err(status) if self.user.is_none() && is_token_old(&status) => {
                 Err(ClusterError::NotRoot(status.message().to_owned()))
@@ -177,6 +205,14 @@ impl Cluster {
     }
 }
 
+/// Gives up a request after [`DIAL_TIMEOUT`].
+async fn in_time<T>(
+    request: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, ClusterError> {
+    let answer = timeout(DIAL_TIMEOUT, request).await;
+    answer.unwrap_or_else(|_| Err(ClusterError::Lost("no answer".to_owned())))
+}
+
 impl Session {
     async fn ask_now(&self) -> Result<Now, Status> {
         // The only linearizable request whose answer has the auth revision as well.
@@ -184,7 +220,53 @@ impl Session {
         let pb::AuthStatusResponse { header, enabled, auth_revision } = told.into_inner();
         let pb::ResponseHeader { cluster_id, revision, raft_term, .. } = header.unwrap_or_default();
         let auth = Auth { enabled, revision: auth_revision };
-        Ok(Now { cluster_id, revision, raft_term, auth })
+        Ok(Now { cluster_id, revision, raft_term, auth, time: now() })
+    }
+
+    pub(super) async fn now(&self) -> Result<Now, ClusterError> {
+        in_time(async { Ok(self.ask_now().await?) }).await
+    }
+
+    /// The revision of the cluster, by a linearizable read that adds nothing to its log.
+    pub(super) async fn revision(&self) -> Result<i64, ClusterError> {
+        let request = pb::RangeRequest { key: ANY_KEY, count_only: true, ..Default::default() };
+        let told = in_time(async { Ok(client!(self, KvClient).range(request).await?) }).await?;
+        Ok(told.into_inner().header.unwrap_or_default().revision)
+    }
+
+    /// The number of entries that the cluster has committed since it was made or restored.
+    pub(super) async fn raft_index(&self) -> Result<u64, ClusterError> {
+        let mut client = client!(self, MaintenanceClient);
+        let told = in_time(async { Ok(client.status(pb::StatusRequest {}).await?) }).await?;
+        Ok(told.into_inner().raft_index)
+    }
+
+    /// Whether the history of the cluster shows that it has not made this change. A compacted history shows nothing.
+    pub(super) async fn contradicts(&self, change: &LastChange) -> Result<bool, ClusterError> {
+        let LastChange { revision, key, checksum: expected } = change;
+        let compared = async {
+            let after = self.key_at(key, *revision).await?;
+            if expected.is_some() || after.is_some() {
+                return Ok(after.as_ref().map(checksum) != *expected);
+            }
+            // A key that is deleted has existed.
+            Ok::<_, Status>(self.key_at(key, revision - 1).await?.is_none())
+        };
+        in_time(async {
+            match compared.await {
+                Err(status) if status.message() == COMPACTED => Ok(false),
+                Err(status) if status.message() == FUTURE => Ok(true),
+                compared => Ok(compared?),
+            }
+        })
+        .await
+    }
+
+    /// A key at a revision that this member has applied.
+    async fn key_at(&self, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
+        let key = key.clone();
+        let request = pb::RangeRequest { key, revision, serializable: true, ..Default::default() };
+        Ok(client!(self, KvClient).range(request).await?.into_inner().kvs.pop())
     }
 
     /// A snapshot with everything that this member has applied.
@@ -199,7 +281,7 @@ impl Session {
         while oldest < readable {
             let revision = oldest + (readable - oldest) / 2;
             let request = pb::RangeRequest {
-                key: Bytes::from_static(&[0]),
+                key: ANY_KEY,
                 revision,
                 serializable: true,
                 count_only: true,
@@ -242,7 +324,7 @@ impl Session {
         };
         Ok(State {
             revision: now.revision,
-            time: crate::names::now(),
+            time: now.time,
             raft_term: now.raft_term,
             members,
             alarms,
@@ -274,11 +356,12 @@ impl Session {
         Ok(roles)
     }
 
-    /// Watches all keys from the revision `first` on. The cluster has compacted everything before `oldest`.
-    pub(super) async fn watch(&self, first: i64, oldest: i64) -> Result<Watch, ClusterError> {
+    /// Watches all keys from the revision `first` on.
+    pub(super) async fn watch(&self, first: i64) -> Result<Watch, ClusterError> {
         // A member reports no progress to a watch that begins after its last revision. So this watch begins one revision
-        // earlier.
-        let start_revision = oldest.max(first - 1);
+        // earlier. If that one is compacted, the watch fails: then nothing shows that the cluster has the same history,
+        // and older releases of etcd leave out deletions in the revision of a compaction.
+        let start_revision = first - 1;
         let everything = Bytes::from_static(&[0]);
         let create = pb::WatchCreateRequest {
             key: everything.clone(),
@@ -312,6 +395,8 @@ pub(super) struct Watch {
 /// An answer of a watch. Without events, it reports that the watch has sent all changes up to `revision`.
 pub(super) struct Answer {
     pub(super) events: Vec<Event>,
+    /// The last change before the first revision of the watch, if this answer had it.
+    pub(super) earlier: Option<LastChange>,
     /// Whether the last revision has no more events.
     pub(super) is_complete: bool,
     pub(super) revision: i64,
@@ -345,12 +430,12 @@ impl Watch {
             let mut events = told.events;
             let is_known =
                 |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision < self.first);
-            if events.first().is_some_and(is_known) {
-                events.retain(|event| !is_known(event));
-            }
-            if is_report || !events.is_empty() {
+            let known = events.drain(..events.partition_point(is_known)).next_back();
+            let earlier = known.filter(|_| !told.fragment || !events.is_empty());
+            let earlier = earlier.as_ref().and_then(LastChange::of);
+            if is_report || earlier.is_some() || !events.is_empty() {
                 let revision = told.header.map_or(0, |header| header.revision);
-                return Ok(Answer { events, is_complete: !told.fragment, revision });
+                return Ok(Answer { events, earlier, is_complete: !told.fragment, revision });
             }
         }
     }

@@ -47,7 +47,7 @@ pub(super) struct Figures {
 impl Figures {
     /// Notes how far the backup is.
     pub(super) fn note(&self, writing: &Writing) {
-        if !writing.writer.has_changes() && writing.bases.has_one() {
+        if !writing.writer.has_changes() && writing.bases.revision().is_some() {
             self.stored_until.set(writing.writer.until());
             self.revision.set(writing.writer.end().main - 1);
         }

@@ -44,9 +44,12 @@ use writing::Writing;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pauses before the next connection. Each is twice as long as the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// A member that does not answer for this many intervals is left.
-const SILENT_INTERVALS_MAX: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A member whose watch is silent must answer a read after each so many intervals.
+const SILENT_INTERVALS: u32 = 10;
+/// A watch that is silent for this many intervals is left. etcd needs minutes to split a revision with very many changes
+/// into fragments, and would begin anew for the next watch.
+const SILENT_INTERVALS_MAX: u32 = 1800;
 /// Time between two removals of old data.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Time for the last piece after a signal.
@@ -114,7 +117,7 @@ pub fn run(settings: &Settings, tell: &mut dyn FnMut(&str)) -> Result<(), RunErr
             _ = terminate.recv() => Ok(()),
         };
         if let (Some(writing), Some(session)) = (&mut running.writing, &running.session) {
-            let _ = timeout(END_TIMEOUT, writing.save(session)).await;
+            let _ = timeout(END_TIMEOUT, writing.save_now(session)).await;
         }
         ended
     })
@@ -183,12 +186,13 @@ impl Running<'_> {
 
     /// Stores what one connection reports, until an error.
     async fn follow(&mut self) -> Result<Infallible, RunError> {
-        let (session, now) = self.cluster.connect().await?;
-        self.begin(&now).await?;
+        let (session, began) = self.cluster.connect().await?;
+        self.begin(&session, &began).await?;
         let mut writing = self.writing.as_mut().expect("it has begun");
         self.session = Some(session.clone());
-        let first = writing.begin_watch(&session).await?;
-        let mut watch = session.watch(first, writing.oldest).await?;
+        let first = writing.begin_watch(&session, &began).await?;
+        let streaming = self.cluster.for_stream(&session).await?;
+        let mut watch = streaming.watch(first).await?;
         if !std::mem::take(&mut self.lost).is_empty() {
             (self.tell)("the cluster answers again");
         }
@@ -199,16 +203,27 @@ impl Running<'_> {
             tokio::select! {
                 answer = watch.next(), if !writing.writer.is_full() => {
                     silent = 0;
-                    writing.add(answer?)?;
+                    let answer = answer?;
+                    if writing.writer.is_late(now()) {
+                        writing.writer.expect(session.revision().await?, now());
+                    }
+                    writing.add(answer)?;
                     if writing.writer.is_full() {
                         self.save(&session).await;
                     }
                 }
-                _ = tick.tick() => {
+                due = tick.tick() => {
                     self.save(&session).await;
+                    if due.elapsed() > SAVE_INTERVAL / 2 {
+                        // However slow the place is, the watch is read between two pieces.
+                        tick.reset_after(SAVE_INTERVAL / 2);
+                    }
                     self.start_tasks(&session);
                     watch.ask_for_progress();
                     silent += 1;
+                    if silent % SILENT_INTERVALS == 0 {
+                        session.revision().await?;
+                    }
                 }
                 Some(done) = self.tasks.join_next() => self.finish(done).await?,
             }
@@ -224,21 +239,21 @@ impl Running<'_> {
     }
 
     /// Chooses where the changes of this cluster go.
-    async fn begin(&mut self, now: &Now) -> Result<(), RunError> {
+    async fn begin(&mut self, session: &Session, now: &Now) -> Result<(), RunError> {
         if let Some(writing) = &mut self.writing {
             writing.store().await?;
-            if writing.is_followed_by(now) {
+            if writing.is_followed_by(session, now).await? {
                 writing.end_gap(&self.place, now);
                 return Ok(());
             }
-            (self.tell)(
-                "the cluster was restored from a snapshot or replaced; a new timeline begins",
-            );
         }
         self.tasks = JoinSet::new();
-        let writing = Writing::open(&self.place, now).await?;
+        let writing = Writing::open(&self.place, session, now, self.tell).await?;
         let end = writing.writer.end().main - 1;
-        (self.tell)(&format!("backing up cluster {} after revision {end}", writing.timeline));
+        let (cluster, timeline) = (now.cluster_id, writing.timeline);
+        (self.tell)(&format!(
+            "backing up cluster {cluster:x} after revision {end}, in timeline {timeline}"
+        ));
         self.writing = Some(writing);
         Ok(())
     }
@@ -247,12 +262,13 @@ impl Running<'_> {
     fn note_gap(&mut self, oldest: i64) {
         let Some(writing) = &mut self.writing else { return };
         let (first, last) = (writing.writer.end().main, oldest - 1);
-        writing.oldest = oldest;
-        if first > last {
-            return;
-        }
         writing.has_gap = true;
         self.figures.gaps.add(1);
+        if first > last {
+            return (self.tell)(
+                "the cluster has compacted the last revision of the backup. A new base follows",
+            );
+        }
         (self.tell)(&format!(
             "revisions {first} to {last} are missing: the cluster compacted them before they were backed up. \
              A new base follows"
@@ -302,8 +318,10 @@ impl Running<'_> {
         }
         if writing.bases.begin(now()) {
             let (cluster, place) = (Arc::clone(&self.cluster), place.clone());
-            self.tasks
-                .spawn(async move { Done::Base(store_base(&cluster, place, timeline).await) });
+            let change = writing.writer.last_change.clone();
+            self.tasks.spawn(async move {
+                Done::Base(store_base(&cluster, place, timeline, change).await)
+            });
         }
         if let Some((level, pieces)) = writing.small.take() {
             let place = place.clone();

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod fault;
+mod moments;
 mod restore;
 
 use std::path::{Path, PathBuf};
@@ -369,6 +370,10 @@ fn leases_and_other_state_are_found_for_a_revision() {
         (1..=3).for_each(|id| writer.add_lease(id, 600 + id));
         assert!(writer.unknown_leases().is_empty());
         writer.save().await.unwrap();
+        // The lease has ended when the backup asks again.
+        writer.add(cluster.events(24), true, time(24)).unwrap();
+        writer.add_lease(3, 0);
+        writer.save().await.unwrap();
         for (revision, raft_term) in [(20, 2), (23, 3)] {
             let state = State { revision, time: time(revision), raft_term, ..State::default() };
             writer.save_state(&state).await.unwrap();
@@ -378,7 +383,7 @@ fn leases_and_other_state_are_found_for_a_revision() {
             let state = backup.state(&timeline, revision).await.unwrap();
             assert_eq!(state.map(|state| state.raft_term), term);
         }
-        let view = view(&place, 23, Keys::all()).await.unwrap();
+        let view = view(&place, 24, Keys::all()).await.unwrap();
         assert_eq!((view.ttl(3).unwrap(), view.ttl(9).unwrap()), (Some(603), None));
     });
 }

@@ -72,12 +72,14 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
             let plan = plan(out.path());
             let progress = Arc::default();
             let made = restore(&backup, &timeline, revision, &plan, Server::Etcd, &progress).await;
-            made.unwrap();
+            let restored = made.unwrap();
             let (keys, leases) = contents(&plan.data_dir);
             assert_eq!(keys, cluster.keys(revision), "revision {revision}");
             let attached: BTreeSet<i64> =
                 keys.iter().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
             assert!(leases.keys().eq(&attached), "{leases:?}");
+            let unknown = leases.values().filter(|ttl| **ttl == UNKNOWN_TTL).count();
+            assert_eq!(restored.unknown_leases, unknown);
             let ttl = if revision > 60 { 600 } else { UNKNOWN_TTL };
             assert_eq!(leases.get(&2), Some(&ttl), "revision {revision}");
         }

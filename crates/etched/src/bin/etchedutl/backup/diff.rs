@@ -9,11 +9,11 @@ use jiff::ZonedDateTime;
 use super::last_changes::LastChanges;
 use super::moment::{Found, Wanted, message};
 use super::show::{self, Words};
-use super::{FROM, flag, is_json, with_backup};
+use super::{FROM, TIMELINE, flag, is_json, with_backup};
 use crate::Failure;
 
 const PREFIX: Flag = flag("prefix", Kind::Text, "", "Compare only keys with this prefix");
-pub(super) const FLAGS: [Flag; 2] = [FROM, PREFIX];
+pub(super) const FLAGS: [Flag; 3] = [FROM, TIMELINE, PREFIX];
 
 const WORDS: Words = ["created", "changed", "deleted"];
 

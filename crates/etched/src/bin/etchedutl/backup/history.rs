@@ -3,16 +3,16 @@
 use std::env::temp_dir;
 
 use etched::cobra::{ArgumentError, Flag, Given};
-use etched_backup::{Backup, Change, Error, KeyValue, Keys, Timeline, TimelineName, View};
+use etched_backup::{Backup, Change, Error, KeyValue, Keys, Timeline, View};
 use etched_console::{differing_lines, readable};
 use serde_json::json;
 
 use super::moment::message;
 use super::show::{self, base64, indent};
-use super::{FROM, is_json, time, with_backup};
+use super::{FROM, TIMELINE, is_json, time, with_backup};
 use crate::Failure;
 
-pub(super) const FLAGS: [Flag; 1] = [FROM];
+pub(super) const FLAGS: [Flag; 2] = [FROM, TIMELINE];
 
 pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
@@ -34,11 +34,14 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
     let mut found = false;
     for timeline in &backup.timelines {
         if backup.timelines.len() > 1 && !is_json {
-            let TimelineName { cluster, serial } = timeline.name;
-            let _ = show::print(&format!("cluster {cluster:x}, timeline {serial}\n"));
+            let _ = show::print(&format!("timeline {}\n", timeline.name));
         }
         let mut history = History { timeline, last: None, seen: 0, is_json, is_closed: false };
-        for span in timeline.spans() {
+        // Not the joined spans: no base may lead through all revisions of one.
+        for span in timeline.spans_of_bases() {
+            if span.last <= history.seen {
+                continue;
+            }
             if history.seen > 0 && !is_json && span.first > history.seen + 1 {
                 let (first, last) = (history.seen + 1, span.first - 1);
                 let _ =

@@ -7,7 +7,7 @@ use etched::cobra::Given;
 use etched_backup::{Base, Timeline};
 use serde_json::{Value, json};
 
-use super::{is_json, time, with_backup};
+use super::{first_second, is_json, time, with_backup};
 use crate::Failure;
 
 /// Pauses that are shown. A backup that was often stopped has more.
@@ -28,30 +28,42 @@ fn as_json(timeline: &Timeline) -> Value {
         json!({
             "firstRevision": span.first,
             "lastRevision": span.last,
-            "since": time(span.since),
+            "since": first_second(span.since),
             "until": time(span.until),
         })
     };
     let pause = |&(since, until): &_| json!({ "since": time(since), "until": time(until) });
+    let gap = |&(first, last): &_| json!({ "firstRevision": first, "lastRevision": last });
     json!({
         "timeline": timeline.name.to_string(),
         "clusterID": timeline.name.cluster,
         "ranges": timeline.spans().iter().map(span).collect::<Value>(),
+        "gaps": gaps(timeline).iter().map(gap).collect::<Value>(),
         "pauses": timeline.pauses().iter().map(pause).collect::<Value>(),
         "bases": timeline.bases.iter().map(base).collect::<Value>(),
     })
 }
 
+/// The first and the last revision of each gap.
+fn gaps(timeline: &Timeline) -> Vec<(i64, i64)> {
+    let spans = timeline.spans();
+    let between = spans.windows(2).map(|two| (two[0].last + 1, two[1].first - 1));
+    between.chain(timeline.missing()).collect()
+}
+
 fn as_text(timeline: &Timeline) -> String {
-    let mut text =
-        format!("cluster {:x}, timeline {}\n", timeline.name.cluster, timeline.name.serial);
+    let mut text = format!("timeline {}\n", timeline.name);
+    let mut gaps = gaps(timeline).into_iter();
     for span in timeline.spans() {
-        let (since, until) = (time(span.since), time(span.until));
-        let _ = writeln!(
-            text,
-            "  revisions {} to {}, moments from {since} to {until}",
-            span.first, span.last
-        );
+        let (since, until) = (first_second(span.since), time(span.until));
+        let _ = write!(text, "  revisions {} to {}, ", span.first, span.last);
+        let _ = match since < until {
+            true => writeln!(text, "moments from {since} to {until}"),
+            false => writeln!(text, "at {since}"),
+        };
+        if let Some((first, last)) = gaps.next() {
+            let _ = writeln!(text, "  revisions {first} to {last} are missing");
+        }
     }
     if timeline.bases.is_empty() {
         text += "  nothing can be restored: there is no base yet\n";
@@ -59,9 +71,13 @@ fn as_text(timeline: &Timeline) -> String {
     let mut pauses = timeline.pauses();
     // Times are shown in whole seconds.
     pauses.retain(|(since, until)| until - since >= 1000);
-    for (since, until) in pauses.iter().rev().take(PAUSES_MAX).rev() {
-        let (since, until) = (time(*since), time(*until));
-        let _ = writeln!(text, "  the backup was interrupted from {since} to {until}");
+    let hidden = pauses.len().saturating_sub(PAUSES_MAX);
+    if hidden > 0 {
+        let _ = writeln!(text, "  earlier pauses, which -w json shows: {hidden}");
+    }
+    for (since, until) in &pauses[hidden..] {
+        let (since, until) = (time(*since), first_second(*until));
+        let _ = writeln!(text, "  no moments between {since} and {until}");
     }
     text
 }

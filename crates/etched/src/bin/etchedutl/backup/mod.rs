@@ -19,7 +19,7 @@ mod status;
 mod verify;
 
 use etched::cobra::{ArgumentError, Flag, Given, Kind};
-use etched_backup::{Backup, Error, Millis, Place};
+use etched_backup::{Backup, Millis, Place};
 use jiff::Timestamp;
 
 use crate::Failure;
@@ -40,6 +40,14 @@ const FROM: Flag = flag(
     Kind::Text,
     "",
     "Required. Place of the backup: a folder, or s3://, gs:// or az://",
+);
+
+/// Chooses among the histories in a place.
+const TIMELINE: Flag = flag(
+    "timeline",
+    Kind::Text,
+    "",
+    "Use only this timeline of the backup, as \"backup list\" names it. The default is the one that was written last, or at the given moment",
 );
 
 /// The commands below `backup`.
@@ -106,7 +114,10 @@ fn with_backup<T, E: std::fmt::Display>(
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
     let opened = async {
         let backup = Backup::open(Place::open(place, false)?).await?;
-        Ok::<_, Error>(backup)
+        match given.text(&TIMELINE) {
+            "" => Ok(backup),
+            name => backup.only(name),
+        }
     };
     etched_backup::block_on(async {
         let backup = opened.await.map_err(|error| failed(&error))?;
@@ -129,4 +140,9 @@ fn is_json(given: &Given) -> Result<bool, Failure> {
 fn time(time: Millis) -> String {
     let time = Timestamp::from_second(time.div_euclid(1000)).unwrap_or_default();
     time.to_string()
+}
+
+/// The first whole second from a time on. So a user can give the result to `--at`.
+fn first_second(begin: Millis) -> String {
+    time(begin.saturating_add(999))
 }

@@ -1,14 +1,13 @@
 //! A revision of a backup, as a user names it.
 
-use std::cmp::Reverse;
 use std::env::temp_dir;
 
 use etched::cobra::{Flag, Given, Kind};
-use etched_backup::{Backup, Error, Millis, Moment, Span, Timeline};
+use etched_backup::{Backup, Error, Millis, Moment, Timeline};
 use jiff::civil::{DateTime, Time};
 use jiff::{Timestamp, ZonedDateTime};
 
-use super::{flag, time};
+use super::{first_second, flag, time};
 use crate::Failure;
 
 pub(super) const AT: Flag = flag(
@@ -71,47 +70,49 @@ impl Wanted {
 
     /// Finds the revision, and tells the user if changes may be missing in it.
     pub(super) async fn find(self, backup: &Backup) -> Result<Found, String> {
-        let timelines = backup.timelines.iter();
-        let mut newest: Vec<(&Timeline, Span)> =
-            timelines.filter_map(|timeline| Some((timeline, timeline.spans().pop()?))).collect();
-        newest.sort_by_key(|(_, span)| Reverse(span.until));
-        let mut end = None;
-        let found = match self {
-            Self::Last => newest.first().map(|(timeline, span)| {
-                end = Some(span.until);
-                (*timeline, span.last)
-            }),
-            Self::Revision(revision) => newest
-                .iter()
-                .find(|(timeline, _)| timeline.newest_base(revision).is_ok())
-                .map(|(timeline, _)| (*timeline, revision)),
+        let (timeline, revision, end) = self.locate(backup).await.map_err(message)?;
+        if backup.timelines.len() > 1 {
+            let name = timeline.name;
+            eprintln!(
+                "revision {revision} is that of timeline {name}; --timeline chooses another one"
+            );
+        }
+        Ok(Found { timeline: timeline.clone(), revision, end })
+    }
+
+    async fn locate(self, backup: &Backup) -> Result<(&Timeline, i64, Option<Millis>), Error> {
+        match self {
+            Self::Last => {
+                let timeline = backup.newest(|_| true)?.ok_or(Error::NoBase)?;
+                let span = timeline.last_span()?;
+                Ok((timeline, span.last, Some(span.until)))
+            }
+            Self::Revision(revision) => {
+                let newest = backup.newest(|timeline| timeline.newest_base(revision).is_ok())?;
+                Ok((newest.ok_or(Error::NoRevision(revision))?, revision, None))
+            }
             Self::Time(at) => {
-                let Moment { timeline, revision, pause } = backup.at(at).await.map_err(message)?;
+                let Moment { timeline, revision, pause } = backup.at(at).await?;
                 if let Some((since, until)) = pause {
-                    let (since, until) = (time(since), time(until));
+                    let (since, until) = (time(since), first_second(until));
                     eprintln!(
-                        "nothing was backed up from {since} to {until}: this is the state at {since}, \
+                        "the backup has no moment between {since} and {until}: this is the state at {since}, \
                          and changes after revision {revision} may belong to it"
                     );
                 }
-                let mut timelines = backup.timelines.iter();
-                timelines.find(|known| known.name == timeline).map(|found| (found, revision))
+                let found = backup.timelines.iter().find(|known| known.name == timeline);
+                Ok((found.expect("a moment is in one of the timelines"), revision, None))
             }
-        };
-        let (timeline, revision) = found.ok_or_else(|| match self {
-            Self::Revision(revision) => message(Error::NoRevision(revision)),
-            _ => "the backup has no base yet".to_owned(),
-        })?;
-        Ok(Found { timeline: timeline.clone(), revision, end })
+        }
     }
 }
 
 /// An error with its times, or with the folder of the temporary files.
 pub(super) fn message(error: Error) -> String {
     match error {
-        Error::BeforeBegin { begin } => format!("{error}: at {}", time(begin)),
+        Error::BeforeBegin { begin } => format!("{error}: at {}", first_second(begin)),
         Error::AfterEnd { end } => format!("{error}: at {}", time(end)),
-        Error::NoRevision(_) => format!("{error}; \"etchedutl backup list\" shows what can be"),
+        Error::NoRevision(_) => format!("{error}; \"etchedutl backup list\" shows what it has"),
         Error::Io(_) => format!("{error}: TMPDIR is {}", temp_dir().display()),
         error => error.to_string(),
     }

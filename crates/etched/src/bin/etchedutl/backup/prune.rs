@@ -7,20 +7,25 @@ use serde_json::json;
 use super::{FROM, flag, is_json, with_backup};
 use crate::Failure;
 
-const HOURLY: Flag = flag(
+pub(super) const HOURLY: Flag = flag(
     "keep-hourly",
     Kind::Number32,
     "48",
     "Keep all changes of this many last hours, so that each moment in them can be restored",
 );
-const DAILY: Flag =
+pub(super) const DAILY: Flag =
     flag("keep-daily", Kind::Number32, "30", "Keep one moment of each of this many last days");
 pub(super) const FLAGS: [Flag; 3] = [FROM, HOURLY, DAILY];
 
+/// What stays, by these flags or by their defaults.
+pub(super) fn keep(given: &Given) -> Keep {
+    let number = |flag| given.text(flag).parse().unwrap_or(u32::MAX);
+    Keep { hours: number(&HOURLY), days: number(&DAILY) }
+}
+
 pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let number = |flag| given.text(flag).parse().unwrap_or(u32::MAX);
-    let keep = Keep { hours: number(&HOURLY), days: number(&DAILY) };
+    let keep = keep(given);
     let pruned = with_backup(given, usage, async |backup| prune(&backup, keep).await)?;
     let Pruned { bases, objects, bytes } = pruned;
     Ok(match is_json {

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use etched::cobra::{Flag, Given, Kind};
 use etched_backup::{
-    Difference, Error, Keys, KeysPlan, KeysRestored, RestoreError, Restored, Server, View, restore,
-    restore_keys,
+    Difference, Error, Keys, KeysPlan, KeysRestored, RestoreError, Restored, Server, UNKNOWN_TTL,
+    View, restore, restore_keys,
 };
 use etched_server::Restore;
 use serde_json::json;
@@ -14,7 +14,7 @@ use serde_json::json;
 use super::access::{self, access};
 use super::moment::{AT, Found, REVISION, Wanted, message};
 use super::show::{self, Words};
-use super::{FROM, flag, is_json, time, with_backup};
+use super::{FROM, TIMELINE, flag, is_json, time, with_backup};
 use crate::Failure;
 use crate::progress::with_progress_bar;
 use crate::restore as directory;
@@ -35,8 +35,9 @@ const SHOWN: Flag = flag(
     "With --apply: the revision at which the changes were shown. If a key was changed later, the restore stops",
 );
 
-pub(super) const FLAGS: [Flag; 22] = [
+pub(super) const FLAGS: [Flag; 23] = [
     FROM,
+    TIMELINE,
     AT,
     REVISION,
     TO,
@@ -60,6 +61,30 @@ pub(super) const FLAGS: [Flag; 22] = [
     access::PASSWORD,
 ];
 
+/// The flags that only a restore into a directory has, and those that only a restore into a cluster has.
+const OF_DIRECTORY: [Flag; 9] = [
+    TO,
+    directory::DATA_DIR,
+    directory::WAL_DIR,
+    directory::CLUSTER,
+    directory::TOKEN,
+    directory::PEER_URLS,
+    directory::NAME,
+    directory::BUMP,
+    directory::COMPACTED,
+];
+const OF_CLUSTER: [Flag; 9] = [
+    APPLY,
+    SHOWN,
+    access::ENDPOINTS,
+    access::CA,
+    access::CERT,
+    access::KEY,
+    access::SKIP_VERIFY,
+    access::USER,
+    access::PASSWORD,
+];
+
 const PLANNED: Words = ["create", "change", "delete"];
 
 pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
@@ -69,14 +94,14 @@ pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
     if !prefix.is_empty() {
         return into_cluster(given, usage, wanted, Keys::with_prefix(prefix.as_bytes()), is_json);
     }
-    if has_any(given, &[&APPLY, &SHOWN, &access::ENDPOINTS]) {
-        return Err(refused("--apply, --shown and --endpoints need --prefix"));
+    if let Some(name) = first_given(given, &OF_CLUSTER) {
+        return Err(refused(&format!("--{name} needs --prefix")));
     }
     into_directory(given, usage, wanted, is_json)
 }
 
-fn has_any(given: &Given, flags: &[&Flag]) -> bool {
-    flags.iter().any(|flag| given.text(flag) != flag.default)
+fn first_given(given: &Given, flags: &[Flag]) -> Option<&'static str> {
+    flags.iter().find(|flag| given.text(flag) != flag.default).map(|flag| flag.name)
 }
 
 fn refused(text: &str) -> Failure {
@@ -129,14 +154,26 @@ fn directory_text(plan: &Restore, found: &Found, restored: Restored, is_json: bo
     let Found { revision, end, .. } = found;
     let (dir, old_users) = (plan.data_dir.to_string_lossy(), restored.old_users.map(time));
     if is_json {
-        let restored = json!({ "dataDir": dir, "revision": revision, "usersOf": old_users });
+        let restored = json!({
+            "dataDir": dir,
+            "timeline": found.timeline.name.to_string(),
+            "revision": revision,
+            "usersOf": old_users,
+            "unknownLeases": restored.unknown_leases,
+        });
         return format!("{restored}\n");
     }
     let users = old_users.map_or_else(String::new, |time| {
         format!("users, roles and passwords are those of {time}: the backup has no later ones for this revision\n")
     });
     let end = end.map_or_else(String::new, |end| format!(", the last one, of {},", time(end)));
-    format!("restored revision {revision}{end} to {dir}\n{users}")
+    let leases = match restored.unknown_leases {
+        0 => String::new(),
+        count => format!(
+            "leases that get a TTL of {UNKNOWN_TTL} s, because the backup does not have theirs: {count}\n"
+        ),
+    };
+    format!("restored revision {revision}{end} to {dir}\n{users}{leases}")
 }
 
 fn into_cluster(
@@ -147,9 +184,10 @@ fn into_cluster(
     is_json: bool,
 ) -> Result<String, Failure> {
     let Some(access) = access(given)? else { return Err(refused("--prefix needs --endpoints")) };
-    let of_directory = [&TO, &directory::DATA_DIR, &directory::WAL_DIR, &directory::BUMP];
-    if has_any(given, &of_directory) {
-        return Err(refused("--prefix restores into a running cluster, not into a directory"));
+    if let Some(name) = first_given(given, &OF_DIRECTORY) {
+        let text =
+            format!("--{name} is for a directory, but --prefix restores into a running cluster");
+        return Err(refused(&text));
     }
     let apply = given.is_on(APPLY.name);
     let shown = given.text(&SHOWN).parse().ok().filter(|revision| *revision > 0);
@@ -166,6 +204,14 @@ fn into_cluster(
     };
     let (found, restored) = with_backup(given, usage, async |backup| {
         let found = wanted.find(&backup).await?;
+        let (name, id) = (found.timeline.name, access.cluster_id().await);
+        let id = id.map_err(|error| format!("cannot use the cluster: {error}"))?;
+        if id != name.cluster && given.text(&TIMELINE).is_empty() {
+            return Err(format!(
+                "the backup is of cluster {:x}, not of cluster {id:x}; to restore its keys there, add --timeline {name}",
+                name.cluster
+            ));
+        }
         let view = View::at(&backup, &found.timeline, found.revision, keys, &temp_dir()).await;
         let view = view.map_err(message)?;
         let restored = restore_keys(&view, &access, KeysPlan { shown, apply }, &mut tell).await;

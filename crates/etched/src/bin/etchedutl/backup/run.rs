@@ -1,10 +1,10 @@
 //! `etchedutl backup run`.
 
 use etched::cobra::{ArgumentError, Flag, Given, Kind};
-use etched_backup::{Keep, Settings};
+use etched_backup::Settings;
 
 use super::access::{self, access};
-use super::{flag, required};
+use super::{flag, prune, required};
 use crate::Failure;
 
 const TO: Flag =
@@ -12,18 +12,16 @@ const TO: Flag =
 const METRICS: Flag =
     flag("metrics-addr", Kind::Text, "", "Address for /metrics, such as http://127.0.0.1:2390");
 
-const HOURLY: Flag = flag(
-    "keep-hourly",
-    Kind::Number32,
-    "0",
-    "Remove old data each hour, but keep all changes of this many last hours. By default, all data is kept",
-);
-const DAILY: Flag = flag(
-    "keep-daily",
-    Kind::Number32,
-    "0",
-    "Remove old data each hour, but keep one moment of each of this many last days",
-);
+const HOURLY: Flag = Flag {
+    default: "",
+    help: "Remove old data each hour, but keep all changes of this many last hours (48 if only --keep-daily is given). By default, all data is kept",
+    ..prune::HOURLY
+};
+const DAILY: Flag = Flag {
+    default: "",
+    help: "Remove old data each hour, but keep one moment of each of this many last days (30 if only --keep-hourly is given)",
+    ..prune::DAILY
+};
 
 pub(super) const FLAGS: [Flag; 11] = [
     access::ENDPOINTS,
@@ -46,9 +44,9 @@ pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
         return Err(Failure::Arguments { error, usage });
     };
     let metrics = Some(given.text(&METRICS)).filter(|text| !text.is_empty()).map(str::to_owned);
-    let number = |flag| given.text(flag).parse().unwrap_or(u32::MAX);
-    let keep = Keep { hours: number(&HOURLY), days: number(&DAILY) };
-    let keep = Some(keep).filter(|keep| keep.hours > 0 || keep.days > 0);
+    // Zeros alone keep everything.
+    let prunes = [HOURLY, DAILY].iter().any(|flag| !matches!(given.text(flag), "" | "0"));
+    let keep = prunes.then(|| prune::keep(given));
     let settings = Settings { access, place: place.to_owned(), metrics, keep };
     etched_backup::run(&settings, &mut |line| eprintln!("{line}"))
         .map_err(|error| Failure::Failed(error.to_string()))?;

@@ -1,30 +1,28 @@
 //! `etchedutl backup status`.
 
-use std::convert::Infallible;
 use std::time::SystemTime;
 
 use etched::cobra::{Flag, Given, Kind};
 use etched::go_values::GoDuration;
+use etched_backup::Error;
 use serde_json::json;
 
-use super::{FROM, flag, is_json, time, with_backup};
+use super::{FROM, TIMELINE, flag, is_json, time, with_backup};
 use crate::Failure;
 
 const MAX_BEHIND: Flag = flag(
     "max-behind",
     Kind::Duration,
     "1m",
-    "Exit with code 1 if later changes may be missing than those of this last time",
+    "Exit with code 1 if the backup is further behind than this",
 );
-pub(super) const FLAGS: [Flag; 2] = [FROM, MAX_BEHIND];
+pub(super) const FLAGS: [Flag; 3] = [FROM, TIMELINE, MAX_BEHIND];
 
 pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let backup = with_backup(given, usage, async |backup| Ok::<_, Infallible>(backup))?;
-    let spans = backup.timelines.iter().filter_map(|timeline| timeline.spans().pop());
-    let Some(last) = spans.max_by_key(|span| span.until) else {
-        return Err(Failure::Failed("the backup has no base yet".to_owned()));
-    };
+    let last = with_backup(given, usage, async |backup| {
+        backup.newest(|_| true)?.and_then(|timeline| timeline.spans().pop()).ok_or(Error::NoBase)
+    })?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
     let (behind, until) = ((now - last.until).max(0), time(last.until));

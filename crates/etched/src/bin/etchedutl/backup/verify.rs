@@ -5,13 +5,14 @@ use etched_backup::{Verified, verify};
 use serde_json::json;
 
 use super::access::{self, access};
-use super::{FROM, flag, is_json, with_backup};
+use super::{FROM, TIMELINE, flag, is_json, with_backup};
 use crate::Failure;
 
 const REVISION: Flag =
     flag("revision", Kind::Number, "0", "Revision to restore; 0 is the last one of the backup");
-pub(super) const FLAGS: [Flag; 9] = [
+pub(super) const FLAGS: [Flag; 10] = [
     FROM,
+    TIMELINE,
     REVISION,
     access::ENDPOINTS,
     access::CA,
