@@ -1,9 +1,11 @@
 // Tests of the console's page in Chromium. How to run them alone is said in page.mjs.
 //
-// KINDS may name a folder with Kubernetes's own examples of stored objects.
+// KINDS may name a folder with Kubernetes's own examples of stored objects. LAST_PID is the process of the last member, if
+// there are several.
 
 import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
+import { tests as access } from "./access.mjs";
 import { newPage, picture, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
 import { base64, configMap } from "./store.mjs";
 
@@ -12,30 +14,6 @@ const FOLDER_KEYS = 20_000;
 const NEVER_STORED = /Review|Options|Rollback|apidiscovery|core\.v1\.(API|Status|Watch|Serialized)/;
 const SETTINGS = "/registry/configmaps/shop/settings";
 
-/** Runs in the page: the texts whose contrast with their background is lower than WCAG wants it. */
-function faint() {
-  const parts = (color) => color.match(/[\d.]+/g).map(Number);
-  const light = (color) => {
-    const [red, green, blue] = parts(color).map((part) => {
-      const share = part / 255;
-      return share <= 0.04045 ? share / 12.92 : ((share + 0.055) / 1.055) ** 2.4;
-    });
-    return 0.2126 * red + 0.7152 * green + 0.0722 * blue;
-  };
-  const isClear = (color) => parts(color)[3] === 0;
-  const found = [];
-  for (const element of document.querySelectorAll("body *")) {
-    const text = [...element.childNodes].find((node) => node.nodeType === Node.TEXT_NODE && node.data.trim());
-    if (!text || !element.checkVisibility({ opacityProperty: true }) || element.closest("svg")) continue;
-    let ground = element;
-    while (isClear(getComputedStyle(ground).backgroundColor)) ground = ground.parentElement;
-    const shades = [getComputedStyle(element).color, getComputedStyle(ground).backgroundColor].map(light);
-    const contrast = (Math.max(...shades) + 0.05) / (Math.min(...shades) + 0.05);
-    if (contrast < 4.5) found.push(`${text.data}: ${contrast.toFixed(1)}`);
-  }
-  return found;
-}
-
 async function fillStore() {
   const data = {
     "log.level": "info",
@@ -43,10 +21,11 @@ async function fillStore() {
     "shop.yaml": "cache:\n  size: 256\n  ttl: 30s\nupstream: http://catalog\n",
   };
   const managers = [["kubectl-create", "2026-11-02T09:12:44Z"]];
-  const first = await store.put(SETTINGS, configMap("settings", data, managers));
+  await store.put(SETTINGS, configMap("settings", data, managers));
   data.workers = "16";
   managers.push(["helm", "2026-12-01T14:03:10Z"]);
-  await store.put(SETTINGS, configMap("settings", data, managers));
+  const helm = await store.put(SETTINGS, configMap("settings", data, managers));
+  await store.put("/app/empty", "");
   data["log.level"] = "debug";
   data["shop.yaml"] = data["shop.yaml"].replace("256", "16");
   managers.push(["kubectl-edit", "2026-12-23T22:47:31Z"]);
@@ -62,43 +41,36 @@ async function fillStore() {
   );
   await store.put("/app/ключ/キー/مفتاح", "значение 値 قيمة");
   await store.put(Buffer.from([0x2f, 0x61, 0x70, 0x70, 0x2f, 0, 0xff]), Buffer.from([0, 1, 255]));
-  await store.put("/app/empty", "");
   await store.put("/app/large", "x".repeat(1 << 20));
   await store.put("/app/\\x41", "a backslash");
   for (let count = 1; count <= 25; count += 1) await store.put("/app/counter", String(count));
   await store.put("/app/gone", "it was here");
   const gone = await store.delete("/app/gone");
-  return { first, gone };
+  return { settings: SETTINGS, helm, gone };
 }
 
 const tests = {
-  async "an address works once, and the page forgets it"({ page, console }) {
-    assert.equal(new URL(page.url()).hash, "#/keys");
-    const late = await newPage();
-    await late.goto(console.address);
-    await late.getByRole("alert").getByText("open the address that the console has printed").waitFor();
-    await late.goto(await console.next());
-    await late.getByRole("treeitem").first().waitFor();
-    await late.close();
-  },
-
   async "the tree opens by mouse and by keyboard, and counts its folders"({ page }) {
+    await show(page, "#/keys");
+    await page.reload();
     await row(page, "registry/").click();
     const events = row(page, "events/");
     await events.getByText("20,000").waitFor();
-    await picture(page, "keys");
     await row(page, "configmaps/").click();
-    await page.keyboard.press("ArrowDown");
-    await page.keyboard.press("ArrowRight");
+    // A folder that is alone in its folder opens with it.
     await row(page, "settings").waitFor();
+    await picture(page, "keys", () => row(page, "shop/").getByText("1").waitFor());
+    await page.keyboard.press("ArrowDown");
     await page.keyboard.press("ArrowRight");
     await page.keyboard.press("Enter");
     await page.getByRole("heading", { name: SETTINGS }).waitFor();
   },
 
   async "a folder with many keys is read page by page, to its end"({ page }) {
+    const before = await store.sentBytes();
     await show(page, prefixOf("/registry/events/shop/"));
     await row(page, "000000").waitFor();
+    assert.ok((await store.sentBytes()) - before < 100_000, "the store sends only the first page");
     const tree = page.getByRole("tree");
     await tree.focus();
     const last = row(page, String(FOLDER_KEYS - 1).padStart(6, "0"));
@@ -130,9 +102,9 @@ const tests = {
     await row(page, "\\x00\\xff").click();
     await value(page).getByText("00 01 ff").waitFor();
     await row(page, "ключ/").click();
-    await row(page, "キー/").click();
     await row(page, "مفتاح").click();
     await value(page).getByText("значение 値 قيمة").waitFor();
+    assert.equal(await page.locator("h1 bdi").last().textContent(), "مفتاح", "each part has its own direction");
     await row(page, "\\x5cx41").click();
     await value(page).getByText("a backslash").waitFor();
     await row(page, "empty").click();
@@ -142,7 +114,7 @@ const tests = {
     await page.waitForFunction(() => document.querySelector(".value")?.textContent?.length === 1 << 20);
   },
 
-  async "the history of a ConfigMap says who changed what, and an old version comes back"({ page }) {
+  async "the history of a ConfigMap says who changed what, and an old version comes back"({ page, facts }) {
     await show(page, routeOf(SETTINGS));
     await value(page).getByText("log.level: debug").waitFor();
     await page.locator(".selected").waitFor();
@@ -153,13 +125,18 @@ const tests = {
     await picture(page, "history");
     await page.getByRole("listitem").filter({ hasText: "helm" }).locator("summary").click();
     await page.getByRole("button", { name: "Restore this version…" }).click();
-    const dialog = page.getByRole("dialog");
+    const dialog = page.getByRole("dialog", { name: `Return to revision ${facts.helm}?` });
     await dialog.getByText("-   log.level: debug").waitFor();
     await picture(page, "restore");
     await dialog.getByRole("button", { name: "Write" }).click();
     await dialog.waitFor({ state: "detached" });
     const stored = (await store.get(SETTINGS)).toString();
     assert.ok(stored.includes("info") && stored.includes("helm") && !stored.includes("kubectl-edit"));
+    await value(page).getByText("log.level: info").waitFor();
+    await page.getByText("History", { exact: true }).click();
+    // The restored object names helm, but helm has not written it again.
+    await page.getByRole("listitem").filter({ hasText: "version 4" }).getByText("writer not recorded").waitFor();
+    await page.getByRole("listitem").filter({ hasText: "version 2" }).getByText("helm").waitFor();
   },
 
   async "a deleted key is found by its name, and in the tree of its time"({ page, facts }) {
@@ -193,6 +170,7 @@ const tests = {
     await value(page).getByText("two").waitFor();
     assert.equal((await store.get("/app/new")).toString(), "two\n");
     await page.getByRole("button", { name: "Delete…" }).click();
+    await page.getByRole("dialog").getByText("- two").waitFor();
     await store.put("/app/new", "somebody was faster");
     await page.getByRole("button", { name: "Delete", exact: true }).click();
     await page.getByText("the key has changed since you looked at it").waitFor();
@@ -200,8 +178,97 @@ const tests = {
     await page.getByRole("button", { name: "Cancel" }).click();
   },
 
+  async "a new key and an edit do not replace a value that the user has not seen"({ page }) {
+    const review = async (text) => {
+      await page.getByRole("textbox", { name: "Value" }).fill("mine");
+      await page.getByRole("button", { name: "Review…" }).click();
+      await page.getByRole("alert").getByText(text).waitFor();
+      assert.ok(await page.getByRole("button", { name: "Write" }).isDisabled());
+      for (const _ of ["review", "editor"]) await page.getByRole("button", { name: "Cancel" }).last().click();
+    };
+    await store.put("/app/theirs", "old");
+    await show(page, routeOf("/app/theirs"));
+    await page.getByRole("button", { name: "New key…" }).click();
+    await page.getByLabel("Key", { exact: true }).fill("/app/theirs");
+    await review("a key with this name exists");
+    await page.getByRole("button", { name: "Edit…" }).click();
+    await page.getByRole("textbox", { name: "Value" }).waitFor();
+    await store.put("/app/theirs", "new");
+    await review("the key has changed since you looked at it");
+  },
+
+  async "a value of 1 MiB is copied whole, and a change at its end is shown before it is written"({ page }) {
+    const lines = `${"x".repeat(1023)}\n`.repeat(1024);
+    await store.put("/app/large-lines", lines);
+    await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);
+    await show(page, routeOf("/app/large-lines"));
+    await page.getByText("This is only the beginning.").waitFor();
+    await page.getByRole("button", { name: "Copy value" }).click();
+    await page.getByRole("status").getByText("Copied").waitFor();
+    assert.equal(await page.evaluate(async () => (await navigator.clipboard.readText()).length), 1 << 20);
+    await page.getByRole("button", { name: "Edit…" }).click();
+    await page.getByRole("textbox", { name: "Value" }).evaluate((field) => {
+      field.value += "end\u202e\n";
+    });
+    await page.getByRole("button", { name: "Review…" }).click();
+    await page.getByText("+ end<U+202E>").waitFor();
+    await page.getByRole("button", { name: "Write" }).click();
+    await page.getByText("changed once").waitFor();
+    assert.ok((await store.get("/app/large-lines")).toString() === `${lines}end\u202e\n`);
+  },
+
+  async "a key shows its lease, and keeps it when it is edited"({ page }) {
+    const { ID } = await store.call("/v3/lease/grant", { TTL: 3000 });
+    await store.call("/v3/kv/put", { key: base64("/app/leased"), value: base64("a"), lease: ID });
+    await show(page, routeOf("/app/leased"));
+    await page.getByRole("heading", { name: "/app/leased" }).waitFor();
+    await page.getByRole("button", { name: "Edit…" }).click();
+    await page.getByRole("textbox", { name: "Value" }).fill("b");
+    await page.getByRole("button", { name: "Review…" }).click();
+    await page.getByRole("button", { name: "Write" }).click();
+    await page.getByText("changed once").waitFor();
+    await page.getByText(`lease ${BigInt(ID).toString(16).padStart(16, "0")}`).waitFor();
+    await page.getByRole("button", { name: "Delete…" }).click();
+    await page.getByRole("button", { name: "Delete", exact: true }).click();
+    await page.getByText("This key does not exist now.").waitFor();
+    assert.equal(await store.get("/app/leased"), undefined);
+  },
+
+  async "a search reads the keys again, and leads to a deleted key whose name begins another one"({ page }) {
+    await store.put("/app/gone-not", "x");
+    await page.getByLabel("Prefix").fill("/app/gone");
+    await page.getByLabel("Prefix").press("Enter");
+    await row(page, "gone-not").waitFor();
+    await store.put("/app/gone-soon", "x");
+    await page.getByLabel("Prefix").press("Enter");
+    await row(page, "gone-soon").waitFor();
+    await page.getByRole("link", { name: "History of the key /app/gone" }).click();
+    await page.getByText("- it was here").waitFor();
+  },
+
+  async "another separator makes the folders of the tree, of the rates and of the sizes"({ page }) {
+    await store.fill(["shop::cart::1", "shop::cart::2", "shop::user/a"], "x");
+    await page.getByLabel("Prefix").fill("shop");
+    await page.getByLabel("Separator").fill("::");
+    await page.getByLabel("Separator").press("Enter");
+    await row(page, "user/a").waitFor();
+    await row(page, "cart::").getByText("2").click();
+    await row(page, "1").click();
+    await page.getByRole("heading", { name: "shop::cart::1" }).waitFor();
+    await page.getByRole("link", { name: "Live" }).click();
+    await page.getByText("Waiting for changes").waitFor();
+    await store.put("shop::cart::3", "x");
+    await page.getByRole("cell", { name: "shop::cart::", exact: true }).waitFor();
+    await show(page, "#/cluster?separator=.");
+    await page.getByRole("table", { name: "Usage" }).getByText("/app/config.", { exact: true }).waitFor();
+    await show(page, `${prefixOf("/app/")}&separator=`);
+    await row(page, "/app/ключ/キー/مفتاح").waitFor();
+    await store.call("/v3/kv/deleterange", { key: base64("shop:"), range_end: base64("shop;") });
+  },
+
   async "the whole name of a key opens it"({ page }) {
-    await page.getByRole("link", { name: "Keys", exact: true }).click();
+    await show(page, "#/keys");
+    await row(page, "registry/").waitFor();
     for (const [name, text] of Object.entries({ "/app/\\x5cx41": "a backslash", "/app/ключ/キー/مفتاح": "значение" })) {
       await page.getByLabel("Prefix").fill(name);
       await page.getByLabel("Prefix").press("Enter");
@@ -217,9 +284,9 @@ const tests = {
     await older.waitFor();
     await page.route("**/api/history", fail);
     await older.click();
-    await page.getByRole("status").getByText("The console does not answer").waitFor();
+    await page.getByRole("alert").getByText("The console does not answer").waitFor();
     await page.unroute("**/api/history");
-    await older.click();
+    await page.getByRole("button", { name: "Try again" }).click();
     await page.getByRole("listitem").filter({ hasText: "created" }).waitFor();
     await page.route("**/api/keys", fail);
     await show(page, prefixOf("/registry"));
@@ -236,79 +303,6 @@ const tests = {
     await row(page, "pods/").waitFor();
   },
 
-  async "the keyboard alone leads to an old version"({ page }) {
-    await show(page, "#/keys");
-    await page.reload();
-    await row(page, "registry/").waitFor();
-    const press = (...keys) =>
-      keys.reduce((before, key) => before.then(() => page.keyboard.press(key)), Promise.resolve());
-    /** Presses Tab until this element has the focus. */
-    const tabTo = async (locator) => {
-      for (let presses = 0; presses < 50; presses += 1) {
-        if (await locator.evaluate((found) => found === document.activeElement)) return;
-        await press("Tab");
-      }
-      assert.fail(`Tab does not lead to ${locator}`);
-    };
-    await tabTo(page.getByRole("tree"));
-    await page.keyboard.type("registry");
-    await press("ArrowRight");
-    await row(page, "configmaps/").waitFor();
-    await press("ArrowDown", "ArrowRight");
-    await row(page, "shop/").waitFor();
-    await press("ArrowDown", "ArrowRight");
-    const settings = row(page, "settings");
-    await settings.waitFor();
-    assert.deepEqual(await settings.evaluate((line) => [line.ariaLevel, line.ariaPosInSet, line.ariaSetSize]), [
-      "5",
-      "1",
-      "1",
-    ]);
-    await press("ArrowDown", "Enter");
-    await value(page).waitFor();
-    await tabTo(page.getByRole("radio", { name: "Value" }));
-    await press("ArrowRight");
-    const created = page.getByRole("listitem").filter({ hasText: "created" }).locator("summary");
-    await created.waitFor();
-    await tabTo(created);
-    await press("Enter");
-    const restore = page.getByRole("button", { name: "Restore this version…" });
-    await restore.last().waitFor();
-    await tabTo(restore.last());
-    await press("Enter");
-    await page.getByRole("dialog").getByText("Return to revision").waitFor();
-    await press("Escape");
-    await page.getByRole("dialog").waitFor({ state: "detached" });
-  },
-
-  async "all texts have enough contrast, in the light and in the dark theme"({ page }) {
-    for (const colorScheme of ["light", "dark"]) {
-      await page.emulateMedia({ colorScheme });
-      const views = {
-        [routeOf(SETTINGS, "?tab=history")]: "pre",
-        "#/keys": "h1",
-        "#/live": "h2",
-        "#/cluster": "table",
-      };
-      for (const [hash, part] of Object.entries(views)) {
-        await show(page, hash);
-        await page.locator(part).first().waitFor();
-        assert.deepEqual(await page.evaluate(faint), [], `${colorScheme} ${hash}`);
-      }
-    }
-    await page.emulateMedia({ colorScheme: null });
-  },
-
-  async "another page can neither contain the console nor read it"({ console }) {
-    const other = await newPage();
-    const { origin } = new URL(console.address);
-    await other.setContent(`<iframe src="${origin}/"></iframe>`);
-    assert.match(other.frames()[1].url(), /^chrome-error:/);
-    const answer = await other.evaluate((url) => fetch(url).then(String, () => "refused"), `${origin}/`);
-    assert.equal(answer, "refused");
-    await other.close();
-  },
-
   async "events arrive while they happen"({ page }) {
     await show(page, `#/live?prefix=${encodeURIComponent(base64("/app/"))}`);
     await page.getByText("Waiting for changes").waitFor();
@@ -318,14 +312,20 @@ const tests = {
     await page.getByRole("link", { name: "/app/live/1" }).nth(1).waitFor();
     await page.getByRole("cell", { name: "/app/live/" }).waitFor();
     assert.equal(await page.getByRole("link", { name: "/other" }).count(), 0);
-    await picture(page, "live");
+    await page.getByRole("button", { name: "Pause" }).click();
+    await store.put("/app/live/<b>2</b>", "x");
+    await page.getByRole("button", { name: "Continue" }).click();
+    await page.getByRole("link", { name: "/app/live/<b>2</b>" }).waitFor();
+    assert.equal(await page.getByRole("list", { name: "Events" }).getByRole("listitem").count(), 3);
   },
 
   async "the cluster page shows members, prefixes, leases and rights"({ page }) {
     await store.call("/v3/lease/grant", { TTL: 300 });
+    await store.put("compact_rev_key", "1");
     await show(page, "#/cluster");
     await page.getByRole("table", { name: "Members" }).getByText("leader").waitFor();
-    await page.getByRole("table", { name: "Usage" }).getByText("/registry/").waitFor();
+    // Beside "/" there are other keys, as in Kubernetes. "/" alone would say nothing.
+    await page.getByRole("table", { name: "Usage" }).getByText("/registry/").first().waitFor();
     await page.getByRole("table", { name: "Leases" }).getByText("5 min").first().waitFor();
     await page.getByText("Authentication is disabled").waitFor();
     await page.getByRole("list", { name: "Latest values" }).waitFor();
@@ -336,15 +336,31 @@ const tests = {
     });
   },
 
-  async "it fits on a screen of 360 pixels"({ page }) {
-    await page.setViewportSize({ width: 360, height: 640 });
-    for (const hash of ["#/keys", routeOf(SETTINGS), routeOf(SETTINGS, "?tab=history"), "#/live", "#/cluster"]) {
-      await show(page, hash);
-      await page.waitForTimeout(0);
-      const [needed, there] = await page.evaluate(() => [document.body.scrollWidth, innerWidth]);
-      assert.ok(needed <= there, `${hash} needs ${needed} pixels`);
+  async "an alarm and a member that hangs are shown"({ page }) {
+    const { header } = await store.call("/v3/kv/range", { key: base64("none") });
+    const alarm = (action) =>
+      store.call("/v3/maintenance/alarm", { action, memberID: header.member_id, alarm: "NOSPACE" });
+    await alarm("ACTIVATE");
+    try {
+      await page.reload();
+      await page.getByText(`Alarm NOSPACE of member ${BigInt(header.member_id).toString(16)}`).waitFor();
+    } finally {
+      await alarm("DEACTIVATE");
     }
-    await page.setViewportSize({ width: 1280, height: 800 });
+    const pid = Number(process.env.LAST_PID);
+    if (!pid) return;
+    process.kill(pid, "SIGSTOP");
+    try {
+      await page.reload();
+      await page
+        .getByRole("table", { name: "Members" })
+        .getByText("this member does not answer")
+        .waitFor({ timeout: 15_000 });
+    } finally {
+      process.kill(pid, "SIGCONT");
+    }
+    // This read waits for a leader.
+    await store.get("none");
   },
 
   async "without --write nothing can change"() {
@@ -390,6 +406,25 @@ const tests = {
     });
   },
 
+  async "a short life of a key long ago is found by a search in every revision"({ page }) {
+    await store.put("/app/short", "it lived");
+    await store.delete("/app/short");
+    for (let round = 0; round < 25; round += 1)
+      await Promise.all(Array.from({ length: 50 }, () => store.put("/app/busy", "")));
+    await store.put("/app/short", "again");
+    await show(page, routeOf("/app/short", "?tab=history"));
+    await page.getByRole("button", { name: "Search every revision" }).click();
+    const history = page.getByRole("region", { name: "History" });
+    await history.getByText("created", { exact: true }).nth(1).waitFor();
+    await history.getByText("Searching").waitFor({ state: "detached" });
+    assert.deepEqual(await history.locator("summary > :nth-child(2)").allTextContents(), [
+      "created",
+      "deleted",
+      "created",
+    ]);
+    assert.equal(await page.getByRole("button", { name: "Search every revision" }).count(), 0);
+  },
+
   // The last test, because the others need the history.
   async "a value that is older than the last compaction is edited, and comes back"({ page }) {
     await store.put("/app/old", "first");
@@ -412,6 +447,8 @@ const tests = {
     await page.getByText("+ no longer").waitFor();
     await page.getByRole("button", { name: "Write" }).click();
     await value(page).getByText("no longer").waitFor();
+    await show(page, routeOf("/app/gone"));
+    await page.getByText("Older revisions were removed by a compaction. If you have a backup").waitFor();
   },
 };
 
@@ -419,4 +456,4 @@ const facts = await fillStore();
 const console = await startConsole("--write");
 const page = await newPage(console.address);
 await page.getByRole("treeitem").first().waitFor();
-await run(tests, { page, console, facts });
+await run({ ...access, ...tests }, { page, console, facts });

@@ -1,5 +1,5 @@
-// Package console tests the page of `etchedutl console` in Chromium, on etcd and on etched: browser.mjs and
-// rights.mjs have the tests.
+// Package console tests the page of `etchedutl console` in Chromium, on etcd and on etched: browser.mjs, access.mjs,
+// backup.mjs and rights.mjs have the tests.
 //
 // Without Chromium, Node.js and npm, the tests are skipped. What they need from npm is installed once, and kept beside the
 // other tools of these tests.
@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -107,25 +108,51 @@ func browse(t *testing.T, script string, members []*Server, environment ...strin
 		command.Args = append(command.Args, folder)
 	}
 	command.Env = append(append(os.Environ(), "CHROMIUM="+chromium), environment...)
-	printed, err := command.CombinedOutput()
-	t.Logf("%s", printed)
-	if err != nil {
+	command.Stdout = t.Output()
+	command.Stderr = command.Stdout
+	if err := command.Run(); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestThePageWorksInABrowser(t *testing.T) {
+// onClusters runs a test on clusters of these kinds and sizes. With CONSOLE_ALL, it runs on all of them instead, one after
+// the other, which takes some minutes.
+func onClusters(t *testing.T, sizes map[Kind]int, test func(t *testing.T, members []*Server)) {
 	NeedsEtched(t)
 	needsBrowser(t)
-	t.Run(string(Etcd), func(t *testing.T) {
-		t.Parallel()
-		browse(t, "browser.mjs", []*Server{Start(t, Etcd)})
-	})
-	t.Run(string(Etched), func(t *testing.T) {
-		t.Parallel()
-		members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
+	all := os.Getenv("CONSOLE_ALL") != ""
+	for _, kind := range []Kind{Etched, Etcd, "etcd-3.6", "etcd-3.5"} {
+		for _, size := range []int{1, 3} {
+			if !all && sizes[kind] != size {
+				continue
+			}
+			t.Run(fmt.Sprintf("%d of %s", size, kind), func(t *testing.T) {
+				if !all {
+					t.Parallel()
+				}
+				test(t, StartCluster(t, slices.Repeat([]Kind{kind}, size)).Members)
+			})
+		}
+	}
+}
+
+func TestThePageWorksInABrowser(t *testing.T) {
+	onClusters(t, map[Kind]int{Etcd: 1, Etched: 3}, func(t *testing.T, members []*Server) {
+		var environment []string
+		if len(members) > 1 {
+			environment = append(environment, fmt.Sprintf("LAST_PID=%d", members[len(members)-1].Pid()))
+		}
 		// How objects are decoded does not depend on the server, so one of them is enough.
-		browse(t, "browser.mjs", members, "KINDS="+examples(t))
+		if len(members) > 1 && members[0].Kind == Etched {
+			environment = append(environment, "KINDS="+examples(t))
+		}
+		browse(t, "browser.mjs", members, environment...)
+	})
+}
+
+func TestABackupHasWhatIsCompacted(t *testing.T) {
+	onClusters(t, map[Kind]int{Etcd: 1, Etched: 1}, func(t *testing.T, members []*Server) {
+		browse(t, "backup.mjs", members)
 	})
 }
 

@@ -42,7 +42,7 @@ func fill(t *testing.T, server *Server) {
 
 func TestLoad(t *testing.T) {
 	NeedsEtched(t)
-	for _, kind := range []Kind{Etcd, Etched} {
+	for _, kind := range []Kind{Etched, Etcd} {
 		t.Run(string(kind), func(t *testing.T) {
 			server := Start(t, kind, fmt.Sprintf("--max-txn-ops=%d", together), "--quota-backend-bytes=8589934592")
 			fill(t, server)

@@ -4,6 +4,7 @@
 //
 // The URLs begin with http. If ETCDCTL_CACERT is set, the consoles use https, with the certificates that the variables of
 // etcdctl name. With PAGE, the files of the page come from that folder, so that a change of them needs no build of the console.
+// With ONLY, only the tests run whose names contain this text.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -11,8 +12,9 @@ import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
 import { base64, Store } from "./store.mjs";
 
-const [urls, etchedutl, modules, pictures] = process.argv.slice(2);
-const { chromium } = createRequire(`${modules}/`)("playwright-core");
+export const [urls, etchedutl, modules, pictures] = process.argv.slice(2);
+export const library = createRequire(`${modules}/`);
+const { chromium } = library("playwright-core");
 
 export const store = new Store(urls.split(",")[0]);
 
@@ -42,14 +44,17 @@ const QUIET = [
   "--disable-sync",
   "--disable-quic",
   "--disable-gpu",
+  "--no-first-run",
 ];
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: QUIET });
 /** Errors of the pages, and requests to others than their console. */
 const faults = [];
 
+export const SCREEN = { width: 1120, height: 640 };
+
 /** A page with storage of its own, as in another browser. */
 export async function newPage(address) {
-  const page = await browser.newPage({ viewport: { width: 1120, height: 640 }, timezoneId: "UTC" });
+  const page = await browser.newPage({ viewport: SCREEN, timezoneId: "UTC" });
   page.setDefaultTimeout(30_000);
   page.on("pageerror", (error) => faults.push(error.message));
   page.on("dialog", (dialog) => faults.push(dialog.message()));
@@ -90,6 +95,7 @@ export async function picture(page, name, first = async () => {}) {
 export async function run(tests, given) {
   let failed = 0;
   for (const [name, test] of Object.entries(tests)) {
+    if (!name.includes(process.env.ONLY ?? "")) continue;
     const began = Date.now();
     try {
       const note = await test(given);
@@ -100,6 +106,8 @@ export async function run(tests, given) {
       faults.length = 0;
       process.stdout.write(`not ok ${name}\n${error.stack}\n`);
       await picture(given.page, `failed-${failed}`);
+      await given.page.setViewportSize(SCREEN);
+      await given.page.reload();
       // In a page behind another one, Chromium delays everything.
       const others = browser.contexts().flatMap((context) => context.pages());
       for (const other of others) if (other !== given.page) await other.close();

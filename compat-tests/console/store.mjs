@@ -26,6 +26,12 @@ export class Store {
     return answer.kvs && Buffer.from(answer.kvs[0].value ?? "", "base64");
   }
 
+  /** Bytes that the server has sent over gRPC. */
+  async sentBytes() {
+    const metrics = await (await fetch(`${this.url}/metrics`)).text();
+    return Number(metrics.match(/^etcd_network_client_grpc_sent_bytes_total (\S+)/m)[1]);
+  }
+
   /** Many keys in a few transactions. */
   async fill(names, value) {
     for (let start = 0; start < names.length; start += 100) {

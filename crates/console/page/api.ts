@@ -42,6 +42,7 @@ export interface About {
   endpoints: string[];
   user: string | null;
   may_write: boolean;
+  has_backup: boolean;
 }
 
 /** Uses the secret in the address, if there is one. The address then loses it. */

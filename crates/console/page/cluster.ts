@@ -1,10 +1,10 @@
 // The state of the cluster: members, alarms, prefixes, leases and users.
 
 import { ask } from "./api.js";
-import { element, problem, table } from "./element.js";
+import { element, problem, share, table } from "./element.js";
 import { Latency } from "./latency.js";
 import { type Permission, range, type Users } from "./rights.js";
-import { duration, fromBase64, number, show, size } from "./text.js";
+import { duration, fromBase64, type Key, number, query, show, size, toBase64 } from "./text.js";
 
 interface Status {
   version: string;
@@ -44,6 +44,8 @@ interface Usage {
   is_cut: boolean;
 }
 
+type Load = (separator: Key) => Promise<HTMLElement[]>;
+
 const REFRESH_MILLIS = 5000;
 
 let latency: Latency | undefined;
@@ -52,8 +54,9 @@ export class Cluster {
   readonly element: HTMLElement;
   private readonly parts = new Map<string, HTMLElement>();
   private timer = 0;
+  private isStopped = false;
 
-  constructor() {
+  constructor(private readonly separator: Key) {
     latency ??= new Latency();
     const sections = SECTIONS.map(([name]) => {
       const body = element("div", {}, element("p", { class: "quiet" }, "Loading…"));
@@ -63,25 +66,27 @@ export class Cluster {
     const text = "The time to sync the log, which each write waits for: 99 of 100 syncs were faster.";
     const title = element("h2", {}, "Write latency");
     sections.splice(1, 0, element("section", {}, title, element("p", { class: "quiet" }, text), latency.element));
-    this.element = element("div", { class: "cluster" }, ...sections);
+    this.element = element("div", { class: "cluster" }, element("h1", { class: "unseen" }, "Cluster"), ...sections);
   }
 
   async start(): Promise<void> {
-    this.timer = window.setInterval(() => void this.part("Members", members), REFRESH_MILLIS);
     await Promise.all(SECTIONS.map(([name, load]) => this.part(name, load)));
   }
 
   stop(): void {
-    clearInterval(this.timer);
+    this.isStopped = true;
+    clearTimeout(this.timer);
   }
 
-  private async part(name: string, load: () => Promise<HTMLElement[]>): Promise<void> {
+  private async part(name: string, load: Load): Promise<void> {
     const body = this.parts.get(name);
-    try {
-      body?.replaceChildren(...(await load()));
-    } catch (error) {
-      body?.replaceChildren(problem(error));
-    }
+    const parts = await load(this.separator).catch((error) => [problem(error)]);
+    const hadFocus = body?.contains(document.activeElement);
+    body?.replaceChildren(...parts);
+    if (hadFocus) body?.querySelector<HTMLElement>(".wide")?.focus({ preventScroll: true });
+    // The next request waits for this one: a browser has only six connections to the console.
+    if (load === members && !this.isStopped)
+      this.timer = window.setTimeout(() => void this.part(name, load), REFRESH_MILLIS);
   }
 }
 
@@ -177,21 +182,20 @@ async function users(): Promise<HTMLElement[]> {
   ];
 }
 
-async function usage(): Promise<HTMLElement[]> {
-  const { prefixes, is_cut } = await ask<Usage>("/api/usage", {});
+async function usage(separator: Key): Promise<HTMLElement[]> {
+  const { prefixes, is_cut } = await ask<Usage>("/api/usage", { separator: toBase64(separator) });
   if (prefixes.length === 0) return [element("p", { class: "quiet" }, "There are no keys.")];
   const most = Math.max(1, prefixes[0]?.bytes ?? 1);
   const rows = prefixes.map(({ key, keys, bytes, is_estimate }) => [
-    element("a", { href: `#/keys?prefix=${encodeURIComponent(key)}` }, element("bdi", {}, show(fromBase64(key)))),
+    element("a", { href: `#/keys?${query(fromBase64(key), separator)}` }, element("bdi", {}, show(fromBase64(key)))),
     number(keys),
-    element("meter", { min: 0, max: most, value: bytes, "aria-hidden": "true" }),
-    `${is_estimate ? "about " : ""}${size(bytes)}`,
+    share(bytes, most, `${is_estimate ? "about " : ""}${size(bytes)}`),
   ]);
   const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " There are more prefixes." : ""}`;
-  return [table(["Prefix", "Keys", "", "Size"], rows, "Usage"), element("p", { class: "quiet" }, text)];
+  return [table(["Prefix", "Keys", "Size"], rows, "Usage"), element("p", { class: "quiet" }, text)];
 }
 
-const SECTIONS: [string, () => Promise<HTMLElement[]>][] = [
+const SECTIONS: [string, Load][] = [
   ["Members", members],
   ["Prefixes", usage],
   ["Leases", leases],

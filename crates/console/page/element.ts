@@ -23,6 +23,15 @@ export function element<Name extends keyof HTMLElementTagNameMap>(
   return made;
 }
 
+/** A name with more parts is shown as one. */
+const PARTS_MAX = 200;
+
+/** The name of a key. Its parts keep their order, also if they are written from right to left. */
+export function path(name: string): HTMLElement[] {
+  const parts = name.split(/(\/)/);
+  return parts.length > PARTS_MAX ? [element("bdi", {}, name)] : parts.map((part) => element("bdi", {}, part));
+}
+
 export function button(text: string, onclick: () => void, properties: Properties = {}): HTMLButtonElement {
   return element("button", { type: "button", onclick, ...properties }, text);
 }
@@ -50,7 +59,7 @@ export function table(heads: string[], rows: Child[][], label: string): HTMLElem
   const body = rows.map((row) => element("tr", {}, ...row.map((cell) => element("td", {}, cell))));
   return element(
     "div",
-    { class: "wide" },
+    { class: "wide", tabindex: 0, role: "group", "aria-label": label },
     element(
       "table",
       { "aria-label": label },
@@ -58,6 +67,11 @@ export function table(heads: string[], rows: Child[][], label: string): HTMLElem
       element("tbody", {}, ...body),
     ),
   );
+}
+
+/** A figure, with a bar that compares it with the largest one. */
+export function share(value: number, max: number, figure: string): HTMLElement {
+  return element("span", { class: "share" }, element("meter", { min: 0, max, value, "aria-hidden": "true" }), figure);
 }
 
 const NOTICE_MILLIS = 5000;

@@ -18,15 +18,15 @@ interface Point {
   millis: number | undefined;
 }
 
+const FIRST_MILLIS = 1000;
 const INTERVAL_MILLIS = 5000;
 /** The plot begins with the first measurement, but it covers at least the shorter and at most the longer time. */
 const SHORTEST_MILLIS = 60 * 1000;
 const SHOWN_MILLIS = 10 * 60 * 1000;
-const WIDTH = 720;
+const WIDTH_MAX = 720;
 const HEIGHT = 150;
 const BOTTOM = 20;
 const LEFT = 52;
-const RIGHT = WIDTH - 3;
 
 /** Collects from its start to the end of the page, also while another view is open. */
 export class Latency {
@@ -35,8 +35,16 @@ export class Latency {
   private readonly points = new Map<string, Point[]>();
 
   constructor() {
-    void this.measure();
-    setInterval(() => void this.measure(), INTERVAL_MILLIS);
+    void this.repeat();
+  }
+
+  /** A request begins only after the one before: a browser has only six connections to the console. */
+  private async repeat(): Promise<void> {
+    await this.measure();
+    setTimeout(
+      () => void this.repeat(),
+      this.points.size === 0 && this.before.size > 0 ? FIRST_MILLIS : INTERVAL_MILLIS,
+    );
   }
 
   private async measure(): Promise<void> {
@@ -74,11 +82,13 @@ export class Latency {
     const most = Math.max(1, ...[...this.points.values()].flat().map((point) => point.millis ?? 0));
     const first = Math.min(...[...this.points.values()].map((points) => points[0]?.at ?? now));
     const span = Math.max(now - first, SHORTEST_MILLIS);
-    const x = (at: number) => LEFT + (RIGHT - LEFT) * (1 - (now - at) / span);
+    // On a narrow screen the plot has fewer units, so that its texts keep their size.
+    const width = Math.min(this.element.clientWidth || WIDTH_MAX, WIDTH_MAX);
+    const x = (at: number) => LEFT + (width - 3 - LEFT) * (1 - (now - at) / span);
     const y = (millis: number) => (HEIGHT - BOTTOM) * (1 - millis / (most * 1.1));
-    const plot = shape("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });
+    const plot = shape("svg", { viewBox: `0 0 ${width} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });
     for (const millis of [0, most / 2, most]) {
-      plot.append(shape("line", { x1: LEFT, x2: WIDTH, y1: y(millis), y2: y(millis), class: "grid" }));
+      plot.append(shape("line", { x1: LEFT, x2: width, y1: y(millis), y2: y(millis), class: "grid" }));
       plot.append(shape("text", { x: 0, y: y(millis) + 4 }, `${shown(millis)} ms`));
     }
     for (const back of [span, span / 2]) {

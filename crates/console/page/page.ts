@@ -1,8 +1,8 @@
 // The page: reads what to show from the part of the address behind "#", so that the browser's history works.
 //
 //   #/keys/KEY?prefix=...&separator=...&revision=...&tab=...      keys in base64
-//   #/live?prefix=...
-//   #/cluster
+//   #/live?prefix=...&separator=...
+//   #/cluster?separator=...
 
 import { type About, hasSecret, open, Refused } from "./api.js";
 import { edit } from "./change.js";
@@ -11,7 +11,7 @@ import { button, element, notify, problem } from "./element.js";
 import { KeyPane } from "./key.js";
 import { Live } from "./live.js";
 import { refusal } from "./rights.js";
-import { fromBase64, type Key, parse, show, toBase64 } from "./text.js";
+import { fromBase64, type Key, number, parse, show, toBase64 } from "./text.js";
 import { Tree } from "./tree.js";
 
 interface Route {
@@ -30,6 +30,12 @@ function route(): Route {
   };
 }
 
+/** The part of the query that all views share. */
+function separatorOf({ query }: Route): { separator?: string } {
+  const separator = query.get("separator");
+  return separator === null ? {} : { separator };
+}
+
 /** The address of a key, or of the tree, with the same prefix, separator and revision. */
 function address(key: Key | undefined, query: URLSearchParams): string {
   const kept = new URLSearchParams(query);
@@ -44,6 +50,8 @@ class Keys {
   private readonly detail = element("div", { class: "detail" });
   private source = "";
   private shown: Route | undefined;
+  private treeRequests = new AbortController();
+  private keyRequests = new AbortController();
 
   constructor(private readonly about: About) {}
 
@@ -51,41 +59,66 @@ class Keys {
     const { key, query } = route;
     this.shown = route;
     const prefix = fromBase64(query.get("prefix") ?? "");
-    const separator = query.get("separator") ?? "/";
+    const { separator = "/" } = separatorOf(route);
     const revision = Number(query.get("revision") ?? 0);
     const source = JSON.stringify([prefix, separator, revision]);
     this.element.classList.toggle("with-key", key !== undefined);
     let loading: Promise<void> | undefined;
     if (source !== this.source) {
       this.source = source;
-      const tree = new Tree({ prefix, separator: parse(separator), revision }, (chosen) => {
-        location.hash = address(chosen, query);
-      });
+      this.treeRequests.abort();
+      this.treeRequests = new AbortController();
+      const { signal } = this.treeRequests;
+      const tree = new Tree({ prefix, separator: parse(separator), revision, signal }, (chosen) =>
+        this.go(address(chosen, query)),
+      );
       this.tree = tree;
+      const hadFocus = document.activeElement?.closest(".tools");
       this.element.replaceChildren(this.tools(prefix, separator, revision), tree.element, this.detail);
+      if (hadFocus) this.element.querySelector("input")?.focus();
       loading = tree.start().catch(async (error) => tree.element.replaceWith(await refusal(error)));
     }
     void Promise.resolve(loading).then(() => this.tree?.mark(key));
-    const back = address(undefined, query);
-    if (key === undefined) this.detail.replaceChildren(help());
-    else await this.open(key, revision, query.get("tab") === "history" ? "history" : "value", back);
+    this.keyRequests.abort();
+    if (key === undefined) this.detail.replaceChildren(help(prefix, address(prefix, query)));
+    else await this.open(key, route, query.get("tab") === "history" ? "history" : "value");
+    if (!loading) return;
     await loading;
     if (this.shown !== route || key !== undefined || prefix === "") return;
     // The prefix is the whole name of a key. If nothing begins with it now, the key may be deleted, and have a history.
-    if (this.tree?.hasOnly(prefix)) await this.open(prefix, revision, "value");
-    if (this.tree?.isEmpty) await this.open(prefix, revision, "history");
+    if (this.tree?.beginsWithKey || this.tree?.isEmpty) await this.open(prefix, route, "value");
   }
 
-  private async open(key: Key, revision: number, tab: "value" | "history", back = "#/keys"): Promise<void> {
-    const pane = new KeyPane(this.about, key, revision, tab, () => this.again());
+  private async open(key: Key, { query }: Route, tab: "value" | "history"): Promise<void> {
+    const at = (revision: number) => {
+      const other = new URLSearchParams(query);
+      if (revision > 0) other.set("revision", String(revision));
+      else other.delete("revision");
+      return address(key, other);
+    };
+    this.keyRequests = new AbortController();
+    const { about, keyRequests } = this;
+    const revision = Number(query.get("revision") ?? 0);
+    const subject = { about, key, revision, address: at, changed: () => this.again(at(0)), signal: keyRequests.signal };
+    const pane = new KeyPane(subject, tab);
+    const back = button("‹ Keys", () => this.go(address(undefined, query)), { class: "back" });
     this.element.classList.add("with-key");
-    this.detail.replaceChildren(element("a", { class: "back", href: back }, "‹ Keys"), pane.element);
+    this.detail.replaceChildren(back, pane.element);
+    // On a narrow screen, the key takes the place of the tree, which had the focus.
+    if (back.checkVisibility()) back.focus();
     await pane.start();
   }
 
-  private again(): void {
+  /** Shows an address, also if the page has it already. */
+  private go(hash: string): void {
+    if (location.hash === hash) void this.show(route());
+    else location.hash = hash;
+  }
+
+  /** The same, but reads the tree again. */
+  private again(hash: string): void {
     this.source = "";
-    void this.show(route());
+    this.go(hash);
   }
 
   private tools(prefix: Key, separator: string, revision: number): HTMLElement {
@@ -119,7 +152,7 @@ class Keys {
       if (field.value) query.set("prefix", toBase64(parse(field.value)));
       if (between.value !== "/") query.set("separator", between.value);
       if (Number(at.value) > 0) query.set("revision", at.value);
-      location.hash = address(undefined, query);
+      this.again(address(undefined, query));
     };
     const back = () => {
       at.value = "";
@@ -132,20 +165,33 @@ class Keys {
       element("label", {}, "Separator ", between),
       element("label", {}, "Revision ", at),
       element("button", { class: "main" }, "Show"),
-      this.about.may_write && revision === 0 && button("New key…", () => void edit(null, () => this.again())),
+      this.about.may_write &&
+        revision === 0 &&
+        button(
+          "New key…",
+          () => void edit(null, (key) => this.again(address(key, new URLSearchParams(separatorOf(route()))))),
+        ),
       revision > 0 &&
-        element("p", { class: "past" }, `These are the keys as of revision ${revision}. `, button("Back to now", back)),
+        element(
+          "p",
+          { class: "past" },
+          `These are the keys as of revision ${number(revision)}. `,
+          button("Back to now", back),
+        ),
     );
   }
 }
 
-function help(): HTMLElement {
+/** `named` is the address of the key whose name is the prefix of the tree. */
+function help(prefix: Key, named: string): HTMLElement {
   return element(
     "div",
     { class: "help" },
     element("h1", {}, "Choose a key"),
     element("p", {}, "You see its value here, and under History who changed it and how it was before."),
     element("p", {}, "To find a deleted key, enter its whole name above, or an earlier revision."),
+    prefix !== "" &&
+      element("p", {}, element("a", { href: named }, "History of the key ", element("bdi", {}, show(prefix)))),
   );
 }
 
@@ -154,6 +200,7 @@ async function main(): Promise<void> {
   addEventListener("hashchange", () => hasSecret() && location.reload());
   // A button that fails says why, if nothing else on the page does.
   addEventListener("unhandledrejection", (event) => {
+    if (event.reason?.name === "AbortError") return event.preventDefault();
     notify(event.reason instanceof Error ? event.reason.message : String(event.reason));
     if (event.reason instanceof Refused) event.preventDefault();
   });
@@ -168,7 +215,7 @@ async function main(): Promise<void> {
   const user = about.user === null ? "" : `${about.user} at `;
   const place = document.getElementById("about");
   place?.append(
-    `${user}${about.endpoints.join(", ")}`,
+    element("span", { class: "endpoints" }, `${user}${about.endpoints.join(", ")}`),
     element("span", { class: "mode" }, about.may_write ? "may write" : "read only"),
   );
 
@@ -178,9 +225,11 @@ async function main(): Promise<void> {
     const now = route();
     running?.stop();
     running = undefined;
+    const kept = new URLSearchParams(separatorOf(now));
     for (const link of document.querySelectorAll("nav a")) {
-      const isHere = link.getAttribute("href") === `#/${now.view}`;
-      if (isHere) link.setAttribute("aria-current", "page");
+      const [path] = (link.getAttribute("href") ?? "").split("?");
+      link.setAttribute("href", `${path}${kept.size > 0 ? `?${kept}` : ""}`);
+      if (path === `#/${now.view}`) link.setAttribute("aria-current", "page");
       else link.removeAttribute("aria-current");
     }
     if (now.view === "keys") {
@@ -189,7 +238,9 @@ async function main(): Promise<void> {
       await keys.show(now);
       return;
     }
-    const shown = now.view === "live" ? new Live(fromBase64(now.query.get("prefix") ?? "")) : new Cluster();
+    const separator = parse(kept.get("separator") ?? "/");
+    const shown =
+      now.view === "live" ? new Live(fromBase64(now.query.get("prefix") ?? ""), separator) : new Cluster(separator);
     running = shown;
     view.replaceChildren(shown.element);
     await shown.start();

@@ -8,6 +8,8 @@ const CHARACTER =
   /[\x20-\x7e]|[\xc2-\xdf][\x80-\xbf]|\xe0[\xa0-\xbf][\x80-\xbf]|[\xe1-\xec\xee\xef][\x80-\xbf]{2}|\xed[\x80-\x9f][\x80-\xbf]|\xf0[\x90-\xbf][\x80-\xbf]{2}|[\xf1-\xf3][\x80-\xbf]{3}|\xf4[\x80-\x8f][\x80-\xbf]{2}|[\0-\xff]/g;
 /** Characters that nobody would see, or that would change the order of others. */
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\ufffd]/u;
+/** ASCII without a backslash. */
+const PLAIN = /^[ -[\]-~]*$/;
 const ESCAPE = /\\x([0-9a-f]{2})/gi;
 
 export const fromBase64 = (text: string): Key => atob(text);
@@ -19,6 +21,7 @@ function bytesOf(key: Key): Uint8Array {
 
 /** A key as a person reads it. Bytes that are no text have the form \x00. */
 export function show(key: Key): string {
+  if (PLAIN.test(key)) return key;
   const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
   return key.replace(CHARACTER, (character, place: number) => {
     const text = decoder.decode(bytesOf(character));
@@ -44,8 +47,7 @@ export function parse(text: string): Key {
   return key + utf8(text.slice(end));
 }
 
-const NUMBER = new Intl.NumberFormat("en");
-export const number = (value: number): string => NUMBER.format(value);
+export const number = (value: number): string => String(value).replace(/\B(?=(\d{3})+$)/g, ",");
 
 export function size(bytes: number): string {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -66,7 +68,15 @@ export function duration(seconds: number): string {
   return `${Math.round(seconds / 86400)} days`;
 }
 
-/** A time that the cluster gave, in the time zone of the reader. */
-export function time(text: string): string {
-  return new Date(text).toLocaleString("sv");
+/** A time in RFC 3339 or in milliseconds, in the time zone of the reader. */
+export function time(given: string | number): string {
+  return new Date(given).toLocaleString("sv");
+}
+
+/** The part of an address behind "?". */
+export function query(prefix: Key, separator: Key): URLSearchParams {
+  const query = new URLSearchParams();
+  if (prefix !== "") query.set("prefix", toBase64(prefix));
+  if (separator !== "/") query.set("separator", show(separator));
+  return query;
 }

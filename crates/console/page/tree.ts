@@ -36,15 +36,18 @@ interface Row {
 }
 
 interface Page {
+  /** Folders that are alone on their level. The children are those of the last one. */
+  opened: string[];
   children: { key: string; is_folder: boolean }[];
   next: string | null;
-  revision: number;
 }
 
 export interface Source {
   prefix: Key;
   separator: Key;
   revision: number;
+  /** Ends the requests when another tree is shown. */
+  signal: AbortSignal;
 }
 
 function waiting(level: Level): Row {
@@ -55,6 +58,8 @@ export class Tree {
   readonly element: HTMLElement;
   private readonly rows: Row[] = [];
   private readonly space: HTMLElement;
+  /** The rows that are in the page, and what each one shows. */
+  private lines = new Map<Row, { line: HTMLElement; state: string }>();
   private current = -1;
   private isCounting = false;
   private canCount = true;
@@ -74,7 +79,7 @@ export class Tree {
         role: "tree",
         tabindex: 0,
         "aria-label": "Keys",
-        onscroll: () => requestAnimationFrame(() => this.draw()),
+        onscroll: () => this.draw(),
         onkeydown: (event: KeyboardEvent) => this.press(event),
         onclick: (event: MouseEvent) => this.activate(this.placeOf(event)),
       },
@@ -83,17 +88,13 @@ export class Tree {
     new ResizeObserver(() => this.draw()).observe(this.element);
   }
 
-  /** Loads the first level. A folder that is alone on its level is opened at once. Fails if there is nothing to show. */
+  /** Loads the first level. Fails if it cannot be read. */
   async start(): Promise<void> {
     const top = waiting({ prefix: this.source.prefix, depth: 0, size: 0, next: null });
     this.rows.push(top);
+    this.draw();
     await this.load(top);
     if (top.kind === "failed") throw top.error;
-    let only = this.only;
-    while (only?.kind === "folder") {
-      await this.open(only);
-      only = this.only;
-    }
     if (this.rows.length === 0) this.rows.push({ ...top, kind: "empty", label: "No keys" });
     this.draw();
   }
@@ -102,15 +103,9 @@ export class Tree {
     return this.rows[0]?.kind === "empty";
   }
 
-  /** The last row, if no level has more than one row. */
-  private get only(): Row | undefined {
-    const last = this.rows.at(-1);
-    return last && this.rows.length === last.level.depth + 1 ? last : undefined;
-  }
-
-  /** Whether the tree has this key and no other. */
-  hasOnly(key: Key): boolean {
-    return this.only?.kind === "key" && this.only.key === key;
+  /** Whether the prefix of the tree is the whole name of a key. */
+  get beginsWithKey(): boolean {
+    return this.rows[0]?.kind === "key" && this.rows[0].key === this.source.prefix;
   }
 
   /** Marks the key that is shown beside the tree, and opens the folders that it is in. */
@@ -149,21 +144,29 @@ export class Tree {
     return row.loading;
   }
 
-  private async read(level: Level): Promise<Row[]> {
-    const { separator, revision } = this.source;
-    const { prefix } = level;
-    const body = { prefix: toBase64(prefix), separator: toBase64(separator), revision, from: level.next };
-    const page = await ask<Page>("/api/keys", body);
-    const folder = separator === "" ? -1 : prefix.lastIndexOf(separator);
-    const start = folder < 0 ? 0 : folder + separator.length;
-    const rows = page.children.map((child): Row => {
-      const key = fromBase64(child.key);
-      const label = show(key.slice(start)) || "(the prefix itself)";
-      level.size += 1;
-      return { kind: child.is_folder ? "folder" : "key", key, label, level, position: level.size, isOpen: false };
-    });
+  private async read(top: Level): Promise<Row[]> {
+    const { separator, revision, signal } = this.source;
+    const body = { prefix: toBase64(top.prefix), separator: toBase64(separator), revision, from: top.next };
+    const page = await ask<Page>("/api/keys", body, signal);
+    const rows: Row[] = [];
+    let level = top;
+    for (const prefix of page.opened.map(fromBase64)) {
+      rows.push({ ...this.child(level, "folder", prefix), isOpen: true });
+      level = { prefix, depth: level.depth + 1, size: 0, next: null };
+    }
+    for (const { key, is_folder } of page.children)
+      rows.push(this.child(level, is_folder ? "folder" : "key", fromBase64(key)));
     level.next = page.next;
     return page.next === null ? rows : [...rows, waiting(level)];
+  }
+
+  /** The next row of a level. */
+  private child(level: Level, kind: "folder" | "key", key: Key): Row {
+    const { separator } = this.source;
+    const folder = separator === "" ? -1 : level.prefix.lastIndexOf(separator);
+    const label = show(key.slice(folder < 0 ? 0 : folder + separator.length)) || "(the prefix itself)";
+    level.size += 1;
+    return { kind, key, label, level, position: level.size, isOpen: false };
   }
 
   private replace(place: number, removed: number, rows: Row[]): void {
@@ -193,10 +196,39 @@ export class Tree {
     const first = Math.max(0, Math.floor(scrollTop / ROW_PIXELS) - ROWS_AROUND);
     const last = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / ROW_PIXELS) + ROWS_AROUND);
     this.space.style.height = `${this.rows.length * ROW_PIXELS}px`;
-    this.space.replaceChildren(...this.rows.slice(first, last).map((row, place) => this.line(row, first + place)));
+    this.drawLines(first, last);
     for (const row of this.rows.slice(first, last + ROWS_AHEAD)) if (row.kind === "more") void this.load(row);
-    if (this.current >= 0) this.element.setAttribute("aria-activedescendant", `row-${this.current}`);
+    if (first <= this.current && this.current < last)
+      this.element.setAttribute("aria-activedescendant", `row-${this.current}`);
+    else this.element.removeAttribute("aria-activedescendant");
     void this.count(first, last);
+  }
+
+  /** Keeps the lines that have not changed. That is faster, and a screen reader does not read them again. */
+  private drawLines(first: number, last: number): void {
+    const before = this.lines;
+    this.lines = new Map();
+    for (const [offset, row] of this.rows.slice(first, last).entries()) {
+      const place = first + offset;
+      const { kind, isOpen, count, level } = row;
+      const state = [
+        place,
+        kind,
+        isOpen,
+        count,
+        level.next === null,
+        place === this.current,
+        row.key === this.selected,
+      ].join();
+      const old = before.get(row);
+      this.lines.set(row, old?.state === state ? old : { line: this.line(row, place), state });
+    }
+    for (const [row, old] of before) if (this.lines.get(row) !== old) old.line.remove();
+    let next = this.space.firstElementChild;
+    for (const { line } of this.lines.values()) {
+      if (line === next) next = line.nextElementSibling;
+      else this.space.insertBefore(line, next);
+    }
   }
 
   private line(row: Row, place: number): HTMLElement {
@@ -232,7 +264,11 @@ export class Tree {
     const folders = open.slice(0, COUNTS);
     try {
       const prefixes = folders.map((row) => toBase64(row.key));
-      const counts = await ask<number[]>("/api/counts", { prefixes, revision: this.source.revision });
+      const counts = await ask<number[]>(
+        "/api/counts",
+        { prefixes, revision: this.source.revision },
+        this.source.signal,
+      );
       folders.forEach((row, place) => {
         row.count = counts[place] ?? 0;
       });

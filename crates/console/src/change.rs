@@ -6,6 +6,7 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
 use serde::{Deserialize, Serialize};
 
+use crate::difference::{Difference, difference_of_values};
 use crate::keys::Key;
 use crate::store::{Store, StoreError, client};
 
@@ -36,21 +37,42 @@ pub(crate) struct Changed {
     revision: i64,
 }
 
+/// The value that a change writes; None for a deletion.
+async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreError> {
+    if change.key.0.is_empty() {
+        return Err(StoreError::BadRequest("a key cannot be empty"));
+    }
+    Ok(match &change.to {
+        Target::Text(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
+        Target::Revision(..=0) => return Err(StoreError::BadRequest("this is no revision")),
+        Target::Revision(revision) => {
+            let kv = store.get(&change.key.0, *revision).await?;
+            Some(kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?.value)
+        }
+        Target::Deleted => None,
+    })
+}
+
+/// What a change would do to the value that its transaction expects.
+///
+/// # Errors
+/// [`StoreError::Changed`] or [`StoreError::Exists`] if the key has another value.
+pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Difference, StoreError> {
+    let new = value(store, change).await?;
+    let old = store.get(&change.key.0, 0).await?;
+    if old.as_ref().map_or(0, |kv| kv.mod_revision) != change.seen {
+        return Err(if change.seen == 0 { StoreError::Exists } else { StoreError::Changed });
+    }
+    // A user who types can change the managed fields too.
+    let managed = matches!(change.to, Target::Text(_));
+    Ok(difference_of_values(old.map(|kv| kv.value).as_deref(), new.as_deref(), managed))
+}
+
 /// # Errors
 /// [`StoreError::Changed`] if somebody else was faster.
 pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, StoreError> {
     let key = &change.key.0;
-    if key.is_empty() {
-        return Err(StoreError::BadRequest("a key cannot be empty"));
-    }
-    let value = match &change.to {
-        Target::Text(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
-        Target::Revision(revision) => {
-            let kv = store.get(key, *revision).await?;
-            Some(kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?.value)
-        }
-        Target::Deleted => None,
-    };
+    let value = value(store, change).await?;
     let request = match value {
         Some(value) => Request::RequestPut(pb::PutRequest {
             key: key.clone(),

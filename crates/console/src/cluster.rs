@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use etched_proto::etcdserverpb as pb;
 use serde::Serialize;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::store::{Store, StoreError, client};
 
@@ -13,6 +14,8 @@ use pb::cluster_client::ClusterClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 
+/// Time for the status of another member. A member that hangs accepts connections, and never answers.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Leases whose remaining time is asked for one answer, and the time for it.
 const LEASES_ASKED_MAX: usize = 500;
 const LEASES_TIME_MAX: Duration = Duration::from_secs(2);
@@ -100,20 +103,28 @@ async fn status(store: &Store) -> Result<pb::StatusResponse, StoreError> {
     store.read(ask).await
 }
 
+async fn status_at(store: &Store, url: &str) -> Result<pb::StatusResponse, StoreError> {
+    let mut client = client!(store.member(url).await?, MaintenanceClient);
+    Ok(client.status(pb::StatusRequest {}).await?.into_inner())
+}
+
+/// The ID of the cluster.
+///
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn id(store: &Store) -> Result<u64, StoreError> {
+    Ok(list(store).await?.header.map_or(0, |header| header.cluster_id))
+}
+
 /// A member and its status. `own` is true for the member of the present connection.
 async fn ask(store: &Store, member: pb::Member, own: bool) -> Member {
     let began = Instant::now();
     let answer = match member.client_ur_ls.first() {
         _ if own => status(store).await,
         None => Err(StoreError::Refused("this member has not started yet".to_owned())),
-        Some(url) => match store.member(url).await {
-            Err(error) => Err(error),
-            Ok(channel) => client!(channel, MaintenanceClient)
-                .status(pb::StatusRequest {})
-                .await
-                .map(tonic::Response::into_inner)
-                .map_err(StoreError::from),
-        },
+        Some(url) => timeout(STATUS_TIMEOUT, status_at(store, url))
+            .await
+            .unwrap_or_else(|_| Err(StoreError::Refused("this member does not answer".to_owned()))),
     };
     // Through a tunnel, the URL of a member can lead to another server.
     let is_other = |status: &pb::StatusResponse| {
@@ -170,10 +181,14 @@ pub(crate) struct Syncs {
 /// [`StoreError`].
 pub(crate) async fn syncs(store: &Arc<Store>) -> Result<Vec<Syncs>, StoreError> {
     let mut asked = JoinSet::new();
-    for member in list(store).await?.members {
+    let listed = list(store).await?;
+    let own = listed.header.map_or(0, |header| header.member_id);
+    for member in listed.members {
         let store = Arc::clone(store);
         asked.spawn(async move {
-            let page = store.metrics(member.client_ur_ls.first()?).await.ok()?;
+            // Through a tunnel, only the endpoint leads to the member.
+            let url = if member.id == own { None } else { Some(&**member.client_ur_ls.first()?) };
+            let page = store.metrics(url).await.ok()?;
             Some(Syncs { member: member.name, buckets: buckets(&page) })
         });
     }

@@ -1,14 +1,19 @@
-//! The lines in which two texts differ.
+//! The lines in which two texts differ, and two values.
 
 use std::time::Duration;
 
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
 
+use crate::view::{Extent, Format, view};
+
 /// Equal lines that are shown around a difference.
 const CONTEXT_LINES: usize = 3;
 /// A difference with more lines is cut.
 const LINES_MAX: usize = 5_000;
+/// Bytes of a line above which its equal parts are left out, and bytes that stay of such a part.
+const LONG_LINE_BYTES: usize = 1_000;
+const CONTEXT_BYTES: usize = 40;
 /// After this time the rest of the texts is taken as different. Texts of 1 MiB can need more.
 const TIME_MAX: Duration = Duration::from_millis(500);
 
@@ -19,16 +24,20 @@ pub(crate) struct Line {
     pub(crate) text: String,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct Difference {
     pub(crate) lines: Vec<Line>,
     pub(crate) is_cut: bool,
+    /// Whether the end of the last line was added or removed, which the lines do not show.
+    pub(crate) has_other_end: bool,
 }
 
 pub(crate) fn difference(old: &str, new: &str) -> Difference {
     let diff = TextDiff::configure().timeout(TIME_MAX).diff_lines(old, new);
     let mut lines = Vec::new();
     let mut next = 0;
+    let has_other_end =
+        !old.is_empty() && !new.is_empty() && old.ends_with('\n') != new.ends_with('\n');
     for group in diff.grouped_ops(CONTEXT_LINES) {
         let skipped = group.first().map_or(0, |op| op.old_range().start) - next;
         next = group.last().map_or(0, |op| op.old_range().end);
@@ -37,7 +46,7 @@ pub(crate) fn difference(old: &str, new: &str) -> Difference {
         }
         for change in group.iter().flat_map(|op| diff.iter_changes(op)) {
             if lines.len() >= LINES_MAX {
-                return Difference { lines, is_cut: true };
+                return Difference { lines, is_cut: true, has_other_end };
             }
             let mark = match change.tag() {
                 ChangeTag::Equal => ' ',
@@ -48,7 +57,72 @@ pub(crate) fn difference(old: &str, new: &str) -> Difference {
             lines.push(Line { mark, text });
         }
     }
-    Difference { lines, is_cut: false }
+    Difference { lines, is_cut: false, has_other_end }
+}
+
+/// Compares all of two values in their most readable format. If that hides the difference, as JSON hides white space, a
+/// more exact one is used. None is a missing key. `managed` is as in [`Extent`].
+pub(crate) fn difference_of_values(
+    old: Option<&[u8]>,
+    new: Option<&[u8]>,
+    managed: bool,
+) -> Difference {
+    if old == new {
+        return Difference::default();
+    }
+    let ways =
+        [(None, managed), (None, true), (Some(Format::Text), true), (Some(Format::Hex), true)];
+    for (format, managed) in ways {
+        let extent = Extent { whole: true, managed };
+        // An empty value has no lines in any format.
+        let shown = |value: Option<&[u8]>| {
+            Some(view(value.filter(|value| !value.is_empty())?, format, extent))
+        };
+        let views = [shown(old), shown(new)];
+        let is_mixed = matches!(&views, [Some(old), Some(new)] if old.format != new.format);
+        if is_mixed || views.iter().flatten().any(|view| view.is_cut) {
+            continue;
+        }
+        let [old, new] = views.map(|view| view.map(|view| view.text).unwrap_or_default());
+        if old != new {
+            let mut found = difference(&old, &new);
+            shorten(&mut found.lines);
+            return found;
+        }
+    }
+    Difference::default()
+}
+
+/// Leaves out what is equal in long lines, so that a person finds the difference.
+fn shorten(lines: &mut [Line]) {
+    for line in
+        lines.iter_mut().filter(|line| line.mark == ' ' && line.text.len() > LONG_LINE_BYTES)
+    {
+        leave_out(&mut line.text, 0, usize::MAX);
+    }
+    for place in 1..lines.len() {
+        let [old, new] = &mut lines[place - 1..=place] else { continue };
+        let shorter = old.text.len().min(new.text.len());
+        if (old.mark, new.mark) != ('-', '+') || shorter <= LONG_LINE_BYTES {
+            continue;
+        }
+        let (a, b) = (old.text.bytes(), new.text.bytes());
+        let start = a.clone().zip(b.clone()).take_while(|(a, b)| a == b).count();
+        let end = a.rev().zip(b.rev()).take(shorter - start).take_while(|(a, b)| a == b).count();
+        leave_out(&mut old.text, start, end);
+        leave_out(&mut new.text, start, end);
+    }
+}
+
+/// Puts an ellipsis in the place of most of the first `start` and the last `end` bytes.
+fn leave_out(text: &mut String, start: usize, end: usize) {
+    if end > CONTEXT_BYTES {
+        let kept = text.ceil_char_boundary(text.len().saturating_sub(end) + CONTEXT_BYTES);
+        text.replace_range(kept.., "…");
+    }
+    if start > CONTEXT_BYTES {
+        text.replace_range(..text.floor_char_boundary(start - CONTEXT_BYTES), "…");
+    }
 }
 
 #[cfg(test)]
@@ -64,6 +138,33 @@ mod tests {
         assert_eq!(marks, "@   -+   ");
         assert_eq!((&*lines[0].text, &*lines[4].text, &*lines[5].text), ("7", "10", "ten"));
         assert!(difference(&old, &old).lines.is_empty());
+    }
+
+    fn of_values(old: &[u8], new: &[u8]) -> Vec<String> {
+        let lines = difference_of_values(Some(old), Some(new), false).lines.into_iter();
+        let changed = lines.filter(|line| matches!(line.mark, '+' | '-'));
+        changed.map(|line| format!("{}{}", line.mark, line.text)).collect()
+    }
+
+    #[test]
+    fn a_difference_that_the_usual_format_hides_is_shown_in_another_one() {
+        assert_eq!(of_values(br#"{"a":1}"#, br#"{"a": 1}"#), [r#"-{"a":1}"#, r#"+{"a": 1}"#]);
+        let managed = |name| format!(r#"{{"metadata":{{"managedFields":["{name}"]}}}}"#);
+        let lines = of_values(managed("a").as_bytes(), managed("b").as_bytes());
+        assert_eq!(lines, [r#"-      "a""#, r#"+      "b""#]);
+        assert!(of_values(b"a", b"\0")[0].starts_with("-00000000  61"));
+        assert!(of_values(b"a", b"a").is_empty());
+        assert!(difference_of_values(Some(b"a"), Some(b"a\n"), false).has_other_end);
+    }
+
+    #[test]
+    fn a_difference_far_inside_a_large_value_is_shown() {
+        let (long, short) = ("é".repeat(1 << 18), "é".repeat(CONTEXT_BYTES / 2));
+        let [old, new] = ["a", "bc"].map(|word| format!("{long}{word}{long}"));
+        let expected = [format!("-…{short}a{short}…"), format!("+…{short}bc{short}…")];
+        assert_eq!(of_values(old.as_bytes(), new.as_bytes()), expected);
+        let [old, new] = [1, 2].map(|byte| [vec![0; 1 << 17], vec![byte]].concat());
+        assert!(of_values(&old, &new)[1].starts_with("+00020000  02"));
     }
 
     #[test]

@@ -1,159 +1,232 @@
-//! The revisions of a key, from a point in time back to the compaction.
+//! The revisions of a key, from a point in time back to the compaction, and from there on in the backup.
 //!
 //! A read at a revision gives the newest change up to there, so a key's changes are found backwards, one short read for
 //! each. A watch from an old revision would find them too, but a server reads all keys of that time for it.
 //!
 //! ```text
-//! |.. compacted ..|    life 1    | deleted |    life 2    | now
-//!                                          └── where the key is missing, it is searched in the time before
+//! |.. backup ..|    life 1    | deleted |    life 2    | now
+//!                                       └── where the key is missing, it is searched in the time before
 //! ```
-//! This search looks at single revisions. So it can miss a life that was much shorter than the time it is in.
+//! In a long time, this search looks only at samples, and can miss a short life of the key. The answer says so, and the
+//! page can then ask for a search in every revision.
 
 use bytes::Bytes;
+use etched_backup::Millis;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
-use crate::difference::{Difference, difference};
+use crate::backup::{Backup, BackupError};
 use crate::keys::Key;
 use crate::store::{Store, StoreError, client};
-use crate::view::{Change, Extent, Format, View, last_change, view};
+use crate::view::{Change, last_change};
 
 use pb::kv_client::KvClient;
 
 /// Revisions in one answer.
 const REVISIONS_MAX: usize = 20;
-/// Evenly spaced revisions at which an earlier life of a key is searched. So none is missed in a shorter history.
+/// Revisions at which one search looks for an earlier life of a key.
 const PROBES: i64 = 1_000;
 /// Revisions in one request. etcd accepts 128 operations in a transaction.
 const PROBES_AT_ONCE: usize = 100;
+/// The revision of a new store, which has no keys.
+const EMPTY: i64 = 1;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Asked {
     key: Key,
-    /// The newest revision that is wanted; 0 is the present.
+    from: Place,
+    /// Whether an earlier life of the key is searched in every revision.
     #[serde(default)]
-    revision: i64,
+    is_thorough: bool,
 }
 
-/// One change of a key.
-#[derive(Debug, Serialize)]
-pub(crate) struct Revision {
+/// Where a page of the history begins.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Place {
+    /// The newest revision that is wanted; 0 is the present.
     revision: i64,
-    /// A revision at which this state can be read: its own may be compacted.
-    readable_at: i64,
-    is_deletion: bool,
-    version: i64,
-    bytes: usize,
-    lease: String,
-    change: Option<Change>,
+    in_backup: bool,
 }
 
 #[derive(Debug, Serialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+enum Entry {
+    Put {
+        revision: i64,
+        /// A revision at which this value can be read: its own may be compacted.
+        readable_at: i64,
+        version: i64,
+        bytes: usize,
+        change: Option<Change>,
+        /// When the backup saw it.
+        time: Option<Millis>,
+    },
+    Deletion {
+        revision: i64,
+        time: Option<Millis>,
+    },
+    /// Revisions that are compacted, and not in the backup.
+    Gap {
+        first: i64,
+        last: i64,
+    },
+}
+
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct History {
-    revisions: Vec<Revision>,
+    entries: Vec<Entry>,
     /// Where the next page begins, if there is one.
-    next: Option<i64>,
-    /// Whether the list ends at a compaction, and not with the creation of the key.
+    next: Option<Place>,
+    /// Whether the list ends because older revisions are gone.
     is_compacted: bool,
+    /// Whether a short life of the key may be missing.
+    is_sampled: bool,
 }
 
-impl Revision {
-    fn of(kv: &KeyValue, readable_at: i64) -> Self {
-        Self {
-            readable_at,
-            revision: kv.mod_revision,
-            is_deletion: false,
-            version: kv.version,
-            bytes: kv.value.len(),
-            lease: lease(kv),
-            change: last_change(&kv.value),
-        }
+impl Entry {
+    fn put(kv: &KeyValue, readable_at: i64, time: Option<Millis>) -> Self {
+        let (revision, version, bytes) = (kv.mod_revision, kv.version, kv.value.len());
+        Self::Put { revision, readable_at, version, bytes, change: last_change(&kv.value), time }
     }
-
-    fn deletion(revision: i64) -> Self {
-        let (version, bytes, lease, change) = (0, 0, String::new(), None);
-        let readable_at = revision;
-        Self { revision, readable_at, is_deletion: true, version, bytes, lease, change }
-    }
-}
-
-/// The id of a key's lease as etcdctl writes it; empty without one.
-fn lease(kv: &KeyValue) -> String {
-    if kv.lease == 0 { String::new() } else { format!("{:016x}", kv.lease) }
 }
 
 /// # Errors
 /// [`StoreError`].
 pub(crate) async fn history(store: &Store, asked: &Asked) -> Result<History, StoreError> {
-    let mut history = History { revisions: Vec::new(), next: None, is_compacted: false };
-    let mut at = match asked.revision {
-        ..=0 => revision(store, &asked.key.0).await?,
+    // With this request, the cluster also checks the rights of the user.
+    let now = store.range_of_cluster(probe(&asked.key.0, 0)).await?.header;
+    let at = match asked.from.revision {
+        ..=0 => now.map_or(0, |header| header.revision),
         at => at,
     };
-    while history.revisions.len() < REVISIONS_MAX {
-        let kv = match store.get(&asked.key.0, at).await {
-            Err(StoreError::Compacted) => {
-                history.is_compacted = true;
-                return Ok(history);
-            }
-            kv => kv?,
-        };
-        if let Some(kv) = kv {
-            history.revisions.push(Revision::of(&kv, at));
-            at = kv.mod_revision - 1;
-        } else {
-            let Some(deletion) = last_deletion(store, &asked.key.0, at).await? else {
-                return Ok(history);
-            };
-            history.revisions.push(Revision::deletion(deletion));
-            at = deletion - 1;
-        }
-        if at <= 0 {
+    match &store.backup {
+        Some(backup) if asked.from.in_backup => Ok(in_backup(backup, &asked.key.0, at).await?),
+        _ => in_cluster(store, asked, at).await,
+    }
+}
+
+async fn in_cluster(store: &Store, asked: &Asked, mut at: i64) -> Result<History, StoreError> {
+    let (key, mut history) = (&asked.key.0, History::default());
+    let mut oldest = oldest_revision(store, key, at).await?;
+    while at >= oldest && at > EMPTY {
+        if history.entries.len() >= REVISIONS_MAX {
+            history.next = Some(Place { revision: at, in_backup: false });
             return Ok(history);
         }
+        let request = pb::RangeRequest { count_only: false, ..probe(key, at) };
+        if let Some(kv) = store.range_of_cluster(request).await?.kvs.pop() {
+            history.entries.push(Entry::put(&kv, kv.mod_revision.max(oldest), None));
+            at = kv.mod_revision - 1;
+            continue;
+        }
+        let end = if asked.is_thorough { oldest.max(at - PROBES) } else { oldest };
+        let (deletion, is_sampled) = last_deletion(store, key, end, at).await?;
+        history.is_sampled |= is_sampled;
+        if let Some(revision) = deletion {
+            history.entries.push(Entry::Deletion { revision, time: None });
+            at = revision - 1;
+        } else if end > oldest {
+            history.next = Some(Place { revision: end, in_backup: false });
+            return Ok(history);
+        } else {
+            // The key is missing at the oldest revision. Only the backup knows whether this revision deleted it.
+            (at, oldest) = (oldest, i64::MAX);
+        }
     }
-    history.next = Some(at);
+    if at > EMPTY {
+        history.next = store.backup.as_ref().map(|_| Place { revision: at, in_backup: true });
+        history.is_compacted = history.next.is_none();
+    }
     Ok(history)
 }
 
-/// The revision at which a key that is missing at `from` was deleted. None if no earlier life is found.
-async fn last_deletion(store: &Store, key: &Bytes, from: i64) -> Result<Option<i64>, StoreError> {
-    let oldest = oldest_revision(store, key, from).await?;
+async fn in_backup(backup: &Backup, key: &Bytes, mut at: i64) -> Result<History, BackupError> {
+    let mut history = History::default();
+    // Whether the key is missing in the revision after `at`, although no deletion was found.
+    let mut is_missing = false;
+    while at > EMPTY {
+        if history.entries.len() >= REVISIONS_MAX && !is_missing {
+            history.next = Some(Place { revision: at, in_backup: true });
+            break;
+        }
+        let changes = match backup.changes(key, at).await {
+            Err(BackupError::NoRevision) => return Ok(History { is_compacted: true, ..history }),
+            changes => changes?,
+        };
+        if changes.last < at {
+            history.entries.push(Entry::Gap { first: changes.last + 1, last: at });
+            (at, is_missing) = (changes.last, false);
+        }
+        let Some(change) = changes.at(at)? else {
+            (at, is_missing) = (changes.first - 1, true);
+            continue;
+        };
+        let (revision, time) = (change.revision, change.time);
+        if is_missing && change.kv.is_some() {
+            history.entries.push(Entry::Deletion { revision: at + 1, time: None });
+        }
+        history.entries.push(match change.kv {
+            Some(kv) => Entry::put(&kv, revision.max(changes.first), time),
+            None => Entry::Deletion { revision, time },
+        });
+        (at, is_missing) = (revision - 1, false);
+    }
+    Ok(history)
+}
+
+/// The revision after `oldest` that deleted a key which is missing at `from`, if one is found. Also says whether the
+/// search has left out revisions after it.
+async fn last_deletion(
+    store: &Store,
+    key: &Bytes,
+    oldest: i64,
+    from: i64,
+) -> Result<(Option<i64>, bool), StoreError> {
+    let mut missing = from;
+    let mut looked_at = 0;
+    for probes in probes(oldest, from).chunks(PROBES_AT_ONCE) {
+        let mut there = None;
+        for (at, exists) in probes.iter().zip(exists(store, key, probes).await?) {
+            if exists {
+                there = Some(*at);
+                break;
+            }
+            (missing, looked_at) = (*at, looked_at + 1);
+        }
+        let Some(mut there) = there else { continue };
+        while missing - there > 1 {
+            let middle = there.midpoint(missing);
+            match *exists(store, key, &[middle]).await? {
+                [true] => there = middle,
+                _ => (missing, looked_at) = (middle, looked_at + 1),
+            }
+        }
+        return Ok((Some(missing), looked_at < from - missing));
+    }
+    Ok((None, looked_at < from - oldest))
+}
+
+/// Revisions from before `from` down to `oldest`: all of them if they are few, else the nearest and evenly spaced ones.
+fn probes(oldest: i64, from: i64) -> Vec<i64> {
     let near = (0..i64::BITS - 1).map_while(|power| from.checked_sub(1 << power));
-    let far = (0..PROBES).map(|part| from - 1 - (from - oldest).max(PROBES) * part / PROBES);
+    let far = (0..PROBES).map(|part| oldest + (from - oldest).max(PROBES) * part / PROBES);
     let mut probes: Vec<i64> = near.chain(far).filter(|at| (oldest..from).contains(at)).collect();
     probes.sort_unstable_by(|a, b| b.cmp(a));
     probes.dedup();
-    let mut missing = from;
-    for probes in probes.chunks(PROBES_AT_ONCE) {
-        let found = exists(store, key, probes).await?;
-        let Some(place) = found.iter().position(|exists| *exists) else {
-            missing = probes[probes.len() - 1];
-            continue;
-        };
-        let mut there = probes[place];
-        missing = place.checked_sub(1).map_or(missing, |before| probes[before]);
-        while missing - there > 1 {
-            let middle = there + (missing - there) / 2;
-            if exists(store, key, &[middle]).await?[0] { there = middle } else { missing = middle }
-        }
-        return Ok(Some(missing));
-    }
-    Ok(None)
+    probes
+}
+
+/// A request that only tells whether a key existed at a revision.
+fn probe(key: &Bytes, revision: i64) -> pb::RangeRequest {
+    let key = key.clone();
+    pb::RangeRequest { key, revision, serializable: true, count_only: true, ..Default::default() }
 }
 
 /// Whether the key existed at each of these revisions, by one request.
 async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, StoreError> {
-    let range = |revision: &i64| pb::RangeRequest {
-        key: key.clone(),
-        revision: *revision,
-        serializable: true,
-        count_only: true,
-        ..Default::default()
-    };
     let operations = at.iter().map(|revision| pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestRange(range(revision))),
+        request: Some(pb::request_op::Request::RequestRange(probe(key, *revision))),
     });
     let request = pb::TxnRequest { success: operations.collect(), ..Default::default() };
     let answer = store
@@ -169,23 +242,13 @@ async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, Sto
     Ok(answer.responses.iter().map(|answer| count(answer) > 0).collect())
 }
 
-/// The present revision of the store.
-async fn revision(store: &Store, key: &Bytes) -> Result<i64, StoreError> {
-    let request = pb::RangeRequest {
-        key: key.clone(),
-        serializable: true,
-        count_only: true,
-        ..Default::default()
-    };
-    Ok(store.range(request).await?.header.map_or(0, |header| header.revision))
-}
-
-/// The oldest revision that is not compacted, found by halving: no request names it.
+/// The oldest revision that is not compacted, found by halving: no request names it. If `newest` is compacted too, it
+/// is the revision after it.
 async fn oldest_revision(store: &Store, key: &Bytes, newest: i64) -> Result<i64, StoreError> {
-    let (mut compacted, mut readable) = (0, newest);
+    let (mut compacted, mut readable) = (0, newest.saturating_add(1));
     while readable - compacted > 1 {
-        let middle = compacted + (readable - compacted) / 2;
-        match store.get(key, middle).await {
+        let middle = i64::midpoint(compacted, readable);
+        match store.range_of_cluster(probe(key, middle)).await {
             Err(StoreError::Compacted) => compacted = middle,
             answer => {
                 answer?;
@@ -196,85 +259,15 @@ async fn oldest_revision(store: &Store, key: &Bytes, newest: i64) -> Result<i64,
     Ok(readable)
 }
 
-#[derive(Debug, Deserialize)]
-pub(crate) struct Wanted {
-    key: Key,
-    #[serde(default)]
-    revision: i64,
-    format: Option<Format>,
-    #[serde(default)]
-    extent: Extent,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// A key with its value.
-#[derive(Debug, Serialize)]
-pub(crate) struct Shown {
-    create_revision: i64,
-    mod_revision: i64,
-    version: i64,
-    bytes: usize,
-    lease: String,
-    change: Option<Change>,
-    view: View,
-}
-
-/// A key as of a revision, or None if it did not exist then.
-///
-/// # Errors
-/// [`StoreError`].
-pub(crate) async fn show(store: &Store, wanted: &Wanted) -> Result<Option<Shown>, StoreError> {
-    let kv = store.get(&wanted.key.0, wanted.revision).await?;
-    Ok(kv.map(|kv| Shown {
-        create_revision: kv.create_revision,
-        mod_revision: kv.mod_revision,
-        version: kv.version,
-        bytes: kv.value.len(),
-        lease: lease(&kv),
-        change: last_change(&kv.value),
-        view: view(&kv.value, wanted.format, wanted.extent),
-    }))
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct Compared {
-    key: Key,
-    /// The revision on the old side.
-    from: i64,
-    /// The revision on the new side; 0 is the present.
-    #[serde(default)]
-    to: i64,
-    /// The new side, if it is a text that is not stored yet.
-    text: Option<String>,
-    #[serde(default)]
-    extent: Extent,
-}
-
-/// The difference between two states of a key. A missing key is an empty text.
-///
-/// # Errors
-/// [`StoreError`].
-pub(crate) async fn compare(store: &Store, compared: &Compared) -> Result<Difference, StoreError> {
-    let old = store.get(&compared.key.0, compared.from).await?.map(|kv| kv.value);
-    let new = match &compared.text {
-        Some(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
-        None => store.get(&compared.key.0, compared.to).await?.map(|kv| kv.value),
-    };
-    let shown = |value: &Option<Bytes>, format| {
-        value.as_ref().map(|value| view(value, format, compared.extent))
-    };
-    let (mut old_view, mut new_view) = (shown(&old, None), shown(&new, None));
-    // Both sides need the same format: a JSON that becomes invalid is compared as text.
-    if let (Some(a), Some(b)) = (&old_view, &new_view)
-        && a.format != b.format
-    {
-        let common = [Format::Text, Format::Hex]
-            .into_iter()
-            .find(|format| a.formats.contains(format) && b.formats.contains(format));
-        (old_view, new_view) = (shown(&old, common), shown(&new, common));
+    #[test]
+    fn a_search_looks_at_the_oldest_revision_and_at_all_of_a_short_time() {
+        assert!(probes(7, 7).is_empty());
+        assert!(probes(7, 7 + PROBES).into_iter().eq((7..7 + PROBES).rev()));
+        let samples = probes(7, 1_000_000);
+        assert_eq!((samples.first(), samples.last()), (Some(&999_999), Some(&7)));
     }
-    let is_cut = [&old_view, &new_view].into_iter().flatten().any(|view| view.is_cut);
-    let text = |view: Option<View>| view.map(|view| view.text).unwrap_or_default();
-    let mut found = difference(&text(old_view), &text(new_view));
-    found.is_cut |= is_cut;
-    Ok(found)
 }

@@ -6,6 +6,8 @@
 //! ```
 //! So a level costs about one short read for each of its folders, however many keys they have.
 
+use std::time::{Duration, Instant};
+
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -22,6 +24,10 @@ const READ_KEYS_FIRST: i64 = 64;
 const READ_KEYS_MIN: i64 = 8;
 /// Reads for one answer.
 const READS_MAX: usize = 200;
+/// An answer with several children ends after this time. For each read, etcd counts all keys up to the end of the level.
+const PAGE_TIME: Duration = Duration::from_millis(150);
+/// Folders that are opened for one answer because each is alone on its level.
+const OPENED_MAX: usize = 16;
 /// Prefixes that are counted for one answer.
 const COUNTS_MAX: usize = 100;
 
@@ -43,7 +49,7 @@ impl<'de> Deserialize<'de> for Key {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Level {
     prefix: Key,
     /// Without a separator, all keys are on one level.
@@ -56,9 +62,27 @@ pub(crate) struct Level {
 }
 
 impl Level {
-    /// The newest keys below a prefix, with the usual separator.
-    pub(crate) fn below(prefix: Key) -> Self {
-        Self { prefix, separator: Key(Bytes::from_static(b"/")), revision: 0, from: None }
+    /// The newest keys below a prefix.
+    pub(crate) fn below(prefix: Key, separator: Key, from: Option<Key>) -> Self {
+        Self { prefix, separator, revision: 0, from }
+    }
+
+    async fn read(
+        &self,
+        store: &Store,
+        start: Bytes,
+        limit: i64,
+    ) -> Result<pb::RangeResponse, StoreError> {
+        let request = pb::RangeRequest {
+            key: start,
+            range_end: prefix_end(&self.prefix.0),
+            limit,
+            revision: self.revision,
+            serializable: true,
+            keys_only: true,
+            ..Default::default()
+        };
+        store.range(request).await
     }
 }
 
@@ -69,13 +93,13 @@ pub(crate) struct Child {
     pub(crate) is_folder: bool,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct Page {
+    /// Folders that are alone on their level, each in the one before. The children are those of the last one.
+    pub(crate) opened: Vec<Key>,
     pub(crate) children: Vec<Child>,
     /// Where the next page begins, if there is one.
     pub(crate) next: Option<Key>,
-    /// The revision of the store.
-    revision: i64,
 }
 
 /// The end of the range of all keys with a prefix. For etcd, a range to `\0` has no end.
@@ -102,25 +126,39 @@ fn folder_of(key: &Bytes, prefix_length: usize, separator: &[u8]) -> Option<Byte
     Some(key.slice(..prefix_length + place + separator.len()))
 }
 
+/// A page of a level. A folder that is alone on its level is opened.
+///
 /// # Errors
 /// [`StoreError`].
 pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, StoreError> {
-    let prefix = &level.prefix.0;
-    let mut start = level.from.as_ref().map_or_else(|| prefix_start(prefix), |from| from.0.clone());
-    let mut page = Page { children: Vec::new(), next: None, revision: 0 };
-    let mut limit = if level.from.is_none() { READ_KEYS_FIRST } else { READ_KEYS_MAX };
-    for _ in 0..READS_MAX {
-        let request = pb::RangeRequest {
-            key: start.clone(),
-            range_end: prefix_end(prefix),
-            limit,
-            revision: level.revision,
-            serializable: true,
-            keys_only: true,
-            ..Default::default()
-        };
-        let answer = store.range(request).await?;
-        page.revision = answer.header.as_ref().map_or(0, |header| header.revision);
+    if let Some(Key(from)) = &level.from {
+        let first = level.read(store, from.clone(), READ_KEYS_MAX).await?;
+        return page(store, level, first).await;
+    }
+    // All keys of this read are in a folder that is alone. So it is the first read of that folder too.
+    let first = level.read(store, prefix_start(&level.prefix.0), READ_KEYS_FIRST).await?;
+    let (mut level, mut opened) = (level.clone(), Vec::new());
+    loop {
+        let page = page(store, &level, first.clone()).await?;
+        match &page.children[..] {
+            [only] if only.is_folder && page.next.is_none() && opened.len() < OPENED_MAX => {
+                level.prefix = only.key.clone();
+                opened.push(only.key.clone());
+            }
+            _ => return Ok(Page { opened, ..page }),
+        }
+    }
+}
+
+/// The page that begins with the keys of this answer.
+async fn page(
+    store: &Store,
+    level: &Level,
+    mut answer: pb::RangeResponse,
+) -> Result<Page, StoreError> {
+    let (prefix, began) = (&level.prefix.0, Instant::now());
+    let (mut page, mut start, mut reads) = (Page::default(), Bytes::new(), 1);
+    loop {
         let (before, read) = (page.children.len(), answer.kvs.len());
         for kv in answer.kvs.into_iter().map(|kv| kv.key) {
             if kv < start {
@@ -142,11 +180,16 @@ pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, Store
         if !answer.more {
             return Ok(page);
         }
+        if reads == READS_MAX || page.children.len() > 1 && began.elapsed() > PAGE_TIME {
+            page.next = Some(Key(start));
+            return Ok(page);
+        }
         let found = page.children.len() - before;
-        limit = if found * 2 > read { READ_KEYS_MAX } else { (limit / 4).max(READ_KEYS_MIN) };
+        let limit =
+            if found * 2 > read { READ_KEYS_MAX } else { (read as i64 / 4).max(READ_KEYS_MIN) };
+        answer = level.read(store, start.clone(), limit).await?;
+        reads += 1;
     }
-    page.next = Some(Key(start));
-    Ok(page)
 }
 
 impl Child {

@@ -1,15 +1,16 @@
 //! A page that shows the data of an etcd cluster. It runs on the machine of its user.
 //!
 //! ```text
-//! browser ──HTTP on loopback──> access ──> server ──> keys, history, live, cluster, change ──> store ──gRPC──> cluster
-//!                                                       └──> view ──> kubernetes, tree
+//! browser ──HTTP on loopback──> access ──> server ──> keys, value, history, live, cluster, change ──> store ──gRPC──> cluster
+//!                                                            └──> view ──> kubernetes, tree             └──> backup
 //! ```
 //! Invariants:
 //! - Only the page that was opened with the printed address gets an answer.
 //! - The console can do what the user's credentials allow, and it changes nothing without `may_write`.
-//! - It keeps no data: each answer comes from the cluster, and is limited in size.
+//! - Each answer is limited in size. It comes from the cluster, or for a compacted revision from the backup.
 
 mod access;
+mod backup;
 mod change;
 mod cluster;
 mod difference;
@@ -19,16 +20,20 @@ mod kubernetes;
 mod lines;
 mod live;
 mod server;
+mod sorter;
 mod store;
+mod table;
 mod tree;
 mod usage;
 mod users;
+mod value;
 mod view;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use axum::serve::ListenerExt as _;
 use etched_tls::{Identity, TlsInfo};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -37,8 +42,9 @@ use tokio::net::TcpListener;
 pub use lines::{differing_lines, readable};
 
 use access::Access;
+use backup::Backup;
 use server::{Shared, router};
-use store::Store;
+use store::{Store, StoreError};
 
 /// The cluster to show, and the credentials for it.
 #[derive(Debug, Clone)]
@@ -51,6 +57,8 @@ pub struct Settings {
     pub skip_verify: bool,
     /// Name and password of a user.
     pub user: Option<(String, String)>,
+    /// The place of a backup of the cluster, for revisions that are compacted.
+    pub backup: Option<String>,
     /// Whether the page may change keys.
     pub may_write: bool,
     /// The port on loopback; 0 is any free port.
@@ -66,6 +74,9 @@ pub enum ConsoleError {
     /// The cluster does not answer, or refuses the user.
     #[error("{0}")]
     Cluster(String),
+    /// The place has no backup of the cluster.
+    #[error("{0}")]
+    Backup(String),
     /// The operating system refuses something.
     #[error("cannot listen on {0}: {1}")]
     Listen(SocketAddr, io::Error),
@@ -91,11 +102,16 @@ async fn serve(
     settings: &Settings,
     tell: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<(), ConsoleError> {
-    let Settings { endpoints, tls, skip_verify, user, may_write, port } = settings;
+    let Settings { endpoints, tls, skip_verify, user, backup, may_write, port } = settings;
     let is_secure = !tls.is_empty() || tls.trusted_ca_file.is_some() || *skip_verify;
     let client = etched_tls::Client::new(tls, *skip_verify)?;
-    let store = Store::new(endpoints, client, is_secure, user.clone(), common_name(tls));
-    store.channel().await.map_err(|error| ConsoleError::Cluster(error.to_string()))?;
+    let mut store = Store::new(endpoints, client, is_secure, user.clone(), common_name(tls));
+    let refused = |error: StoreError| ConsoleError::Cluster(error.to_string());
+    store.channel().await.map_err(refused)?;
+    if let Some(place) = backup.clone() {
+        let opened = Backup::open(place, cluster::id(&store).await.map_err(refused)?).await;
+        store.backup = Some(opened.map_err(|error| ConsoleError::Backup(error.to_string()))?);
+    }
 
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
     let listener = TcpListener::bind(address).await;
@@ -107,6 +123,8 @@ async fn serve(
     tell(&access.unused());
     let (access, store, tell) = (Arc::new(access), Arc::new(store), Arc::new(tell));
     let shared = Shared { access, store, may_write: *may_write, tell };
+    // Without this, the end of an answer can wait 40 ms for an acknowledgement.
+    let listener = listener.tap_io(|socket| _ = socket.set_nodelay(true));
     axum::serve(listener, router(shared)).await.map_err(ConsoleError::Begin)
 }
 

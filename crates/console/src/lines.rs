@@ -3,26 +3,19 @@
 use crate::difference::difference;
 use crate::view::{Extent, Format, View, view};
 
-/// How custom resources of Kubernetes begin, which are stored as JSON.
-const RESOURCE: &[u8] = br#"{"apiVersion":"#;
-
 fn shown(value: &[u8], format: Option<Format>) -> View {
     view(value, format, Extent::default())
 }
 
-fn usual(value: &[u8]) -> View {
-    shown(value, value.starts_with(RESOURCE).then_some(Format::Yaml))
-}
-
 /// A value as the page shows it at first: text, JSON, YAML or hexadecimal. Kubernetes objects are YAML.
 pub fn readable(value: &[u8]) -> String {
-    usual(value).text
+    shown(value, None).text
 }
 
 /// The lines in which two values differ, with some lines around them. Each one begins with `+`, `-`, a space, or with `@`
 /// for lines that were left out.
 pub fn differing_lines(old: &[u8], new: &[u8]) -> Vec<String> {
-    let (mut old_view, mut new_view) = (usual(old), usual(new));
+    let (mut old_view, mut new_view) = (shown(old, None), shown(new, None));
     if old_view.format != new_view.format {
         let both = [Format::Text, Format::Hex]
             .into_iter()

@@ -57,18 +57,28 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
         ..Default::default()
     };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let answers = store
-        .read(|channel| {
+    let (channel, answers) = store
+        .read(|_| {
             // Keeps the stream of requests open: a server may end the watch of a client that has closed it.
             let requests = tokio_stream::once(request.clone()).chain(tokio_stream::pending());
             let mut requests = tonic::Request::new(requests);
             // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
             requests.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-            async move { client!(channel, WatchClient).watch(requests).await }
+            async move {
+                // A page that stops reading would block all other requests of a shared connection.
+                let channel = store.separate_channel().await;
+                let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+                let answers = client!(channel.clone(), WatchClient).watch(requests).await?;
+                Ok(answers.map(|answers| (channel, answers)))
+            }
         })
         .await?;
     let is_new = watched.revision == 0;
-    Ok(Body::from_stream(answers.map(move |answer| Ok::<_, Infallible>(line(answer, is_new)))))
+    Ok(Body::from_stream(answers.map(move |answer| {
+        // The connection lasts as long as the stream.
+        let _channel = &channel;
+        Ok::<_, Infallible>(line(answer, is_new))
+    })))
 }
 
 /// `is_new` is true for a watch that began with the next event.
@@ -83,6 +93,8 @@ fn line(answer: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
             // The header is ahead of the events while the server sends old ones.
             let last = answer.events.last().and_then(|event| event.kv.as_ref());
             let revision = match last {
+                // The next fragment can have more events of this revision.
+                Some(kv) if answer.fragment => kv.mod_revision - 1,
                 Some(kv) => kv.mod_revision,
                 None if answer.compact_revision > 0 => answer.compact_revision - 1,
                 None if is_new => answer.header.map_or(0, |header| header.revision),
@@ -106,4 +118,22 @@ fn event(event: etched_proto::mvccpb::Event) -> Option<Event> {
         bytes: kv.value.len(),
         key: Key(kv.key),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_proto::mvccpb::{Event, KeyValue};
+
+    use super::*;
+
+    #[test]
+    fn a_revision_is_told_only_with_its_last_fragment() {
+        for (fragment, told) in [(true, 6), (false, 7)] {
+            let kv = Some(KeyValue { mod_revision: 7, ..KeyValue::default() });
+            let events = vec![Event { kv, ..Event::default() }];
+            let line = line(Ok(pb::WatchResponse { events, fragment, ..Default::default() }), true);
+            let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
+            assert_eq!(line["revision"], told);
+        }
+    }
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::access::{Access, SESSION, guard};
 use crate::store::{Store, StoreError};
-use crate::{change, cluster, history, keys, live, usage, users};
+use crate::{change, cluster, history, keys, live, usage, users, value};
 
 /// Bytes of a request. A server takes 1.5 MiB by default, and JSON needs more for the same text.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
@@ -25,7 +25,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// A script that `compat-tests/console/build` has compiled.
+/// A script that `compat-tests/console/build.mjs` has compiled.
 macro_rules! script {
     ($name:literal) => {
         (concat!("/", $name), SCRIPT, include_str!(concat!("../page/built/", $name)))
@@ -33,14 +33,16 @@ macro_rules! script {
 }
 
 /// The files of the page: path, type and content.
-const FILES: [(&str, &str, &str); 14] = [
+const FILES: [(&str, &str, &str); 16] = [
     ("/", HTML, include_str!("../page/index.html")),
     ("/page.css", CSS, include_str!("../page/page.css")),
     ("/icon.svg", SVG, include_str!("../page/icon.svg")),
     script!("api.js"),
     script!("change.js"),
     script!("cluster.js"),
+    script!("difference.js"),
     script!("element.js"),
+    script!("history.js"),
     script!("key.js"),
     script!("latency.js"),
     script!("live.js"),
@@ -64,7 +66,8 @@ impl Shared {
     /// What the page says about the console.
     fn about(&self) -> Value {
         let (endpoints, user) = (self.store.names(), self.store.user_name());
-        json!({ "endpoints": endpoints, "user": user, "may_write": self.may_write })
+        let (may_write, has_backup) = (self.may_write, self.store.backup.is_some());
+        json!({ "endpoints": endpoints, "user": user, "may_write": may_write, "has_backup": has_backup })
     }
 }
 
@@ -82,23 +85,27 @@ pub(crate) fn router(shared: Shared) -> Router {
         .route(SESSION, post(session).layer(DefaultBodyLimit::max(SESSION_BYTES_MAX)))
         .route("/api/keys", ask(|store, level| async move { keys::children(&store, &level).await }))
         .route("/api/counts", ask(|store, asked| async move { keys::count(&store, &asked).await }))
-        .route("/api/value", ask(|store, asked| async move { history::show(&store, &asked).await }))
+        .route("/api/value", ask(|store, asked| async move { value::show(&store, &asked).await }))
         .route(
             "/api/history",
             ask(|store, asked| async move { history::history(&store, &asked).await }),
         )
         .route(
             "/api/difference",
-            ask(|store, asked| async move { history::compare(&store, &asked).await }),
+            ask(|store, asked| async move { value::compare(&store, &asked).await }),
         )
         .route(
             "/api/members",
             ask(|store, Nothing {}| async move { cluster::members(&store).await }),
         )
         .route("/api/syncs", ask(|store, Nothing {}| async move { cluster::syncs(&store).await }))
-        .route("/api/usage", ask(|store, Nothing {}| async move { usage::usage(&store).await }))
+        .route("/api/usage", ask(|store, asked| async move { usage::usage(&store, asked).await }))
         .route("/api/leases", ask(|store, Nothing {}| async move { cluster::leases(&store).await }))
         .route("/api/users", ask(|store, Nothing {}| async move { users::users(&store).await }))
+        .route(
+            "/api/preview",
+            ask(|store, asked| async move { change::preview(&store, &asked).await }),
+        )
         .route("/api/about", post(about))
         .route("/api/events", post(events))
         .route("/api/change", post(write))

@@ -2,6 +2,8 @@
 //!
 //! A lost connection is replaced by one to the next endpoint. Reads are then sent again. A write is sent once: nobody
 //! knows whether a lost write has reached the cluster.
+//!
+//! If there is a backup, it answers the reads of keys at compacted revisions.
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,6 +19,8 @@ use etched_proto::etcdserverpb as pb;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tonic::{Code, Status};
+
+use crate::backup::{Backup, BackupError};
 
 use pb::kv_client::KvClient;
 
@@ -39,7 +43,7 @@ macro_rules! client {
 }
 pub(crate) use client;
 
-#[derive(Debug, Clone, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
     #[error("cannot reach the cluster: {0}")]
     Unreachable(String),
@@ -50,10 +54,16 @@ pub(crate) enum StoreError {
     Denied(String),
     #[error("this cluster has users; start the console with --user NAME:PASSWORD")]
     NoUser,
-    #[error("this revision was removed by a compaction")]
+    #[error(
+        "this revision was removed by a compaction; with --backup, the console reads it from a backup"
+    )]
     Compacted,
+    #[error(transparent)]
+    Backup(#[from] BackupError),
     #[error("the key has changed since you looked at it; nothing was written")]
     Changed,
+    #[error("a key with this name exists; nothing was written")]
+    Exists,
     #[error("the connection was lost before the answer came; look whether the change was made")]
     Unknown,
     #[error("{0}")]
@@ -78,8 +88,9 @@ impl IntoResponse for StoreError {
             Self::Unreachable(_) | Self::Unknown => StatusCode::BAD_GATEWAY,
             Self::Refused(_) | Self::NoUser => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Denied(_) => StatusCode::FORBIDDEN,
-            Self::Compacted => StatusCode::GONE,
-            Self::Changed => StatusCode::CONFLICT,
+            Self::Compacted | Self::Backup(BackupError::NoRevision) => StatusCode::GONE,
+            Self::Backup(_) => StatusCode::BAD_GATEWAY,
+            Self::Changed | Self::Exists => StatusCode::CONFLICT,
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
         };
         (status, Json(serde_json::json!({ "error": self.to_string() }))).into_response()
@@ -103,6 +114,7 @@ pub(crate) struct Store {
     /// The common name of the client's certificate. A cluster can take it for the name of a user.
     common_name: String,
     connection: Mutex<Connection>,
+    pub(crate) backup: Option<Backup>,
 }
 
 #[derive(Default)]
@@ -123,7 +135,7 @@ impl Store {
         common_name: String,
     ) -> Self {
         let endpoints = endpoints.iter().map(|text| Endpoint::read(text, is_secure)).collect();
-        Self { endpoints, tls, user, common_name, connection: Mutex::default() }
+        Self { endpoints, tls, user, common_name, connection: Mutex::default(), backup: None }
     }
 
     /// The user of the console, as far as it is known here.
@@ -177,20 +189,34 @@ impl Store {
         Ok(channel)
     }
 
-    /// A connection to a member at its client URL. It uses the login of the present connection.
+    async fn endpoint(&self) -> &Endpoint {
+        &self.endpoints[self.connection.lock().await.at]
+    }
+
+    /// Another connection to the present endpoint, with a login of its own.
+    pub(crate) async fn separate_channel(&self) -> Result<Channel, StoreError> {
+        self.open(self.endpoint().await).await
+    }
+
+    /// A connection to a member at its client URL. It uses the login of the present connection, unless that has TLS and
+    /// the URL has none.
     pub(crate) async fn member(&self, url: &str) -> Result<Channel, StoreError> {
         let (present, _) = self.channel().await?;
         let endpoint = Endpoint::read(url, false);
         let opened = timeout(DIAL_TIMEOUT, Channel::open(&endpoint, &self.tls)).await;
         let opened = opened.map_err(|_| StoreError::Unreachable("no answer".to_owned()))?;
         let mut channel = opened.map_err(|error| StoreError::Unreachable(error.to_string()))?;
-        channel.token = present.token;
+        let is_safe = endpoint.secure || present.origin.scheme_str() == Some("http");
+        channel.token = present.token.filter(|_| is_safe);
         Ok(channel)
     }
 
-    /// The metrics of a member, from its client URL.
-    pub(crate) async fn metrics(&self, url: &str) -> Result<String, StoreError> {
-        let page = metrics_page(&Endpoint::read(url, false), &self.tls).await;
+    /// The metrics of a member, from its client URL. Without a URL, those of the present endpoint.
+    pub(crate) async fn metrics(&self, url: Option<&str>) -> Result<String, StoreError> {
+        let page = match url {
+            Some(url) => metrics_page(&Endpoint::read(url, false), &self.tls).await,
+            None => metrics_page(self.endpoint().await, &self.tls).await,
+        };
         page.map_err(|error| StoreError::Unreachable(error.to_string()))
     }
 
@@ -259,9 +285,24 @@ impl Store {
         }
     }
 
+    /// Reads keys from the cluster, or from the backup if their revision is compacted. The cluster checks the rights of the
+    /// user in both cases.
+    ///
     /// # Errors
     /// [`StoreError`].
     pub(crate) async fn range(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, StoreError> {
+        match (self.range_of_cluster(request.clone()).await, &self.backup) {
+            (Err(StoreError::Compacted), Some(backup)) => Ok(backup.range(&request).await?),
+            (answer, _) => answer,
+        }
+    }
+
+    /// # Errors
+    /// [`StoreError`].
+    pub(crate) async fn range_of_cluster(
         &self,
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, StoreError> {
@@ -288,5 +329,27 @@ impl Store {
             ..Default::default()
         };
         Ok(self.range(request).await?.kvs.pop())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::{HeaderValue, Uri};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_token_that_came_with_tls_is_not_sent_without_it() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let tls = etched_tls::Client::new(&etched_tls::TlsInfo::default(), true).unwrap();
+        let store = Store::new(std::slice::from_ref(&url), tls, false, None, String::new());
+        let (mut present, _) = store.channel().await.unwrap();
+        present.token = Some(HeaderValue::from_static("token"));
+        for (origin, is_sent) in [("http://127.0.0.1/", true), ("https://127.0.0.1/", false)] {
+            present.origin = Uri::from_static(origin);
+            store.connection.lock().await.channel = Some(present.clone());
+            assert_eq!(store.member(&url).await.unwrap().token.is_some(), is_sent, "{origin}");
+        }
     }
 }

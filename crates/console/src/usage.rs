@@ -4,17 +4,22 @@
 //! read, and their average stands for all: reading everything would load the cluster.
 
 use etched_proto::etcdserverpb as pb;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::keys::{Key, Level, children, prefix_end, prefix_start};
+use crate::keys::{Child, Key, Level, children, prefix_end, prefix_start};
 use crate::store::{Store, StoreError};
 
-/// Prefixes that are looked at.
+/// Prefixes of one level that are looked at.
 const PREFIXES_MAX: usize = 100;
 /// Values that are read for each.
 const SAMPLES: i64 = 8;
-/// Levels with a single folder that are passed, such as `/` and `/registry/`.
-const LEVELS_MAX: usize = 8;
+/// Folders with nearly all bytes, such as `/registry/`, that are replaced by their children.
+const SPLITS_MAX: usize = 4;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Asked {
+    separator: Key,
+}
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Usage {
@@ -27,6 +32,8 @@ pub(crate) struct Usage {
 #[derive(Debug, Serialize)]
 struct Prefix {
     key: Key,
+    #[serde(skip)]
+    is_folder: bool,
     keys: i64,
     /// Bytes of the newest revisions, an estimate if there are more keys than samples.
     bytes: i64,
@@ -35,27 +42,48 @@ struct Prefix {
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn usage(store: &Store) -> Result<Usage, StoreError> {
-    let mut level = Level::below(Key::default());
-    let mut page = children(store, &level).await?;
-    for _ in 0..LEVELS_MAX {
-        let [only] = &page.children[..] else { break };
-        if !only.is_folder {
+pub(crate) async fn usage(store: &Store, Asked { separator }: Asked) -> Result<Usage, StoreError> {
+    let (mut found, is_cut) = list(store, &Key::default(), &separator).await?;
+    let mut prefixes: Vec<Prefix> = Vec::new();
+    for splits in 0.. {
+        for child in found {
+            prefixes.push(measure(store, child).await?);
+        }
+        prefixes.sort_by_key(|prefix| std::cmp::Reverse(prefix.bytes));
+        let [largest, others @ ..] = &prefixes[..] else { break };
+        let rest: i64 = others.iter().map(|prefix| prefix.bytes).sum();
+        if splits == SPLITS_MAX || !largest.is_folder || largest.bytes / 4 < rest {
             break;
         }
-        level = Level::below(only.key.clone());
-        page = children(store, &level).await?;
+        let (parts, is_cut) = list(store, &largest.key, &separator).await?;
+        if is_cut || !parts.iter().any(|part| part.is_folder) {
+            break;
+        }
+        prefixes.remove(0);
+        found = parts;
     }
-    let is_cut = page.next.is_some() || page.children.len() > PREFIXES_MAX;
-    let mut prefixes = Vec::new();
-    for child in page.children.into_iter().take(PREFIXES_MAX) {
-        prefixes.push(measure(store, child.key, child.is_folder).await?);
-    }
-    prefixes.sort_by_key(|prefix| std::cmp::Reverse(prefix.bytes));
     Ok(Usage { prefixes, is_cut })
 }
 
-async fn measure(store: &Store, key: Key, is_folder: bool) -> Result<Prefix, StoreError> {
+/// The first children of a prefix, and whether it has more.
+async fn list(
+    store: &Store,
+    prefix: &Key,
+    separator: &Key,
+) -> Result<(Vec<Child>, bool), StoreError> {
+    let mut page = children(store, &Level::below(prefix.clone(), separator.clone(), None)).await?;
+    let prefix = page.opened.last().unwrap_or(prefix).clone();
+    let mut found = page.children;
+    while page.next.is_some() && found.len() <= PREFIXES_MAX {
+        page = children(store, &Level::below(prefix.clone(), separator.clone(), page.next)).await?;
+        found.append(&mut page.children);
+    }
+    let is_cut = found.len() > PREFIXES_MAX;
+    found.truncate(PREFIXES_MAX);
+    Ok((found, is_cut))
+}
+
+async fn measure(store: &Store, Child { key, is_folder }: Child) -> Result<Prefix, StoreError> {
     let range_end = if is_folder { prefix_end(&key.0) } else { Default::default() };
     let request = pb::RangeRequest {
         key: prefix_start(&key.0),
@@ -70,5 +98,5 @@ async fn measure(store: &Store, key: Key, is_folder: bool) -> Result<Prefix, Sto
     let sampled = i64::try_from(answer.kvs.iter().map(size).sum::<usize>()).unwrap_or(i64::MAX);
     let samples = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX).max(1);
     let bytes = sampled.saturating_mul(answer.count) / samples;
-    Ok(Prefix { key, keys: answer.count, bytes, is_estimate: answer.count > samples })
+    Ok(Prefix { key, is_folder, keys: answer.count, bytes, is_estimate: answer.count > samples })
 }

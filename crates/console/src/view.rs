@@ -11,6 +11,10 @@ use crate::tree::{Tree, WRITTEN_MAX};
 const HEX_BYTES_MAX: usize = 64 << 10;
 /// Characters that the page gets without asking for the whole value.
 const TEXT_BYTES_MAX: usize = 256 << 10;
+/// Commas and brackets of a JSON value. With more of them it is shown as text: each item needs about 100 bytes of memory.
+const JSON_ITEMS_MAX: usize = 110_000;
+/// How custom resources of Kubernetes begin, which are stored as JSON.
+const RESOURCE: &[u8] = br#"{"apiVersion":"#;
 /// The apiserver writes this before values that it has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
@@ -28,9 +32,9 @@ pub(crate) enum Format {
 #[serde(default)]
 pub(crate) struct Extent {
     /// All of it, however long it is.
-    whole: bool,
+    pub(crate) whole: bool,
     /// Also the fields of a Kubernetes object that say who owns which field. kubectl leaves them out too.
-    managed: bool,
+    pub(crate) managed: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -78,7 +82,9 @@ impl<'a> Content<'a> {
         let is_special = |char: char| char.is_control() && !matches!(char, '\n' | '\r' | '\t');
         let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(is_special));
         let Some(text) = text else { return Self::Bytes("binary") };
-        let structured = text.trim_start().starts_with(['{', '[']);
+        let structured = text.trim_start().starts_with(['{', '['])
+            && text.bytes().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count()
+                <= JSON_ITEMS_MAX;
         match structured.then(|| Tree::from_json(text)).flatten() {
             Some(tree) => Self::Tree { tree, words: "JSON", is_text: true },
             None => Self::Text,
@@ -90,6 +96,9 @@ impl<'a> Content<'a> {
 pub(crate) fn view(value: &[u8], format: Option<Format>, extent: Extent) -> View {
     let mut content = Content::of(value);
     let (words, formats) = match &content {
+        Content::Tree { is_text: true, .. } if value.starts_with(RESOURCE) => {
+            ("Kubernetes object", vec![Format::Yaml, Format::Json, Format::Text, Format::Hex])
+        }
         Content::Tree { words, is_text: true, .. } => {
             (*words, vec![Format::Json, Format::Yaml, Format::Text, Format::Hex])
         }
@@ -192,6 +201,13 @@ mod tests {
             let shown = view(value.as_bytes(), Some(format), whole);
             assert!(shown.is_cut && shown.text.len() == WRITTEN_MAX);
         }
+    }
+
+    #[test]
+    fn a_custom_resource_is_yaml_and_json_with_very_many_items_is_text() {
+        let resource = br#"{"apiVersion":"v1","kind":"Widget"}"#;
+        assert_eq!(shown(resource, None).1, "apiVersion: v1\nkind: Widget\n");
+        assert_eq!(shown(format!("[{}1]", "1,".repeat(500_000)).as_bytes(), None).0, Format::Text);
     }
 
     #[test]

@@ -123,7 +123,7 @@ const ROOMS: [Room; 31] = [
     },
     Room {
         name: "etched-console",
-        may_use: &["etched-proto", "etched-tls", "etched-client"],
+        may_use: &["etched-proto", "etched-tls", "etched-client", "etched-backup"],
         must_not_reach: &[],
     },
     Room {

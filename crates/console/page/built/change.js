@@ -1,6 +1,6 @@
 import { ask } from "./api.js";
-import { button, element, notify, problem } from "./element.js";
-import { differenceOf } from "./key.js";
+import { differenceOf } from "./difference.js";
+import { button, element, notify, path, problem } from "./element.js";
 import { number, parse, show, toBase64 } from "./text.js";
 async function confirm(key, seen, to, title, changed) {
     const dialog = element("dialog", {
@@ -8,11 +8,13 @@ async function confirm(key, seen, to, title, changed) {
         "aria-labelledby": "change-title",
         onclose: () => dialog.remove(),
     });
+    const change = { key: toBase64(key), seen, to };
+    const preview = element("p", { class: "quiet" }, "Loading…");
     const message = element("div", {});
     const write = async () => {
         go.disabled = true;
         try {
-            const answer = await ask("/api/change", { key: toBase64(key), seen, to });
+            const answer = await ask("/api/change", change);
             dialog.close();
             notify(`Written as revision ${number(answer.revision)}`);
             changed();
@@ -23,25 +25,27 @@ async function confirm(key, seen, to, title, changed) {
     };
     const go = button(to === "deleted" ? "Delete" : "Write", () => void write(), {
         class: to === "deleted" ? "risky" : "main",
+        disabled: true,
     });
     const cancel = button("Cancel", () => dialog.close(), { autofocus: true });
-    const shown = await preview(key, to).catch((error) => {
-        go.disabled = true;
-        return problem(error);
-    });
-    dialog.append(element("h2", { id: "change-title" }, title), element("p", {}, element("code", {}, element("bdi", {}, show(key)))), shown, message, element("div", { class: "bar end" }, cancel, go));
+    dialog.append(element("h2", { id: "change-title" }, title), element("p", {}, element("code", {}, ...path(show(key)))), preview, message, element("div", { class: "bar end" }, cancel, go));
     document.body.append(dialog);
     dialog.showModal();
+    try {
+        preview.replaceWith(differenceOf(await ask("/api/preview", change)));
+        go.disabled = false;
+    }
+    catch (error) {
+        preview.replaceWith(problem(error));
+    }
 }
-async function preview(key, to) {
-    const wanted = to === "deleted" ? { text: "" } : "text" in to ? { text: to.text } : { to: to.revision };
-    return differenceOf(await ask("/api/difference", { key: toBase64(key), from: 0, ...wanted }));
+export async function remove(key, seen, changed) {
+    await confirm(key, seen, "deleted", "Delete this key?", changed);
 }
-export async function remove(key, shown, changed) {
-    await confirm(key, shown.mod_revision, "deleted", "Delete this key?", changed);
-}
-export async function restore(key, revision, now, changed) {
-    await confirm(key, now?.mod_revision ?? 0, { revision }, `Return to revision ${number(revision)}?`, changed);
+export async function restore(key, revision, readableAt, changed) {
+    const now = await ask("/api/value", { key: toBase64(key) });
+    const title = `Return to revision ${number(revision)}?`;
+    await confirm(key, now?.mod_revision ?? 0, { revision: readableAt }, title, changed);
 }
 function lineEnds(text) {
     if (!text.includes("\r"))
@@ -78,13 +82,11 @@ export async function edit(key, changed) {
         const title = key === null ? "Create this key?" : "Write this value?";
         const done = () => {
             dialog.close();
-            if (key === null)
-                location.hash = `#/keys/${encodeURIComponent(toBase64(target))}`;
-            changed();
+            changed(target);
         };
         void confirm(target, seen, { text: written }, title, done);
     };
-    dialog.append(element("h2", {}, key === null ? "New key" : show(key)), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, element("div", { class: "bar end" }, button("Cancel", () => dialog.close()), button("Review…", review, { class: "main" })));
+    dialog.append(element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, element("div", { class: "bar end" }, button("Cancel", () => dialog.close()), button("Review…", review, { class: "main" })));
     document.body.append(dialog);
     dialog.showModal();
 }

@@ -1,15 +1,18 @@
 import { ask } from "./api.js";
-import { element, problem, table } from "./element.js";
+import { element, problem, share, table } from "./element.js";
 import { Latency } from "./latency.js";
 import { range } from "./rights.js";
-import { duration, fromBase64, number, show, size } from "./text.js";
+import { duration, fromBase64, number, query, show, size, toBase64 } from "./text.js";
 const REFRESH_MILLIS = 5000;
 let latency;
 export class Cluster {
+    separator;
     element;
     parts = new Map();
     timer = 0;
-    constructor() {
+    isStopped = false;
+    constructor(separator) {
+        this.separator = separator;
         latency ??= new Latency();
         const sections = SECTIONS.map(([name]) => {
             const body = element("div", {}, element("p", { class: "quiet" }, "Loading…"));
@@ -19,23 +22,24 @@ export class Cluster {
         const text = "The time to sync the log, which each write waits for: 99 of 100 syncs were faster.";
         const title = element("h2", {}, "Write latency");
         sections.splice(1, 0, element("section", {}, title, element("p", { class: "quiet" }, text), latency.element));
-        this.element = element("div", { class: "cluster" }, ...sections);
+        this.element = element("div", { class: "cluster" }, element("h1", { class: "unseen" }, "Cluster"), ...sections);
     }
     async start() {
-        this.timer = window.setInterval(() => void this.part("Members", members), REFRESH_MILLIS);
         await Promise.all(SECTIONS.map(([name, load]) => this.part(name, load)));
     }
     stop() {
-        clearInterval(this.timer);
+        this.isStopped = true;
+        clearTimeout(this.timer);
     }
     async part(name, load) {
         const body = this.parts.get(name);
-        try {
-            body?.replaceChildren(...(await load()));
-        }
-        catch (error) {
-            body?.replaceChildren(problem(error));
-        }
+        const parts = await load(this.separator).catch((error) => [problem(error)]);
+        const hadFocus = body?.contains(document.activeElement);
+        body?.replaceChildren(...parts);
+        if (hadFocus)
+            body?.querySelector(".wide")?.focus({ preventScroll: true });
+        if (load === members && !this.isStopped)
+            this.timer = window.setTimeout(() => void this.part(name, load), REFRESH_MILLIS);
     }
 }
 async function members() {
@@ -99,19 +103,18 @@ async function users() {
         table(["Role", "Rights"], roles.map(({ name, permissions }) => [name, name === "root" ? "everything" : rights(permissions)]), "Roles"),
     ];
 }
-async function usage() {
-    const { prefixes, is_cut } = await ask("/api/usage", {});
+async function usage(separator) {
+    const { prefixes, is_cut } = await ask("/api/usage", { separator: toBase64(separator) });
     if (prefixes.length === 0)
         return [element("p", { class: "quiet" }, "There are no keys.")];
     const most = Math.max(1, prefixes[0]?.bytes ?? 1);
     const rows = prefixes.map(({ key, keys, bytes, is_estimate }) => [
-        element("a", { href: `#/keys?prefix=${encodeURIComponent(key)}` }, element("bdi", {}, show(fromBase64(key)))),
+        element("a", { href: `#/keys?${query(fromBase64(key), separator)}` }, element("bdi", {}, show(fromBase64(key)))),
         number(keys),
-        element("meter", { min: 0, max: most, value: bytes, "aria-hidden": "true" }),
-        `${is_estimate ? "about " : ""}${size(bytes)}`,
+        share(bytes, most, `${is_estimate ? "about " : ""}${size(bytes)}`),
     ]);
     const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " There are more prefixes." : ""}`;
-    return [table(["Prefix", "Keys", "", "Size"], rows, "Usage"), element("p", { class: "quiet" }, text)];
+    return [table(["Prefix", "Keys", "Size"], rows, "Usage"), element("p", { class: "quiet" }, text)];
 }
 const SECTIONS = [
     ["Members", members],

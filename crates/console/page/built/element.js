@@ -11,6 +11,11 @@ export function element(name, properties = {}, ...children) {
     made.append(...children.filter((child) => child instanceof Node || (typeof child === "string" && child !== "")));
     return made;
 }
+const PARTS_MAX = 200;
+export function path(name) {
+    const parts = name.split(/(\/)/);
+    return parts.length > PARTS_MAX ? [element("bdi", {}, name)] : parts.map((part) => element("bdi", {}, part));
+}
 export function button(text, onclick, properties = {}) {
     return element("button", { type: "button", onclick, ...properties }, text);
 }
@@ -21,7 +26,10 @@ export function choice(label, values, chosen, choose) {
 }
 export function table(heads, rows, label) {
     const body = rows.map((row) => element("tr", {}, ...row.map((cell) => element("td", {}, cell))));
-    return element("div", { class: "wide" }, element("table", { "aria-label": label }, element("thead", {}, element("tr", {}, ...heads.map((head) => element("th", { scope: "col" }, head)))), element("tbody", {}, ...body)));
+    return element("div", { class: "wide", tabindex: 0, role: "group", "aria-label": label }, element("table", { "aria-label": label }, element("thead", {}, element("tr", {}, ...heads.map((head) => element("th", { scope: "col" }, head)))), element("tbody", {}, ...body)));
+}
+export function share(value, max, figure) {
+    return element("span", { class: "share" }, element("meter", { min: 0, max, value, "aria-hidden": "true" }), figure);
 }
 const NOTICE_MILLIS = 5000;
 let hiding = 0;

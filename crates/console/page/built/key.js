@@ -1,70 +1,55 @@
-import { ask, COMPACTED, Refused } from "./api.js";
-import { edit, remove, restore } from "./change.js";
-import { button, choice, copy, element, problem } from "./element.js";
+import { ask } from "./api.js";
+import { edit, remove } from "./change.js";
+import { button, choice, copy, element, path, problem } from "./element.js";
+import { History } from "./history.js";
 import { number, show, size, time, toBase64 } from "./text.js";
 const FORMATS = { text: "Text", json: "JSON", yaml: "YAML", hex: "Hex" };
-export function differenceOf({ lines, is_cut }) {
-    const names = { "+": "added", "-": "removed", "@": "left-out", " ": "same" };
-    const drawn = lines.map(({ mark, text }) => {
-        const shown = mark === "@" ? `${text} equal lines` : `${mark} ${text}`;
-        return element("span", { class: names[mark] ?? "" }, `${shown}\n`);
-    });
-    if (is_cut)
-        drawn.push(element("span", { class: "left-out" }, "the rest is not shown\n"));
-    if (drawn.length === 0)
-        return element("p", { class: "quiet" }, "No difference in the text.");
-    return element("pre", { class: "difference", tabindex: 0, "aria-label": "Difference" }, ...drawn);
-}
 export class KeyPane {
-    about;
-    key;
-    revision;
+    subject;
     tab;
-    changed;
     element = element("article", { class: "key" });
     body = element("div", { class: "body" });
     shown = null;
     format = null;
     extent = { whole: false, managed: false };
-    constructor(about, key, revision, tab, changed) {
-        this.about = about;
-        this.key = key;
-        this.revision = revision;
+    history;
+    constructor(subject, tab) {
+        this.subject = subject;
         this.tab = tab;
-        this.changed = changed;
     }
     async start() {
+        this.element.replaceChildren(this.heading(), element("p", { class: "quiet" }, "Loading…"));
         try {
-            await this.load();
+            this.shown = await this.load(this.extent);
         }
         catch (error) {
-            const compacted = error instanceof Refused && error.status === COMPACTED;
-            this.element.replaceChildren(this.heading(), problem(compacted ? "This revision was removed by a compaction." : error));
+            this.element.replaceChildren(this.heading(), problem(error));
             return;
         }
         if (!this.shown)
             this.tab = "history";
-        await this.draw();
+        this.draw();
     }
-    async load() {
-        const body = { key: toBase64(this.key), revision: this.revision, format: this.format, extent: this.extent };
-        this.shown = await ask("/api/value", body);
+    load(extent) {
+        const { key, revision, signal } = this.subject;
+        return ask("/api/value", { key: toBase64(key), revision, format: this.format, extent }, signal);
     }
     heading() {
-        const name = show(this.key);
-        return element("div", { class: "heading" }, element("h1", {}, element("bdi", {}, name)), button("Copy key", () => void copy(name)));
+        const name = show(this.subject.key);
+        return element("div", { class: "heading" }, element("h1", {}, ...path(name)), button("Copy key", () => void copy(name)));
     }
-    async draw() {
-        const { shown, revision } = this;
+    draw() {
+        const { shown } = this;
+        const { revision } = this.subject;
         const as_of = revision ? `as of revision ${number(revision)}` : "now";
         const facts = shown
             ? [
-                shown.change && `last change by ${shown.change.manager}, ${time(shown.change.time)}`,
-                `${size(shown.bytes)} of ${shown.view.content}`,
+                shown.change && `last recorded change by ${shown.change.manager}, ${time(shown.change.time)}`,
+                shown.bytes === 0 ? "empty" : `${shown.view.content}, ${size(shown.bytes)}`,
                 `revision ${number(shown.mod_revision)}`,
                 shown.version === 1
                     ? "never changed"
-                    : `changed ${number(shown.version - 1)} times since revision ${number(shown.create_revision)}`,
+                    : `changed ${shown.version === 2 ? "once" : `${number(shown.version - 1)} times`} since revision ${number(shown.create_revision)}`,
                 shown.lease && `lease ${shown.lease}`,
             ]
             : [`This key does not exist ${as_of}.`];
@@ -74,32 +59,48 @@ export class KeyPane {
         ];
         const choose = (tab) => {
             this.tab = tab;
-            void this.drawBody();
+            this.drawBody();
         };
         this.element.replaceChildren(this.heading(), element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, String(fact)))), element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.changes()), this.body);
-        await this.drawBody();
+        this.drawBody();
     }
     changes() {
-        const { shown, key } = this;
-        if (!this.about.may_write || !shown || this.revision !== 0)
+        const { shown } = this;
+        const { about, key, revision, changed } = this.subject;
+        if (!about.may_write || !shown || revision !== 0)
             return [];
-        const buttons = [button("Delete…", () => void remove(key, shown, this.changed), { class: "risky" })];
+        const buttons = [button("Delete…", () => void remove(key, shown.mod_revision, changed), { class: "risky" })];
         if (shown.view.formats.includes("text"))
-            buttons.unshift(button("Edit…", () => void edit(key, this.changed)));
+            buttons.unshift(button("Edit…", () => void edit(key, changed)));
         return buttons;
     }
-    async drawBody() {
-        try {
-            this.body.replaceChildren(...(this.tab === "value" && this.shown ? this.value(this.shown) : [await this.history()]));
+    drawBody() {
+        if (this.tab === "value" && this.shown) {
+            this.body.replaceChildren(...this.value(this.shown));
+            return;
         }
-        catch (error) {
-            this.body.replaceChildren(problem(error));
+        if (!this.history) {
+            this.history = new History(this.subject);
+            void this.history.start();
         }
+        this.body.replaceChildren(this.history.element);
     }
     async again(control) {
-        await this.load();
-        await this.drawBody();
+        const before = this.shown?.mod_revision;
+        this.shown = await this.load(this.extent);
+        if (this.shown?.mod_revision === before)
+            this.drawBody();
+        else {
+            this.history = undefined;
+            this.draw();
+        }
         this.body.querySelector(control)?.focus();
+    }
+    async copyValue(view) {
+        const whole = view.is_cut ? (await this.load({ ...this.extent, whole: true }))?.view : view;
+        if (!whole || whole.is_cut)
+            throw new Error("The whole value cannot be read. Nothing was copied.");
+        await copy(whole.text);
     }
     value({ view }) {
         const formats = view.formats.map((format) => [format, FORMATS[format]]);
@@ -117,66 +118,8 @@ export class KeyPane {
             onchange: () => extend({ managed: managed.checked }, "[type=checkbox]"),
         });
         return [
-            element("div", { class: "bar" }, formats.length > 1 && choice("Format", formats, view.format, choose), view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"), button("Copy value", () => void copy(view.text))),
-            element("pre", { class: "value", tabindex: 0, "aria-label": "Value" }, view.text || "(empty)"),
-            ...(view.is_cut ? [button("Show all of it", () => extend({ whole: true }, "pre"))] : []),
+            element("div", { class: "bar" }, formats.length > 1 && choice("Format", formats, view.format, choose), view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"), view.is_cut && element("span", { class: "quiet" }, "This is only the beginning."), view.is_cut && !this.extent.whole && button("Show all of it", () => extend({ whole: true }, "pre")), button("Copy value", () => void this.copyValue(view))),
+            element("pre", { class: `value ${view.format}`, tabindex: 0, role: "group", "aria-label": "Value" }, view.text || "(empty)"),
         ];
-    }
-    async history() {
-        const list = element("ol", { class: "history" });
-        const end = element("div", {});
-        const more = async (revision) => {
-            const page = await ask("/api/history", { key: toBase64(this.key), revision });
-            for (const item of page.revisions)
-                list.append(this.change(item));
-            const { next } = page;
-            if (next !== null)
-                end.replaceChildren(button("Older revisions", () => void more(next)));
-            else if (page.is_compacted)
-                end.replaceChildren(element("p", { class: "quiet" }, "Older revisions were removed by a compaction."));
-            else if (list.childElementCount === 0)
-                end.replaceChildren(element("p", { class: "quiet" }, "There is no trace of this key in the history."));
-            else
-                end.replaceChildren();
-        };
-        await more(this.revision);
-        list.querySelector("details")?.setAttribute("open", "");
-        return element("section", { "aria-label": "History" }, list, end);
-    }
-    change(item) {
-        const content = element("div", {});
-        const what = item.is_deletion ? "deleted" : item.version === 1 ? "created" : `version ${number(item.version)}`;
-        const details = element("details", {
-            ontoggle: () => {
-                if (details.open && content.childElementCount === 0)
-                    void this.compare(item, content);
-            },
-        }, element("summary", {}, element("span", { class: "quiet" }, `revision ${number(item.revision)}`), element("span", {}, what), element("span", { class: "who" }, item.change && element("strong", {}, item.change.manager), item.change && ` ${time(item.change.time)}`), element("span", { class: "quiet" }, item.is_deletion ? "" : size(item.bytes))), content);
-        return element("li", {}, details);
-    }
-    async compare(item, content) {
-        const key = toBase64(this.key);
-        const extent = this.extent;
-        const before = item.revision - 1;
-        const address = `#/keys/${encodeURIComponent(key)}?revision=`;
-        const actions = element("div", { class: "bar" });
-        if (!item.is_deletion) {
-            actions.append(element("a", { class: "button", href: address + item.readable_at }, "Show this version"));
-            if (item.revision !== this.shown?.mod_revision || this.revision !== 0) {
-                const seen = () => ask("/api/value", { key, revision: 0 });
-                actions.append(this.about.may_write
-                    ? button("Restore this version…", async () => void restore(this.key, item.readable_at, await seen(), this.changed))
-                    : element("span", { class: "quiet" }, "To restore it from here, start the console with --write."));
-            }
-        }
-        try {
-            const difference = await ask("/api/difference", { key, from: before, to: item.revision, extent });
-            content.replaceChildren(differenceOf(difference), actions);
-        }
-        catch (error) {
-            const compacted = error instanceof Refused && error.status === COMPACTED;
-            const text = "The version before this one was removed by a compaction.";
-            content.replaceChildren(compacted ? element("p", { class: "quiet" }, text) : problem(error), actions);
-        }
     }
 }

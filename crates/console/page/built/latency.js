@@ -1,21 +1,24 @@
 import { ask } from "./api.js";
 import { element } from "./element.js";
 import { duration } from "./text.js";
+const FIRST_MILLIS = 1000;
 const INTERVAL_MILLIS = 5000;
 const SHORTEST_MILLIS = 60 * 1000;
 const SHOWN_MILLIS = 10 * 60 * 1000;
-const WIDTH = 720;
+const WIDTH_MAX = 720;
 const HEIGHT = 150;
 const BOTTOM = 20;
 const LEFT = 52;
-const RIGHT = WIDTH - 3;
 export class Latency {
     element = element("div", {}, element("p", { class: "quiet" }, "Measuring…"));
     before = new Map();
     points = new Map();
     constructor() {
-        void this.measure();
-        setInterval(() => void this.measure(), INTERVAL_MILLIS);
+        void this.repeat();
+    }
+    async repeat() {
+        await this.measure();
+        setTimeout(() => void this.repeat(), this.points.size === 0 && this.before.size > 0 ? FIRST_MILLIS : INTERVAL_MILLIS);
     }
     async measure() {
         let all;
@@ -51,11 +54,12 @@ export class Latency {
         const most = Math.max(1, ...[...this.points.values()].flat().map((point) => point.millis ?? 0));
         const first = Math.min(...[...this.points.values()].map((points) => points[0]?.at ?? now));
         const span = Math.max(now - first, SHORTEST_MILLIS);
-        const x = (at) => LEFT + (RIGHT - LEFT) * (1 - (now - at) / span);
+        const width = Math.min(this.element.clientWidth || WIDTH_MAX, WIDTH_MAX);
+        const x = (at) => LEFT + (width - 3 - LEFT) * (1 - (now - at) / span);
         const y = (millis) => (HEIGHT - BOTTOM) * (1 - millis / (most * 1.1));
-        const plot = shape("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });
+        const plot = shape("svg", { viewBox: `0 0 ${width} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });
         for (const millis of [0, most / 2, most]) {
-            plot.append(shape("line", { x1: LEFT, x2: WIDTH, y1: y(millis), y2: y(millis), class: "grid" }));
+            plot.append(shape("line", { x1: LEFT, x2: width, y1: y(millis), y2: y(millis), class: "grid" }));
             plot.append(shape("text", { x: 0, y: y(millis) + 4 }, `${shown(millis)} ms`));
         }
         for (const back of [span, span / 2]) {

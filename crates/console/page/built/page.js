@@ -5,7 +5,7 @@ import { button, element, notify, problem } from "./element.js";
 import { KeyPane } from "./key.js";
 import { Live } from "./live.js";
 import { refusal } from "./rights.js";
-import { fromBase64, parse, show, toBase64 } from "./text.js";
+import { fromBase64, number, parse, show, toBase64 } from "./text.js";
 import { Tree } from "./tree.js";
 function route() {
     const [path = "", query = ""] = location.hash.slice(2).split("?");
@@ -15,6 +15,10 @@ function route() {
         key: key ? fromBase64(decodeURIComponent(key)) : undefined,
         query: new URLSearchParams(query),
     };
+}
+function separatorOf({ query }) {
+    const separator = query.get("separator");
+    return separator === null ? {} : { separator };
 }
 function address(key, query) {
     const kept = new URLSearchParams(query);
@@ -29,6 +33,8 @@ class Keys {
     detail = element("div", { class: "detail" });
     source = "";
     shown;
+    treeRequests = new AbortController();
+    keyRequests = new AbortController();
     constructor(about) {
         this.about = about;
     }
@@ -36,43 +42,68 @@ class Keys {
         const { key, query } = route;
         this.shown = route;
         const prefix = fromBase64(query.get("prefix") ?? "");
-        const separator = query.get("separator") ?? "/";
+        const { separator = "/" } = separatorOf(route);
         const revision = Number(query.get("revision") ?? 0);
         const source = JSON.stringify([prefix, separator, revision]);
         this.element.classList.toggle("with-key", key !== undefined);
         let loading;
         if (source !== this.source) {
             this.source = source;
-            const tree = new Tree({ prefix, separator: parse(separator), revision }, (chosen) => {
-                location.hash = address(chosen, query);
-            });
+            this.treeRequests.abort();
+            this.treeRequests = new AbortController();
+            const { signal } = this.treeRequests;
+            const tree = new Tree({ prefix, separator: parse(separator), revision, signal }, (chosen) => this.go(address(chosen, query)));
             this.tree = tree;
+            const hadFocus = document.activeElement?.closest(".tools");
             this.element.replaceChildren(this.tools(prefix, separator, revision), tree.element, this.detail);
+            if (hadFocus)
+                this.element.querySelector("input")?.focus();
             loading = tree.start().catch(async (error) => tree.element.replaceWith(await refusal(error)));
         }
         void Promise.resolve(loading).then(() => this.tree?.mark(key));
-        const back = address(undefined, query);
+        this.keyRequests.abort();
         if (key === undefined)
-            this.detail.replaceChildren(help());
+            this.detail.replaceChildren(help(prefix, address(prefix, query)));
         else
-            await this.open(key, revision, query.get("tab") === "history" ? "history" : "value", back);
+            await this.open(key, route, query.get("tab") === "history" ? "history" : "value");
+        if (!loading)
+            return;
         await loading;
         if (this.shown !== route || key !== undefined || prefix === "")
             return;
-        if (this.tree?.hasOnly(prefix))
-            await this.open(prefix, revision, "value");
-        if (this.tree?.isEmpty)
-            await this.open(prefix, revision, "history");
+        if (this.tree?.beginsWithKey || this.tree?.isEmpty)
+            await this.open(prefix, route, "value");
     }
-    async open(key, revision, tab, back = "#/keys") {
-        const pane = new KeyPane(this.about, key, revision, tab, () => this.again());
+    async open(key, { query }, tab) {
+        const at = (revision) => {
+            const other = new URLSearchParams(query);
+            if (revision > 0)
+                other.set("revision", String(revision));
+            else
+                other.delete("revision");
+            return address(key, other);
+        };
+        this.keyRequests = new AbortController();
+        const { about, keyRequests } = this;
+        const revision = Number(query.get("revision") ?? 0);
+        const subject = { about, key, revision, address: at, changed: () => this.again(at(0)), signal: keyRequests.signal };
+        const pane = new KeyPane(subject, tab);
+        const back = button("‹ Keys", () => this.go(address(undefined, query)), { class: "back" });
         this.element.classList.add("with-key");
-        this.detail.replaceChildren(element("a", { class: "back", href: back }, "‹ Keys"), pane.element);
+        this.detail.replaceChildren(back, pane.element);
+        if (back.checkVisibility())
+            back.focus();
         await pane.start();
     }
-    again() {
+    go(hash) {
+        if (location.hash === hash)
+            void this.show(route());
+        else
+            location.hash = hash;
+    }
+    again(hash) {
         this.source = "";
-        void this.show(route());
+        this.go(hash);
     }
     tools(prefix, separator, revision) {
         const field = element("input", {
@@ -108,22 +139,27 @@ class Keys {
                 query.set("separator", between.value);
             if (Number(at.value) > 0)
                 query.set("revision", at.value);
-            location.hash = address(undefined, query);
+            this.again(address(undefined, query));
         };
         const back = () => {
             at.value = "";
             submit();
         };
-        return element("form", { class: "tools", role: "search", onsubmit: submit }, field, element("label", {}, "Separator ", between), element("label", {}, "Revision ", at), element("button", { class: "main" }, "Show"), this.about.may_write && revision === 0 && button("New key…", () => void edit(null, () => this.again())), revision > 0 &&
-            element("p", { class: "past" }, `These are the keys as of revision ${revision}. `, button("Back to now", back)));
+        return element("form", { class: "tools", role: "search", onsubmit: submit }, field, element("label", {}, "Separator ", between), element("label", {}, "Revision ", at), element("button", { class: "main" }, "Show"), this.about.may_write &&
+            revision === 0 &&
+            button("New key…", () => void edit(null, (key) => this.again(address(key, new URLSearchParams(separatorOf(route())))))), revision > 0 &&
+            element("p", { class: "past" }, `These are the keys as of revision ${number(revision)}. `, button("Back to now", back)));
     }
 }
-function help() {
-    return element("div", { class: "help" }, element("h1", {}, "Choose a key"), element("p", {}, "You see its value here, and under History who changed it and how it was before."), element("p", {}, "To find a deleted key, enter its whole name above, or an earlier revision."));
+function help(prefix, named) {
+    return element("div", { class: "help" }, element("h1", {}, "Choose a key"), element("p", {}, "You see its value here, and under History who changed it and how it was before."), element("p", {}, "To find a deleted key, enter its whole name above, or an earlier revision."), prefix !== "" &&
+        element("p", {}, element("a", { href: named }, "History of the key ", element("bdi", {}, show(prefix)))));
 }
 async function main() {
     addEventListener("hashchange", () => hasSecret() && location.reload());
     addEventListener("unhandledrejection", (event) => {
+        if (event.reason?.name === "AbortError")
+            return event.preventDefault();
         notify(event.reason instanceof Error ? event.reason.message : String(event.reason));
         if (event.reason instanceof Refused)
             event.preventDefault();
@@ -139,16 +175,18 @@ async function main() {
     }
     const user = about.user === null ? "" : `${about.user} at `;
     const place = document.getElementById("about");
-    place?.append(`${user}${about.endpoints.join(", ")}`, element("span", { class: "mode" }, about.may_write ? "may write" : "read only"));
+    place?.append(element("span", { class: "endpoints" }, `${user}${about.endpoints.join(", ")}`), element("span", { class: "mode" }, about.may_write ? "may write" : "read only"));
     let keys;
     let running;
     const draw = async () => {
         const now = route();
         running?.stop();
         running = undefined;
+        const kept = new URLSearchParams(separatorOf(now));
         for (const link of document.querySelectorAll("nav a")) {
-            const isHere = link.getAttribute("href") === `#/${now.view}`;
-            if (isHere)
+            const [path] = (link.getAttribute("href") ?? "").split("?");
+            link.setAttribute("href", `${path}${kept.size > 0 ? `?${kept}` : ""}`);
+            if (path === `#/${now.view}`)
                 link.setAttribute("aria-current", "page");
             else
                 link.removeAttribute("aria-current");
@@ -160,7 +198,8 @@ async function main() {
             await keys.show(now);
             return;
         }
-        const shown = now.view === "live" ? new Live(fromBase64(now.query.get("prefix") ?? "")) : new Cluster();
+        const separator = parse(kept.get("separator") ?? "/");
+        const shown = now.view === "live" ? new Live(fromBase64(now.query.get("prefix") ?? ""), separator) : new Cluster(separator);
         running = shown;
         view.replaceChildren(shown.element);
         await shown.start();

@@ -1,5 +1,6 @@
 const CHARACTER = /[\x20-\x7e]|[\xc2-\xdf][\x80-\xbf]|\xe0[\xa0-\xbf][\x80-\xbf]|[\xe1-\xec\xee\xef][\x80-\xbf]{2}|\xed[\x80-\x9f][\x80-\xbf]|\xf0[\x90-\xbf][\x80-\xbf]{2}|[\xf1-\xf3][\x80-\xbf]{3}|\xf4[\x80-\x8f][\x80-\xbf]{2}|[\0-\xff]/g;
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\ufffd]/u;
+const PLAIN = /^[ -[\]-~]*$/;
 const ESCAPE = /\\x([0-9a-f]{2})/gi;
 export const fromBase64 = (text) => atob(text);
 export const toBase64 = (key) => btoa(key);
@@ -7,6 +8,8 @@ function bytesOf(key) {
     return Uint8Array.from(key, (char) => char.charCodeAt(0));
 }
 export function show(key) {
+    if (PLAIN.test(key))
+        return key;
     const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
     return key.replace(CHARACTER, (character, place) => {
         const text = decoder.decode(bytesOf(character));
@@ -27,8 +30,7 @@ export function parse(text) {
     }
     return key + utf8(text.slice(end));
 }
-const NUMBER = new Intl.NumberFormat("en");
-export const number = (value) => NUMBER.format(value);
+export const number = (value) => String(value).replace(/\B(?=(\d{3})+$)/g, ",");
 export function size(bytes) {
     const units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let unit = 0;
@@ -48,6 +50,14 @@ export function duration(seconds) {
         return `${Math.round(seconds / 3600)} h`;
     return `${Math.round(seconds / 86400)} days`;
 }
-export function time(text) {
-    return new Date(text).toLocaleString("sv");
+export function time(given) {
+    return new Date(given).toLocaleString("sv");
+}
+export function query(prefix, separator) {
+    const query = new URLSearchParams();
+    if (prefix !== "")
+        query.set("prefix", toBase64(prefix));
+    if (separator !== "/")
+        query.set("separator", show(separator));
+    return query;
 }

@@ -14,6 +14,7 @@ export class Tree {
     element;
     rows = [];
     space;
+    lines = new Map();
     current = -1;
     isCounting = false;
     canCount = true;
@@ -29,7 +30,7 @@ export class Tree {
             role: "tree",
             tabindex: 0,
             "aria-label": "Keys",
-            onscroll: () => requestAnimationFrame(() => this.draw()),
+            onscroll: () => this.draw(),
             onkeydown: (event) => this.press(event),
             onclick: (event) => this.activate(this.placeOf(event)),
         }, this.space);
@@ -38,14 +39,10 @@ export class Tree {
     async start() {
         const top = waiting({ prefix: this.source.prefix, depth: 0, size: 0, next: null });
         this.rows.push(top);
+        this.draw();
         await this.load(top);
         if (top.kind === "failed")
             throw top.error;
-        let only = this.only;
-        while (only?.kind === "folder") {
-            await this.open(only);
-            only = this.only;
-        }
         if (this.rows.length === 0)
             this.rows.push({ ...top, kind: "empty", label: "No keys" });
         this.draw();
@@ -53,12 +50,8 @@ export class Tree {
     get isEmpty() {
         return this.rows[0]?.kind === "empty";
     }
-    get only() {
-        const last = this.rows.at(-1);
-        return last && this.rows.length === last.level.depth + 1 ? last : undefined;
-    }
-    hasOnly(key) {
-        return this.only?.kind === "key" && this.only.key === key;
+    get beginsWithKey() {
+        return this.rows[0]?.kind === "key" && this.rows[0].key === this.source.prefix;
     }
     async mark(key) {
         this.selected = key;
@@ -92,21 +85,27 @@ export class Tree {
         });
         return row.loading;
     }
-    async read(level) {
-        const { separator, revision } = this.source;
-        const { prefix } = level;
-        const body = { prefix: toBase64(prefix), separator: toBase64(separator), revision, from: level.next };
-        const page = await ask("/api/keys", body);
-        const folder = separator === "" ? -1 : prefix.lastIndexOf(separator);
-        const start = folder < 0 ? 0 : folder + separator.length;
-        const rows = page.children.map((child) => {
-            const key = fromBase64(child.key);
-            const label = show(key.slice(start)) || "(the prefix itself)";
-            level.size += 1;
-            return { kind: child.is_folder ? "folder" : "key", key, label, level, position: level.size, isOpen: false };
-        });
+    async read(top) {
+        const { separator, revision, signal } = this.source;
+        const body = { prefix: toBase64(top.prefix), separator: toBase64(separator), revision, from: top.next };
+        const page = await ask("/api/keys", body, signal);
+        const rows = [];
+        let level = top;
+        for (const prefix of page.opened.map(fromBase64)) {
+            rows.push({ ...this.child(level, "folder", prefix), isOpen: true });
+            level = { prefix, depth: level.depth + 1, size: 0, next: null };
+        }
+        for (const { key, is_folder } of page.children)
+            rows.push(this.child(level, is_folder ? "folder" : "key", fromBase64(key)));
         level.next = page.next;
         return page.next === null ? rows : [...rows, waiting(level)];
+    }
+    child(level, kind, key) {
+        const { separator } = this.source;
+        const folder = separator === "" ? -1 : level.prefix.lastIndexOf(separator);
+        const label = show(key.slice(folder < 0 ? 0 : folder + separator.length)) || "(the prefix itself)";
+        level.size += 1;
+        return { kind, key, label, level, position: level.size, isOpen: false };
     }
     replace(place, removed, rows) {
         this.rows.splice(place, removed, ...rows);
@@ -135,13 +134,44 @@ export class Tree {
         const first = Math.max(0, Math.floor(scrollTop / ROW_PIXELS) - ROWS_AROUND);
         const last = Math.min(this.rows.length, Math.ceil((scrollTop + clientHeight) / ROW_PIXELS) + ROWS_AROUND);
         this.space.style.height = `${this.rows.length * ROW_PIXELS}px`;
-        this.space.replaceChildren(...this.rows.slice(first, last).map((row, place) => this.line(row, first + place)));
+        this.drawLines(first, last);
         for (const row of this.rows.slice(first, last + ROWS_AHEAD))
             if (row.kind === "more")
                 void this.load(row);
-        if (this.current >= 0)
+        if (first <= this.current && this.current < last)
             this.element.setAttribute("aria-activedescendant", `row-${this.current}`);
+        else
+            this.element.removeAttribute("aria-activedescendant");
         void this.count(first, last);
+    }
+    drawLines(first, last) {
+        const before = this.lines;
+        this.lines = new Map();
+        for (const [offset, row] of this.rows.slice(first, last).entries()) {
+            const place = first + offset;
+            const { kind, isOpen, count, level } = row;
+            const state = [
+                place,
+                kind,
+                isOpen,
+                count,
+                level.next === null,
+                place === this.current,
+                row.key === this.selected,
+            ].join();
+            const old = before.get(row);
+            this.lines.set(row, old?.state === state ? old : { line: this.line(row, place), state });
+        }
+        for (const [row, old] of before)
+            if (this.lines.get(row) !== old)
+                old.line.remove();
+        let next = this.space.firstElementChild;
+        for (const { line } of this.lines.values()) {
+            if (line === next)
+                next = line.nextElementSibling;
+            else
+                this.space.insertBefore(line, next);
+        }
     }
     line(row, place) {
         const isFolder = row.kind === "folder";
@@ -169,7 +199,7 @@ export class Tree {
         const folders = open.slice(0, COUNTS);
         try {
             const prefixes = folders.map((row) => toBase64(row.key));
-            const counts = await ask("/api/counts", { prefixes, revision: this.source.revision });
+            const counts = await ask("/api/counts", { prefixes, revision: this.source.revision }, this.source.signal);
             folders.forEach((row, place) => {
                 row.count = counts[place] ?? 0;
             });

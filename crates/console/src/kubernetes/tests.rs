@@ -1,6 +1,9 @@
 //! The test `compat-tests/console` decodes an object of every kind. These objects are written by hand.
 
+use etched_fuzz::{Target, shape};
+
 use super::*;
+use crate::view::{Extent, Format, last_change, view};
 
 /// A field with bytes in it.
 fn part(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
@@ -57,6 +60,28 @@ fn damaged_and_deeply_nested_objects_are_no_objects() {
         schema.splice(..0, around);
     }
     assert_eq!(message(&schema, KINDS.schema, 0), None);
+}
+
+#[test]
+fn fuzzed_values_are_shown_in_each_format() {
+    let named = part(1, [part(1, "a"), part(8, [8, 1]), part(11, part(1, "b"))].concat());
+    let seeds = [
+        object("v1", "ConfigMap", &[&named[..], &part(2, part(2, "x\ny"))].concat()),
+        object("v1", "Pod", &[named, part(2, part(2, part(1, "web")))].concat()),
+        object("example/v9", "New", &part(1, part(1, [0, 1]))),
+        br#"{"apiVersion":"v1","metadata":{"managedFields":[{"manager":"a","time":"b"}]}}"#
+            .to_vec(),
+    ];
+    // The table of kinds is read once, and does not count as memory of an input.
+    assert!(decode(&seeds[0]).is_some());
+    let target = Target::new(env!("CARGO_MANIFEST_DIR"), "values").seeds(seeds);
+    target.memory(1 << 20, 1_000).run(|value| {
+        let formats = [Format::Text, Format::Json, Format::Yaml, Format::Hex];
+        let [text, json, yaml, _] =
+            formats.map(|format| view(value, Some(format), Extent::default()));
+        assert!(!text.is_exact || text.text.as_bytes() == value);
+        shape(&[json.text.lines().count(), yaml.formats.len(), last_change(value).iter().len()])
+    });
 }
 
 #[test]

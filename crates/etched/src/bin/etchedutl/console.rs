@@ -40,11 +40,16 @@ const PASSWORD: Flag = flag(
 );
 const PORT: Flag =
     flag("port", Kind::Number32, "port of the page on 127.0.0.1 (default any free port)");
+const BACKUP: Flag = flag(
+    "backup",
+    Kind::Text,
+    "place of a backup of the cluster, to show compacted revisions too: a folder, or s3://, gs:// or az://",
+);
 const WRITE: Flag = flag("write", Kind::Switch, "allow the page to change and delete keys");
 
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 9] =
-    [CA, CERT, ENDPOINTS, KEY, PASSWORD, PORT, SKIP_VERIFY, USER, WRITE];
+pub(crate) const FLAGS: [Flag; 10] =
+    [BACKUP, CA, CERT, ENDPOINTS, KEY, PASSWORD, PORT, SKIP_VERIFY, USER, WRITE];
 
 /// Serves the page until the process ends.
 ///
@@ -84,6 +89,7 @@ fn settings(given: &Given) -> Result<Settings, Failure> {
         },
         skip_verify: value(given, &SKIP_VERIFY) == "true",
         user: user(given)?,
+        backup: Some(given.text(&BACKUP)).filter(|place| !place.is_empty()).map(str::to_owned),
         may_write: given.is_on(WRITE.name),
         port,
     })

@@ -1,0 +1,20 @@
+import { element } from "./element.js";
+const CLASSES = { "+": "added", "-": "removed", "@": "left-out", " ": "same" };
+const INVISIBLE = /(?!\t|\u200c|\u200d)[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+function codeOf(character) {
+    return `<U+${character.codePointAt(0)?.toString(16).toUpperCase().padStart(4, "0")}>`;
+}
+export function differenceOf({ lines, is_cut, has_other_end }) {
+    const drawn = lines.map(({ mark, text }) => {
+        const shown = mark === "@" ? `${text} equal lines` : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
+        return element("span", { class: CLASSES[mark] }, `${shown}\n`);
+    });
+    const note = (text) => drawn.push(element("span", { class: "left-out" }, `${text}\n`));
+    if (has_other_end)
+        note("only one of the values ends with a line break");
+    if (is_cut)
+        note("there are more differences, which are not shown");
+    if (drawn.length === 0)
+        return element("p", { class: "quiet" }, "The value is empty, or it stays the same.");
+    return element("pre", { class: "difference", tabindex: 0, role: "group", "aria-label": "Difference" }, ...drawn);
+}

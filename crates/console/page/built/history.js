@@ -1,0 +1,135 @@
+import { ask, COMPACTED, Refused } from "./api.js";
+import { restore } from "./change.js";
+import { differenceOf } from "./difference.js";
+import { button, element, problem } from "./element.js";
+import { number, size, time, toBase64 } from "./text.js";
+const ENTRIES = 20;
+const quiet = (text) => element("p", { class: "quiet" }, text);
+export class History {
+    subject;
+    list = element("ol", { class: "history" });
+    end = element("div", { "aria-live": "polite" });
+    element = element("section", { "aria-label": "History", tabindex: -1 }, this.list, this.end);
+    named = [];
+    newest;
+    isSampled = false;
+    isThorough = false;
+    constructor(subject) {
+        this.subject = subject;
+    }
+    start() {
+        this.list.replaceChildren();
+        this.named = [];
+        this.newest = undefined;
+        this.isSampled = false;
+        return this.more({ revision: this.subject.revision, in_backup: false });
+    }
+    async more(from) {
+        const { key, signal } = this.subject;
+        const wanted = this.list.childElementCount + ENTRIES;
+        let place = from;
+        try {
+            while (true) {
+                const searching = this.isThorough && place.revision > 0 ? `Searching at revision ${number(place.revision)}…` : "Loading…";
+                this.end.replaceChildren(quiet(place.in_backup ? "Reading the backup…" : searching));
+                const body = { key: toBase64(key), from: place, is_thorough: this.isThorough };
+                const page = await ask("/api/history", body, signal);
+                this.add(page, place.in_backup);
+                if (page.next === null || this.list.childElementCount >= wanted)
+                    return this.finish(page);
+                place = page.next;
+            }
+        }
+        catch (error) {
+            this.end.replaceChildren(problem(error), this.action("Try again", () => this.more(place)));
+        }
+    }
+    action(text, act) {
+        return button(text, () => {
+            this.element.focus({ preventScroll: true });
+            void act();
+        });
+    }
+    add({ entries, is_sampled }, inBackup) {
+        this.isSampled ||= is_sampled;
+        for (const entry of entries) {
+            const line = entry.kind === "gap"
+                ? quiet(`Revisions ${number(entry.first)} to ${number(entry.last)} are compacted, and not in the backup.`)
+                : this.entry(entry, inBackup);
+            if (this.list.childElementCount === 0 && line instanceof HTMLDetailsElement)
+                line.open = true;
+            this.list.append(element("li", {}, line));
+        }
+    }
+    finish({ next, is_compacted }) {
+        const parts = [];
+        if (next !== null)
+            parts.push(this.action("Older revisions", () => this.more(next)));
+        if (this.list.childElementCount === 0)
+            parts.push(quiet("No revision of this key was found."));
+        if (is_compacted)
+            parts.push(quiet(this.gone("Older revisions were")));
+        if (this.isSampled) {
+            const search = () => {
+                this.isThorough = true;
+                return this.start();
+            };
+            const text = "Where the key was missing, only some revisions were searched. It may have existed there for a short time.";
+            parts.push(quiet(text), this.action("Search every revision", search));
+        }
+        this.end.replaceChildren(...parts);
+    }
+    gone(what) {
+        return this.subject.about.has_backup
+            ? `${what} removed by a compaction. The backup begins later, or has a gap.`
+            : `${what} removed by a compaction. If you have a backup, start the console with --backup.`;
+    }
+    who({ change }) {
+        if (!change)
+            return null;
+        const isStale = (newer) => newer.time < change.time || (newer.time === change.time && newer.manager === change.manager);
+        for (const [newer, name] of this.named) {
+            if (isStale(newer))
+                name.replaceChildren(element("span", { class: "quiet" }, "writer not recorded"));
+        }
+        const name = element("span", {}, element("strong", {}, element("bdi", {}, change.manager)), ` ${time(change.time)}`);
+        this.named.push([change, name]);
+        return name;
+    }
+    entry(entry, inBackup) {
+        this.newest ??= entry;
+        const content = element("div", {});
+        const put = entry.kind === "put" ? entry : undefined;
+        const what = !put ? "deleted" : put.version === 1 ? "created" : `version ${number(put.version)}`;
+        const when = (put && this.who(put)) ?? (entry.time !== null && time(entry.time));
+        const ontoggle = () => {
+            if (details.open && content.childElementCount === 0)
+                void this.compare(entry, content);
+        };
+        const details = element("details", { ontoggle }, element("summary", {}, element("span", { class: "quiet" }, `revision ${number(entry.revision)}`), element("span", {}, what), element("span", { class: "who" }, when, inBackup && element("span", { class: "mode" }, "backup")), element("span", { class: "quiet" }, put && size(put.bytes))), content);
+        return details;
+    }
+    async compare(entry, content) {
+        const { key, signal } = this.subject;
+        const put = entry.kind === "put" ? entry : undefined;
+        const body = { key: toBase64(key), from: put?.version === 1 ? null : entry.revision - 1, to: put?.readable_at };
+        const loading = quiet("Loading…");
+        content.replaceChildren(loading, put ? this.actions(put) : "");
+        try {
+            loading.replaceWith(differenceOf(await ask("/api/difference", body, signal)));
+        }
+        catch (error) {
+            const compacted = error instanceof Refused && error.status === COMPACTED;
+            loading.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
+        }
+    }
+    actions(put) {
+        const { about, key, revision, address, changed } = this.subject;
+        const isPresent = revision === 0 && put === this.newest;
+        const restoring = about.may_write
+            ? button("Restore this version…", () => void restore(key, put.revision, put.readable_at, changed))
+            : element("span", { class: "quiet" }, "To restore it from here, start the console with --write.");
+        const link = element("a", { class: "button", href: address(put.readable_at) }, "Show this version");
+        return element("div", { class: "bar" }, link, !isPresent && restoring);
+    }
+}

@@ -1,0 +1,218 @@
+// The history of one key: first what the cluster has, then what the backup has.
+
+import { type About, ask, COMPACTED, Refused } from "./api.js";
+import { restore } from "./change.js";
+import { type Difference, differenceOf } from "./difference.js";
+import { button, element, problem } from "./element.js";
+import { type Key, number, size, time, toBase64 } from "./text.js";
+
+/** The newest manager that a Kubernetes object names. */
+export interface Change {
+  manager: string;
+  time: string;
+}
+
+interface Put {
+  kind: "put";
+  revision: number;
+  readable_at: number;
+  version: number;
+  bytes: number;
+  change: Change | null;
+  time: number | null;
+}
+
+interface Deletion {
+  kind: "deletion";
+  revision: number;
+  time: number | null;
+}
+
+interface Place {
+  revision: number;
+  in_backup: boolean;
+}
+
+interface Page {
+  entries: (Put | Deletion | { kind: "gap"; first: number; last: number })[];
+  next: Place | null;
+  is_compacted: boolean;
+  is_sampled: boolean;
+}
+
+/** What a history is about. */
+export interface Subject {
+  about: About;
+  key: Key;
+  /** The newest revision that is shown; 0 is the present. */
+  revision: number;
+  /** The address of the key as of a revision. */
+  address(revision: number): string;
+  /** Called after the key was written. */
+  changed(): void;
+  /** Ends the requests when something else is shown. */
+  signal: AbortSignal;
+}
+
+/** Entries after which the user must ask for more. */
+const ENTRIES = 20;
+
+const quiet = (text: string) => element("p", { class: "quiet" }, text);
+
+export class History {
+  private readonly list = element("ol", { class: "history" });
+  private readonly end = element("div", { "aria-live": "polite" });
+  readonly element = element("section", { "aria-label": "History", tabindex: -1 }, this.list, this.end);
+  /** The entries that name a manager, with the element of the name. */
+  private named: [Change, HTMLElement][] = [];
+  private newest: Put | Deletion | undefined;
+  private isSampled = false;
+  private isThorough = false;
+
+  constructor(private readonly subject: Subject) {}
+
+  start(): Promise<void> {
+    this.list.replaceChildren();
+    this.named = [];
+    this.newest = undefined;
+    this.isSampled = false;
+    return this.more({ revision: this.subject.revision, in_backup: false });
+  }
+
+  private async more(from: Place): Promise<void> {
+    const { key, signal } = this.subject;
+    const wanted = this.list.childElementCount + ENTRIES;
+    let place = from;
+    try {
+      while (true) {
+        const searching =
+          this.isThorough && place.revision > 0 ? `Searching at revision ${number(place.revision)}…` : "Loading…";
+        this.end.replaceChildren(quiet(place.in_backup ? "Reading the backup…" : searching));
+        const body = { key: toBase64(key), from: place, is_thorough: this.isThorough };
+        const page = await ask<Page>("/api/history", body, signal);
+        this.add(page, place.in_backup);
+        if (page.next === null || this.list.childElementCount >= wanted) return this.finish(page);
+        place = page.next;
+      }
+    } catch (error) {
+      this.end.replaceChildren(
+        problem(error),
+        this.action("Try again", () => this.more(place)),
+      );
+    }
+  }
+
+  /** A button below the list. It disappears when it is used, so the history takes the focus. */
+  private action(text: string, act: () => Promise<void>): HTMLElement {
+    return button(text, () => {
+      this.element.focus({ preventScroll: true });
+      void act();
+    });
+  }
+
+  private add({ entries, is_sampled }: Page, inBackup: boolean): void {
+    this.isSampled ||= is_sampled;
+    for (const entry of entries) {
+      const line =
+        entry.kind === "gap"
+          ? quiet(`Revisions ${number(entry.first)} to ${number(entry.last)} are compacted, and not in the backup.`)
+          : this.entry(entry, inBackup);
+      if (this.list.childElementCount === 0 && line instanceof HTMLDetailsElement) line.open = true;
+      this.list.append(element("li", {}, line));
+    }
+  }
+
+  private finish({ next, is_compacted }: Page): void {
+    const parts: HTMLElement[] = [];
+    if (next !== null) parts.push(this.action("Older revisions", () => this.more(next)));
+    if (this.list.childElementCount === 0) parts.push(quiet("No revision of this key was found."));
+    if (is_compacted) parts.push(quiet(this.gone("Older revisions were")));
+    if (this.isSampled) {
+      const search = () => {
+        this.isThorough = true;
+        return this.start();
+      };
+      const text =
+        "Where the key was missing, only some revisions were searched. It may have existed there for a short time.";
+      parts.push(quiet(text), this.action("Search every revision", search));
+    }
+    this.end.replaceChildren(...parts);
+  }
+
+  private gone(what: string): string {
+    return this.subject.about.has_backup
+      ? `${what} removed by a compaction. The backup begins later, or has a gap.`
+      : `${what} removed by a compaction. If you have a backup, start the console with --backup.`;
+  }
+
+  /**
+   * Who made a revision. An object keeps its managers if it is written past the API server, as by a restore. So a name
+   * counts only in the oldest revision that has it, and only if no older revision has a later one.
+   */
+  private who({ change }: Put): HTMLElement | null {
+    if (!change) return null;
+    const isStale = (newer: Change) =>
+      newer.time < change.time || (newer.time === change.time && newer.manager === change.manager);
+    for (const [newer, name] of this.named) {
+      if (isStale(newer)) name.replaceChildren(element("span", { class: "quiet" }, "writer not recorded"));
+    }
+    const name = element(
+      "span",
+      {},
+      element("strong", {}, element("bdi", {}, change.manager)),
+      ` ${time(change.time)}`,
+    );
+    this.named.push([change, name]);
+    return name;
+  }
+
+  /** One revision in the history. Its difference is loaded when it is opened. */
+  private entry(entry: Put | Deletion, inBackup: boolean): HTMLElement {
+    this.newest ??= entry;
+    const content = element("div", {});
+    const put = entry.kind === "put" ? entry : undefined;
+    const what = !put ? "deleted" : put.version === 1 ? "created" : `version ${number(put.version)}`;
+    const when = (put && this.who(put)) ?? (entry.time !== null && time(entry.time));
+    const ontoggle = () => {
+      if (details.open && content.childElementCount === 0) void this.compare(entry, content);
+    };
+    const details = element(
+      "details",
+      { ontoggle },
+      element(
+        "summary",
+        {},
+        element("span", { class: "quiet" }, `revision ${number(entry.revision)}`),
+        element("span", {}, what),
+        element("span", { class: "who" }, when, inBackup && element("span", { class: "mode" }, "backup")),
+        element("span", { class: "quiet" }, put && size(put.bytes)),
+      ),
+      content,
+    );
+    return details;
+  }
+
+  private async compare(entry: Put | Deletion, content: HTMLElement): Promise<void> {
+    const { key, signal } = this.subject;
+    const put = entry.kind === "put" ? entry : undefined;
+    const body = { key: toBase64(key), from: put?.version === 1 ? null : entry.revision - 1, to: put?.readable_at };
+    const loading = quiet("Loading…");
+    content.replaceChildren(loading, put ? this.actions(put) : "");
+    try {
+      loading.replaceWith(differenceOf(await ask<Difference>("/api/difference", body, signal)));
+    } catch (error) {
+      const compacted = error instanceof Refused && error.status === COMPACTED;
+      loading.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
+    }
+  }
+
+  private actions(put: Put): HTMLElement {
+    const { about, key, revision, address, changed } = this.subject;
+    const isPresent = revision === 0 && put === this.newest;
+    const restoring = about.may_write
+      ? button("Restore this version…", () => void restore(key, put.revision, put.readable_at, changed))
+      : element("span", { class: "quiet" }, "To restore it from here, start the console with --write.");
+    const link = element("a", { class: "button", href: address(put.readable_at) }, "Show this version");
+    return element("div", { class: "bar" }, link, !isPresent && restoring);
+  }
+}

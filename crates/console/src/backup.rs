@@ -1,0 +1,274 @@
+//! The revisions that the cluster has compacted, read from its backup.
+//!
+//! ```text
+//! place ──> View ──┬──> Past: all keys at one revision ──┬──> tables in temporary files ──> answers
+//!                  └──> Changes: all changes of one key ─┘
+//! ```
+//! A view reads a whole snapshot. So one is read at a time, on a thread of its own, and the last few results are kept.
+//! They stay true, because a revision never changes.
+//!
+//! Only the newest timeline of the cluster is read. In the others, the same revisions had other changes.
+
+use std::collections::VecDeque;
+use std::env::temp_dir;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use etched_backup::{Error, Keys, Millis, Place, Timeline, View, block_on};
+use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::KeyValue;
+use prost::Message;
+
+use crate::sorter::Sorter;
+use crate::table::{Table, TableWriter};
+
+/// Revisions whose keys are kept. Each needs as much disk as its keys and values. The oldest one is dropped.
+const PASTS_MAX: usize = 2;
+/// Keys whose changes are kept. The oldest one is dropped.
+const CHANGES_MAX: usize = 16;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupError {
+    #[error("{0} is no backup of this cluster, whose ID is {1:x}")]
+    OtherCluster(String, u64),
+    #[error("this revision was removed by a compaction, and the backup does not have it")]
+    NoRevision,
+    #[error("cannot use the temporary files in {folder}: {0}", folder = temp_dir().display())]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Place(Error),
+}
+
+impl From<Error> for BackupError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::NoRevision(_) => Self::NoRevision,
+            Error::Io(error) => Self::Io(error),
+            error => Self::Place(error),
+        }
+    }
+}
+
+pub(crate) struct Backup {
+    place: String,
+    cluster: u64,
+    /// Held while the place is read. A request that ends while it waits here reads nothing.
+    reading: Arc<tokio::sync::Mutex<()>>,
+    pasts: Kept<Past>,
+    changes: Kept<Changes>,
+}
+
+/// All keys at a revision. The rows are [`KeyValue`]s.
+struct Past {
+    revision: i64,
+    table: Table,
+}
+
+/// What the backup knows about a key in the revisions from `first` to `last`.
+pub(crate) struct Changes {
+    key: Bytes,
+    pub(crate) first: i64,
+    pub(crate) last: i64,
+    /// [`Change`]s by their revision. The first one can be older than `first`.
+    table: Table,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Change {
+    #[prost(int64, tag = "1")]
+    pub(crate) revision: i64,
+    /// When the backup saw the change. None if it was made before the snapshot.
+    #[prost(int64, optional, tag = "2")]
+    pub(crate) time: Option<Millis>,
+    /// None for a deletion.
+    #[prost(message, optional, tag = "3")]
+    pub(crate) kv: Option<KeyValue>,
+}
+
+impl Backup {
+    /// # Errors
+    /// [`BackupError`] if the place has no backup of this cluster.
+    pub(crate) async fn open(place: String, cluster: u64) -> Result<Self, BackupError> {
+        list(&place, cluster).await?;
+        let (pasts, changes) = (Kept::new(PASTS_MAX), Kept::new(CHANGES_MAX));
+        Ok(Self { place, cluster, reading: Arc::default(), pasts, changes })
+    }
+
+    /// Answers as the cluster did before its compaction, but without a header.
+    ///
+    /// # Errors
+    /// [`BackupError`].
+    pub(crate) async fn range(
+        &self,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, BackupError> {
+        let revision = request.revision;
+        let is_wanted = |past: &Past| past.revision == revision;
+        if request.range_end.is_empty() && self.pasts.find(is_wanted).is_none() {
+            let changes = self.changes(&request.key, revision).await?;
+            if changes.last < revision {
+                return Err(BackupError::NoRevision);
+            }
+            let kvs = Vec::from_iter(changes.at(revision)?.and_then(|change| change.kv));
+            let count = i64::from(!kvs.is_empty());
+            return Ok(pb::RangeResponse { kvs, count, ..Default::default() });
+        }
+        let read =
+            async move |backup: &_, timeline: &_| Past::read(backup, timeline, revision).await;
+        Ok(self.find_or_read(&self.pasts, is_wanted, read).await?.range(request)?)
+    }
+
+    /// The changes of a key up to a revision. If the backup does not have this revision, they end at the one before the
+    /// gap.
+    ///
+    /// # Errors
+    /// [`BackupError::NoRevision`] if the backup begins later; those of reading.
+    pub(crate) async fn changes(&self, key: &Bytes, at: i64) -> Result<Arc<Changes>, BackupError> {
+        let is_wanted = |kept: &Changes| kept.key == key && (kept.first..=kept.last).contains(&at);
+        let key = key.clone();
+        let read =
+            async move |backup: &_, timeline: &_| Changes::read(backup, timeline, key, at).await;
+        self.find_or_read(&self.changes, is_wanted, read).await
+    }
+
+    async fn find_or_read<T: Send + Sync + 'static>(
+        &self,
+        kept: &Kept<T>,
+        is_wanted: impl Fn(&T) -> bool,
+        read: impl AsyncFnOnce(&etched_backup::Backup, &Timeline) -> Result<T, Error> + Send + 'static,
+    ) -> Result<Arc<T>, BackupError> {
+        if let Some(found) = kept.find(&is_wanted) {
+            return Ok(found);
+        }
+        let reading = Arc::clone(&self.reading).lock_owned().await;
+        if let Some(found) = kept.find(&is_wanted) {
+            return Ok(found);
+        }
+        let (place, cluster, kept) = (self.place.clone(), self.cluster, kept.clone());
+        let work = move || {
+            let _reading = reading;
+            block_on(async {
+                let (backup, timeline) = list(&place, cluster).await?;
+                Ok(kept.add(read(&backup, &timeline).await?))
+            })?
+        };
+        tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    }
+}
+
+/// Lists the place. Each read does this again, because a running backup adds and removes objects.
+async fn list(place: &str, cluster: u64) -> Result<(etched_backup::Backup, Timeline), BackupError> {
+    let backup = etched_backup::Backup::open(Place::open(place, false)?).await?;
+    let timeline = backup.timelines.iter().rfind(|timeline| timeline.name.cluster == cluster);
+    match timeline.cloned() {
+        Some(timeline) => Ok((backup, timeline)),
+        None => Err(BackupError::OtherCluster(place.to_owned(), cluster)),
+    }
+}
+
+impl Past {
+    async fn read(
+        backup: &etched_backup::Backup,
+        timeline: &Timeline,
+        revision: i64,
+    ) -> Result<Self, Error> {
+        let view = View::at(backup, timeline, revision, Keys::all(), &temp_dir()).await?;
+        // The view can sort the keys too, but its index alone is as large as the memory that the console may use.
+        let mut sorter = Sorter::new()?;
+        view.history(&mut |change| {
+            let key = change.event.kv.as_ref().map(|kv| kv.key.to_vec()).unwrap_or_default();
+            let row = change.into_value().map(|kv| kv.encode_to_vec()).unwrap_or_default();
+            Ok(sorter.set(key, row)?)
+        })?;
+        drop(view);
+        Ok(Self { revision, table: sorter.finish()? })
+    }
+
+    fn range(&self, request: &pb::RangeRequest) -> io::Result<pb::RangeResponse> {
+        let start = self.table.rows_below(&request.key)?;
+        let end = match &*request.range_end {
+            [] => self.table.rows_below(&[&request.key[..], &[0]].concat())?,
+            [0] => self.table.rows,
+            end => self.table.rows_below(end)?.max(start),
+        };
+        let limit = match request.limit {
+            _ if request.count_only => 0,
+            0 => usize::MAX,
+            limit => usize::try_from(limit).map_err(io::Error::other)?,
+        };
+        let kv = |row| match request.keys_only {
+            true => Ok(KeyValue { key: self.table.key(row)?.into(), ..KeyValue::default() }),
+            false => decoded(&self.table, row),
+        };
+        let kvs: Vec<_> = (start..end).take(limit).map(kv).collect::<io::Result<_>>()?;
+        let (count, more) = ((end - start).cast_signed(), (kvs.len() as u64) < end - start);
+        Ok(pb::RangeResponse { kvs, count, more, ..Default::default() })
+    }
+}
+
+impl Changes {
+    async fn read(
+        backup: &etched_backup::Backup,
+        timeline: &Timeline,
+        key: Bytes,
+        at: i64,
+    ) -> Result<Self, Error> {
+        let span = timeline.spans().into_iter().rfind(|span| span.first <= at);
+        let last = span.ok_or(Error::NoRevision(at))?.last.min(at);
+        let keys = Keys::one(&key);
+        let view = View::with_oldest_history(backup, timeline, last, keys, &temp_dir()).await?;
+        let mut table = TableWriter::new()?;
+        view.history(&mut |change| {
+            let revision = change.revision.main;
+            let time = (revision > view.base().revision).then_some(change.time);
+            let change = Change { revision, time, kv: change.into_value() };
+            Ok(table.push(&revision.to_be_bytes(), &change.encode_to_vec())?)
+        })?;
+        Ok(Self { key, first: view.base().floor, last, table: table.finish()? })
+    }
+
+    /// The newest change up to a revision from `first` to `last`. Without one, the key was missing from `first` on.
+    ///
+    /// # Errors
+    /// [`BackupError::Io`].
+    pub(crate) fn at(&self, revision: i64) -> Result<Option<Change>, BackupError> {
+        let rows = self.table.rows_below(&(revision + 1).to_be_bytes())?;
+        Ok(rows.checked_sub(1).map(|row| decoded(&self.table, row)).transpose()?)
+    }
+}
+
+fn decoded<M: Message + Default>(table: &Table, row: u64) -> io::Result<M> {
+    M::decode(&*table.row(row)?).map_err(io::Error::other)
+}
+
+/// The last results of one kind.
+struct Kept<T> {
+    results: Arc<Mutex<VecDeque<Arc<T>>>>,
+    most: usize,
+}
+
+impl<T> Clone for Kept<T> {
+    fn clone(&self) -> Self {
+        Self { results: Arc::clone(&self.results), most: self.most }
+    }
+}
+
+impl<T> Kept<T> {
+    fn new(most: usize) -> Self {
+        Self { results: Arc::default(), most }
+    }
+
+    fn find(&self, is_wanted: impl Fn(&T) -> bool) -> Option<Arc<T>> {
+        let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        results.iter().find(|result| is_wanted(result)).cloned()
+    }
+
+    fn add(&self, result: T) -> Arc<T> {
+        let result = Arc::new(result);
+        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        results.push_front(Arc::clone(&result));
+        results.truncate(self.most);
+        result
+    }
+}

@@ -1,0 +1,78 @@
+//! The value of a key at a revision, and what differs between two of its values.
+
+use bytes::Bytes;
+use etched_proto::mvccpb::KeyValue;
+use serde::{Deserialize, Serialize};
+
+use crate::difference::{Difference, difference_of_values};
+use crate::keys::Key;
+use crate::store::{Store, StoreError};
+use crate::view::{Change, Extent, Format, View, last_change, view};
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Wanted {
+    key: Key,
+    #[serde(default)]
+    revision: i64,
+    format: Option<Format>,
+    #[serde(default)]
+    extent: Extent,
+}
+
+/// A key with its value.
+#[derive(Debug, Serialize)]
+pub(crate) struct Shown {
+    create_revision: i64,
+    mod_revision: i64,
+    version: i64,
+    bytes: usize,
+    lease: String,
+    change: Option<Change>,
+    view: View,
+}
+
+/// The id of a key's lease as etcdctl writes it; empty without one.
+fn lease(kv: &KeyValue) -> String {
+    if kv.lease == 0 { String::new() } else { format!("{:016x}", kv.lease) }
+}
+
+/// A key as of a revision, or None if it did not exist then.
+///
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn show(store: &Store, wanted: &Wanted) -> Result<Option<Shown>, StoreError> {
+    let kv = store.get(&wanted.key.0, wanted.revision).await?;
+    Ok(kv.map(|kv| Shown {
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
+        version: kv.version,
+        bytes: kv.value.len(),
+        lease: lease(&kv),
+        change: last_change(&kv.value),
+        view: view(&kv.value, wanted.format, wanted.extent),
+    }))
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Compared {
+    key: Key,
+    /// The revision on the old side; None if the key was created.
+    from: Option<i64>,
+    /// The revision on the new side; None if the key was deleted.
+    to: Option<i64>,
+}
+
+/// The difference between two states of a key.
+///
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn compare(store: &Store, compared: &Compared) -> Result<Difference, StoreError> {
+    let new = value(store, &compared.key.0, compared.to).await?;
+    let old = value(store, &compared.key.0, compared.from).await?;
+    Ok(difference_of_values(old.as_deref(), new.as_deref(), false))
+}
+
+async fn value(store: &Store, key: &Bytes, at: Option<i64>) -> Result<Option<Bytes>, StoreError> {
+    let Some(at) = at else { return Ok(None) };
+    Ok(store.get(key, at).await?.map(|kv| kv.value))
+}
