@@ -23,7 +23,7 @@ import packages
 import wheel
 from archive import write_archive
 from common import PLATFORMS, ROOT, LeftOut, Stage, host_arch, version
-from stage import build, staged
+from stage import build, check_programs, staged
 
 FORMATS = {
     "archive": write_archive,
@@ -47,7 +47,9 @@ def arguments() -> argparse.Namespace:
         parser.error(f"no format is called {', '.join(sorted(unknown))}")
     here = host_arch()
     # The programs of this machine come first, because they print the manual pages.
-    options.arch = sorted(options.arch or ([here] if options.programs else PLATFORMS), key=lambda arch: arch != here)
+    options.arch = sorted(set(options.arch or ([here] if options.programs else PLATFORMS)), key=lambda arch: arch != here)
+    if options.arch[0] != here:
+        parser.error(f"the programs for {here} print the manual pages for all processors: add --arch {here}")
     return options
 
 
@@ -63,11 +65,14 @@ def write_sums(folder: str) -> None:
 def main() -> None:
     """Makes what the arguments ask for."""
     options = arguments()
+    if options.programs:
+        for arch in options.arch:
+            check_programs(options.programs, PLATFORMS[arch])
+    else:
+        build([PLATFORMS[arch] for arch in options.arch])
     out = os.path.join(ROOT, "target", "dist", version())
     shutil.rmtree(out, ignore_errors=True)
     os.makedirs(out)
-    if not options.programs:
-        build([PLATFORMS[arch] for arch in options.arch])
     made: list[tuple[Stage, str, str]] = []
     skipped = 0
     for arch, name in itertools.product(options.arch, options.formats or FORMATS):

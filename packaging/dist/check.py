@@ -2,8 +2,9 @@
 
     install ──> start ──> put, watch ──> restart ──> start on data of an earlier release ──> remove
 
-All servers run in a network of their own, so that they have the usual ports. They are asked from outside their system.
-Systems need root. A check that lacks a tool on this machine is left out, and the reason is printed.
+A package is also upgraded and removed while its server runs. All servers run in a network of their own, so that they
+have the usual ports. They are asked from outside their system. Systems need root. A check that lacks a tool on this
+machine is left out, and the reason is printed.
 """
 
 import ctypes
@@ -20,7 +21,8 @@ import time
 from collections.abc import Callable
 
 from common import BUILT, ROOT, LeftOut, Stage, fail, host_arch, read, run
-from service import check_move, check_service
+from emulated import emulated
+from service import check_contents, check_move, check_package, check_removed_member, check_restarts
 from systems import SYSTEMS, WAYS, Installation, system_for
 
 CLIENT = os.path.join(ROOT, "target", "compat", "etcd", "etcdctl")
@@ -38,9 +40,9 @@ def run_all(made: list[tuple[Stage, str, str]], skipped: int) -> int:
         run("go", "build", "-o", CLIENT, "go.etcd.io/etcd/etcdctl/v3", cwd=os.path.join(ROOT, "compat-tests"))
     # There is no way to get a system any more when the network is separate.
     for stage, name, _ in made:
-        if name in SYSTEMS and stage.platform.arch == host_arch():
+        if name in SYSTEMS:
             try:
-                system_for(name, stage)
+                system_for(name if stage.platform.arch == host_arch() else "archive", stage)
             except LeftOut as reason:
                 print(f"{name}: {reason}", flush=True)
     if made:
@@ -63,14 +65,11 @@ def check_texts(folder: str) -> None:
 def outcome(stage: Stage, name: str, path: str) -> str:
     """Does one check, and prints how it went."""
     label = f"{name} for {stage.platform.arch}"
-    if stage.platform.arch != host_arch():
-        print(f"SKIP {label}: its programs do not run here", flush=True)
-        return "skipped"
     folder = tempfile.mkdtemp(dir=BUILT)
-    began, installed = time.monotonic(), None
+    is_native, installed = stage.platform.arch == host_arch(), None
     try:
-        installed = WAYS[name](stage, path, folder)
-        seconds = use(installed, began)
+        installed = WAYS[name](stage, path, folder) if is_native else emulated(stage, name, path, folder)
+        seconds = use(installed)
         print(f"ok   {label}: {seconds:.1f} s from the file to the first put", flush=True)
         return "passed"
     except LeftOut as reason:
@@ -119,11 +118,11 @@ def until(wanted: str, look: Callable[[], object]) -> None:
     raise RuntimeError(f"waited for {wanted} in vain: {last}")
 
 
-def use(installed: Installation, began: float) -> float:
-    """Does what a new user does; seconds from `began` to the first write."""
+def use(installed: Installation) -> float:
+    """Does what a new user does; seconds from the installation to the first write."""
     installed.start()
     until("the first write", lambda: ctl("--command-timeout=1s", "put", "color", "red"))
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - installed.began
     if installed.client:
         run(*installed.client, "endpoint", "health")
     with subprocess.Popen((CLIENT, "watch", "--rev=1", "color"), text=True, stdout=subprocess.PIPE) as watch:
@@ -136,7 +135,9 @@ def use(installed: Installation, began: float) -> float:
     installed.start()
     until("the value after a restart", lambda: "blue" in ctl("get", "color"))
     if installed.inside:
-        check_service(installed, ctl, until)
+        check_contents(installed)
+        for check in (check_restarts, check_package, check_removed_member):
+            check(installed, ctl, until)
     installed.stop()
 
     owner = os.stat(installed.data)

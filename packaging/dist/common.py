@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tarfile
 from dataclasses import dataclass
+from typing import NoReturn
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 # Everything that this program makes is below this folder. Those who clean cargo's folder clean this too.
@@ -23,6 +24,7 @@ class Platform:
 
     arch: str  # Debian, Docker, Go
     cpu: str  # Rust, RPM, Python
+    machine: int  # ELF
 
     @property
     def triple(self) -> str:
@@ -30,7 +32,7 @@ class Platform:
         return f"{self.cpu}-unknown-linux-gnu"
 
 
-PLATFORMS = {"amd64": Platform("amd64", "x86_64"), "arm64": Platform("arm64", "aarch64")}
+PLATFORMS = {"amd64": Platform("amd64", "x86_64", 62), "arm64": Platform("arm64", "aarch64", 183)}
 
 
 @dataclass(frozen=True)
@@ -58,7 +60,7 @@ def need(*programs: str) -> None:
         raise LeftOut(f"{' and '.join(missing)} is missing")
 
 
-def fail(reason: str) -> None:
+def fail(reason: str) -> NoReturn:
     """Ends this program with a line that says why."""
     sys.exit(f"dist: {reason}")
 

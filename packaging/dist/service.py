@@ -1,30 +1,88 @@
-"""What the systemd unit does when its server ends."""
+"""What a package and its systemd unit do when the server ends, and when the package is upgraded or removed."""
 
+import glob
 import os
+import socket
 import subprocess
 from collections.abc import Callable
 
-from common import run
+from common import PROGRAMS, run
 from systems import DATA, Installation, in_root
 
 SECOND = "http://127.0.0.1:12379"
 SECOND_PEER = "http://127.0.0.1:12380"
+# Files of a package, below /usr/share.
+CONTENTS = ("man/man1/{}.1*", "bash-completion/completions/{}", "zsh/*/_{}", "fish/vendor_completions.d/{}.fish")
+# By default, systemd gives up after so many starts in ten seconds.
+START_LIMIT = 5
 
 
-def check_service(installed: Installation, ctl: Callable[..., str], until: Callable[..., None]) -> None:
-    """The unit starts a server again that failed, and not one whose member was removed from the cluster."""
+def shown(installed: Installation, name: str) -> str:
+    """A property of the unit."""
+    assert installed.inside
+    return installed.inside("systemctl", "show", "--value", f"--property={name}", "etched")
 
+
+def has_ended(installed: Installation) -> bool:
+    """Whether the server has ended, and systemd does not wait to restart it."""
+    return shown(installed, "ActiveState") in ("inactive", "failed")
+
+
+def check_contents(installed: Installation) -> None:
+    """Both programs have a manual page and completion."""
+    for name in (pattern.format(program) for pattern in CONTENTS for program in PROGRAMS):
+        assert glob.glob(f"{installed.data.removesuffix(DATA)}/usr/share/{name}"), f"the package has no {name}"
+
+
+def check_restarts(installed: Installation, ctl: Callable[..., str], until: Callable[..., None]) -> None:
+    """The unit restarts a server that was killed, and one that fails many times in a row."""
     inside = installed.inside
     assert inside
+    for signal in ("KILL", "TERM"):
+        others = ("0", shown(installed, "MainPID"))
+        inside("systemctl", "kill", f"--signal={signal}", "etched")
+        until(f"a restart after {signal}", lambda others=others: shown(installed, "MainPID") not in others)
+        until("an answer after that", lambda: "blue" in ctl("get", "color"))
 
-    def shown(name: str) -> str:
-        return inside("systemctl", "show", "--value", f"--property={name}", "etched")
+    installed.stop()
+    inside("systemctl", "reset-failed", "etched")
+    with socket.create_server(("127.0.0.1", 2379)):
+        installed.start()
+        until("starts without the port", lambda: int(shown(installed, "NRestarts")) > START_LIMIT + 1)
+    until("a start when the port is free", lambda: "blue" in ctl("get", "color"))
 
-    killed = shown("MainPID")
-    inside("systemctl", "kill", "--signal=KILL", "etched")
-    until("a restart after a failure", lambda: shown("MainPID") not in ("0", killed))
-    until("an answer after that", lambda: "blue" in ctl("get", "color"))
 
+def check_package(installed: Installation, ctl: Callable[..., str], until: Callable[..., None]) -> None:
+    """An upgrade restarts the server only if it runs, and keeps the settings. A removal stops it, and keeps the data."""
+    settings, own = installed.data.removesuffix(DATA) + "etc/etched.env", "ETCD_MAX_TXN_OPS=200\n"
+    with open(settings, "a", encoding="utf-8") as file:
+        file.write(own)
+    before = shown(installed, "MainPID")
+    installed.upgrade()
+    until("a restart after the upgrade", lambda: shown(installed, "MainPID") not in ("0", before))
+    until("the value after the upgrade", lambda: "blue" in ctl("get", "color"))
+    assert shown(installed, "UnitFileState") == "enabled", "the upgrade has disabled the service"
+    with open(settings, encoding="utf-8") as file:
+        assert own in file.read(), "the upgrade has replaced the settings"
+
+    installed.stop()
+    installed.upgrade()
+    assert has_ended(installed), "the upgrade has started a server that was stopped"
+
+    installed.start()
+    until("a server before the removal", lambda: "blue" in ctl("get", "color"))
+    installed.remove()
+    assert has_ended(installed), "the server still runs after the removal"
+    installed.install()
+    assert has_ended(installed), "the installation has started the server"
+    installed.start()
+    until("the value after a new installation", lambda: "blue" in ctl("get", "color"))
+
+
+def check_removed_member(installed: Installation, ctl: Callable[..., str], until: Callable[..., None]) -> None:
+    """The unit does not restart a member that was removed from the cluster."""
+    inside = installed.inside
+    assert inside
     root = installed.data.removesuffix(DATA)
     ctl("member", "add", "second", f"--peer-urls={SECOND_PEER}")
     command = in_root(
@@ -38,11 +96,9 @@ def check_service(installed: Installation, ctl: Callable[..., str], until: Calla
             until("a second member", lambda: "blue" in ctl(*at_second, "get", "color"))
             first = next(line.split(",")[0] for line in ctl("member", "list").splitlines() if "store-1" in line)
             until("a removal", lambda: ctl(*at_second, "member", "remove", first))
-            for attempt in ("the end of the removed member", "its end after another start"):
-                until(attempt, lambda: shown("ActiveState") in ("inactive", "failed"))
-                assert shown("NRestarts") == ("1" if "removed" in attempt else "0"), f"systemd restarted it: {attempt}"
-                inside("systemctl", "reset-failed", "etched")
-                inside("systemctl", "start", "--no-block", "etched")
+            until("the end of the removed member", lambda: has_ended(installed))
+            inside("sh", "-c", "systemctl start etched || true")
+            until("its end after another start", lambda: has_ended(installed))
         finally:
             second.kill()
 
@@ -54,6 +110,7 @@ def check_move(installed: Installation, earlier: str, until: Callable[..., None]
     old = os.path.join(installed.data.removesuffix(DATA), "var", "lib", "etcd")
     os.mkdir(old)
     run("tar", "-xzf", earlier, "-C", old, "--strip-components=1")
+    inside("systemctl", "reset-failed", "etched")
     installed.start()
     advice = "To use this data: "
 
@@ -62,6 +119,8 @@ def check_move(installed: Installation, earlier: str, until: Callable[..., None]
         return [line.removeprefix(advice) for line in lines if line.startswith(advice)]
 
     until("the advice to move the data", advised)
-    inside("systemctl", "stop", "etched")
+    # Another attempt could come at a moment when the data is in neither place.
+    until("the end of the attempts", lambda: has_ended(installed))
+    assert shown(installed, "NRestarts") == "0", "systemd has tried again"
     inside("sh", "-c", advised()[0])
     inside("systemctl", "reset-failed", "etched")

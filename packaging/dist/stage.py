@@ -7,9 +7,10 @@ import functools
 import os
 import re
 import shutil
+import struct
 import sys
 
-from common import BUILT, PLATFORMS, PROGRAMS, LeftOut, Platform, Stage, fail, host_arch, output, read, run
+from common import BUILT, PLATFORMS, PROGRAMS, Platform, Stage, fail, host_arch, output, read, run
 from materials import licences
 
 # Every distribution that is still maintained has this version or a newer one.
@@ -28,9 +29,11 @@ def can_build(platform: Platform) -> bool:
 
 def build(platforms: list[Platform]) -> None:
     """Builds the programs for all processors at the same time: the last step of each takes minutes on one core."""
-    targets = [f"--target={platform.triple}.{GLIBC}" for platform in platforms if can_build(platform)]
-    if not targets:
-        return
+    for platform in platforms:
+        if not can_build(platform):
+            fail(f"Rust has no standard library for {platform.arch}: run `rustup target add {platform.triple}`, "
+                 f"or make only the files for this machine with --arch {host_arch()}")
+    targets = [f"--target={platform.triple}.{GLIBC}" for platform in platforms]
     tools = os.path.join(BUILT, "zig")
     run(sys.executable, "-m", "venv", tools)
     run(os.path.join(tools, "bin", "pip"), "install", "--quiet", "--disable-pip-version-check", *ZIG)
@@ -40,11 +43,15 @@ def build(platforms: list[Platform]) -> None:
         CARGO_TARGET_DIR=os.path.join(BUILT, "build"), ETCHED_GIT_SHA=commit)
 
 
-def built(platform: Platform) -> str:
-    """The folder that has the programs for a processor."""
-    if not can_build(platform):
-        raise LeftOut(f"Rust has no standard library for it; run `rustup target add {platform.triple}`")
-    return os.path.join(BUILT, "build", platform.triple, "release")
+def check_programs(folder: str, platform: Platform) -> None:
+    """Ends this program unless a folder has both programs, made for this processor."""
+    for path in (os.path.join(folder, program) for program in PROGRAMS):
+        if not os.path.isfile(path):
+            fail(f"{path} is not there")
+        with open(path, "rb") as file:
+            header = file.read(20)
+        if not header.startswith(b"\x7fELF") or header[18:] != struct.pack("<H", platform.machine):
+            fail(f"{path} is no program for Linux on {platform.arch}")
 
 
 def needed_glibc(program: str) -> str:
@@ -59,23 +66,21 @@ def staged(platform: Platform, programs: str | None) -> Stage:
     folder = os.path.join(TARGET, platform.triple, "release")
     shutil.rmtree(folder, ignore_errors=True)
     os.makedirs(folder)
-    source = os.path.realpath(programs) if programs else built(platform)
+    source = os.path.realpath(programs) if programs else os.path.join(BUILT, "build", platform.triple, "release")
     for program in PROGRAMS:
         shutil.copy(os.path.join(source, program), folder)
     glibc = max((needed_glibc(os.path.join(folder, program)) for program in PROGRAMS),
                 key=lambda number: int(number.removeprefix("2.")))
     if glibc != GLIBC:
         print(f"the programs for {platform.arch} need glibc {glibc}; the packages promise {GLIBC}", flush=True)
-    write_texts(folder, platform)
+    write_texts(folder)
     write(os.path.join(folder, "LICENSES-OF-LIBRARIES"), licences(platform))
     return Stage(platform, folder, glibc)
 
 
-def write_texts(folder: str, platform: Platform) -> None:
+def write_texts(folder: str) -> None:
     """Writes manual pages and completion, which are the same for each processor."""
     native = os.path.join(TARGET, PLATFORMS[host_arch()].triple, "release")
-    if not os.path.exists(os.path.join(native, PROGRAMS[0])):
-        fail(f"programs for {platform.arch} do not run here, but they print these texts: add --arch {host_arch()}")
     for name in ("man", "completions"):
         os.mkdir(os.path.join(folder, name))
     for program in PROGRAMS:

@@ -1,6 +1,6 @@
 """Ways to install, each with an empty system to do it in.
 
-    archive  the C library of CentOS 7      rpm    Debian with rpm's own program, because there is no RPM system
+    archive  the C library of CentOS 7      rpm    the same Debian with the program rpm, for lack of an RPM system
     deb      Debian 11 that runs systemd    wheel  a new virtual environment of Python
     image    nothing but the image
 
@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from common import BUILT, LeftOut, Stage, content_of, need, run
+from common import BUILT, PLATFORMS, LeftOut, Stage, content_of, need, run
 from image import DATA as IMAGE_DATA
 
 DATA = "var/lib/etched"
@@ -27,11 +27,12 @@ DATA = "var/lib/etched"
 RELEASES = {"centos-7": 17, "bullseye": 31, "bookworm": 36}
 # The systems for each file, the oldest first. A newer one is for programs that were built on such a system.
 SYSTEMS = {"archive": ("centos-7", "bookworm"), "deb": ("bullseye", "bookworm"), "rpm": ("bullseye", "bookworm")}
-# A package with glibc and nothing else, and the folder in it.
-OLD_GLIBC = ("sysroot_linux-64=2.17", "x86_64-conda-linux-gnu/sysroot")
+# For each processor, a package with glibc and nothing else.
+OLD_GLIBC = {"amd64": "sysroot_linux-64=2.17", "arm64": "sysroot_linux-aarch64=2.17"}
 # What many compose files set for Bitnami's image of etcd.
 COMPOSE_FILE = ("ALLOW_NONE_AUTHENTICATION=yes", "ETCD_ADVERTISE_CLIENT_URLS=http://localhost:2379")
-SYSTEMD = "systemd,systemd-sysv,dbus"
+# What the checks need in a Debian system.
+ADDITIONS = "systemd,systemd-sysv,dbus,rpm"
 
 
 @dataclass
@@ -40,10 +41,14 @@ class Installation:
 
     # Its data directory, seen from outside.
     data: str
+    # When the command for the installation began.
+    began: float
     # How the server is started in the foreground; a service has its own way.
     command: tuple[str, ...] = ()
-    # Removes the programs.
+    # Removes the programs. A package can then be installed again, and it can be replaced as in an upgrade.
     remove: Callable[[], object] = lambda: None
+    install: Callable[[], object] = lambda: None
+    upgrade: Callable[[], object] = lambda: None
     # A program that must be gone then.
     program: str = ""
     # The client that came with the server, if one did.
@@ -93,16 +98,16 @@ def system_for(name: str, stage: Stage) -> str:
     fitting = [system for system in SYSTEMS[name] if RELEASES[system] >= minor]
     if not fitting:
         raise LeftOut(f"the programs need glibc {stage.glibc}, and no system has it")
-    return bootstrap(fitting[0])
+    return bootstrap(fitting[0], stage.platform.arch)
 
 
-def bootstrap(release: str) -> str:
+def bootstrap(release: str, arch: str) -> str:
     """The folder of a system that nobody has used."""
-    folder = os.path.join(BUILT, "systems", release)
+    folder = os.path.join(BUILT, "systems", f"{release}-{arch}")
     if not os.path.exists(os.path.join(folder, "ready")):
         shutil.rmtree(folder, ignore_errors=True)
         if release == "centos-7":
-            only_glibc(folder)
+            only_glibc(folder, arch)
         else:
             debian(release, folder)
         # The smallest Debian lacks this file, which every other system has.
@@ -117,20 +122,20 @@ def debian(release: str, folder: str) -> None:
     """Makes a Debian system."""
     need("debootstrap")
     with open(os.devnull, "w", encoding="utf-8") as nothing:
-        command = ("debootstrap", "--variant=minbase", f"--include={SYSTEMD}", release, folder)
+        command = ("debootstrap", "--variant=minbase", f"--include={ADDITIONS}", release, folder)
         if subprocess.run(command, check=False, stdout=nothing).returncode != 0:
             raise LeftOut(f"debootstrap cannot get {release}")
 
 
-def only_glibc(folder: str) -> None:
+def only_glibc(folder: str, arch: str) -> None:
     """Makes a system that has nothing but an old C library, which is enough for the programs."""
     need("micromamba")
-    package, inside = OLD_GLIBC
+    package, inside = OLD_GLIBC[arch], f"{PLATFORMS[arch].cpu}-conda-linux-gnu/sysroot"
     whole = f"{folder}.whole"
     run("micromamba", "create", "--yes", "--quiet", "--no-deps", "--channel=conda-forge", f"--prefix={whole}", package)
     os.rename(os.path.join(whole, inside), folder)
     shutil.rmtree(whole)
-    for name in ("opt", "tmp", "var/lib"):
+    for name in ("etc", "opt", "tmp", "var/lib"):
         os.makedirs(os.path.join(folder, name), exist_ok=True)
 
 
@@ -152,10 +157,12 @@ def in_root(root: str, *command: str, user: str = "0:0") -> tuple[str, ...]:
 def archive(stage: Stage, path: str, folder: str) -> Installation:
     """The archive, unpacked in the oldest system on which its programs run."""
     root = above(system_for("archive", stage), folder)
+    began = time.monotonic()
     run("tar", "-xzf", path, "-C", f"{root}/opt")
     name = os.listdir(f"{root}/opt")[0]
     return Installation(
         data=f"{root}/{DATA}",
+        began=began,
         command=in_root(root, f"/opt/{name}/etched", f"--data-dir=/{DATA}"),
         remove=lambda: shutil.rmtree(f"{root}/opt/{name}"),
         program=f"{root}/opt/{name}/etched",
@@ -163,19 +170,46 @@ def archive(stage: Stage, path: str, folder: str) -> Installation:
 
 
 def deb(stage: Stage, path: str, folder: str) -> Installation:
-    """The Debian package, in a system that runs systemd."""
+    """The Debian package. Its removal also takes the settings."""
+    apt, file = ("apt-get", "--yes", "--quiet"), "/opt/etched.deb"
+    return service(above(system_for("deb", stage), folder), path, file, {
+        "install": (*apt, "install", file),
+        "upgrade": (*apt, "install", "--reinstall", file),
+        "remove": (*apt, "purge", "etched"),
+    })
+
+
+def rpm(stage: Stage, path: str, folder: str) -> Installation:
+    """The RPM package with its scripts. Debian has the packages that it needs under other names."""
+    file = "/opt/etched.rpm"
+    return service(above(system_for("rpm", stage), folder), path, file, {
+        "install": ("rpm", "--install", "--nodeps", file),
+        "upgrade": ("rpm", "--reinstall", "--nodeps", file),
+        "remove": ("rpm", "--erase", "--nodeps", "etched"),
+    })
+
+
+def service(root: str, path: str, file: str, commands: dict[str, tuple[str, ...]]) -> Installation:
+    """A package in a system that runs systemd. There the package is called `file`."""
     need("systemd-nspawn")
-    root = above(system_for("deb", stage), folder)
+    shutil.copy(path, root + file)
     container, inside = boot(root)
-    shutil.copy(path, f"{root}/opt/etched.deb")
-    inside("dpkg", "--install", "/opt/etched.deb")
-    return Installation(
+    installed = Installation(
         data=f"{root}/{DATA}",
-        remove=lambda: inside("dpkg", "--purge", "etched"),
+        began=time.monotonic(),
+        install=lambda: inside(*commands["install"]),
+        upgrade=lambda: inside(*commands["upgrade"]),
+        remove=lambda: inside(*commands["remove"]),
         program=f"{root}/usr/bin/etched",
         inside=inside,
         container=container,
     )
+    try:
+        installed.install()
+    except RuntimeError:
+        installed.end()
+        raise
+    return installed
 
 
 def boot(root: str) -> tuple[subprocess.Popen, Callable[..., str]]:
@@ -194,6 +228,10 @@ def boot(root: str) -> tuple[subprocess.Popen, Callable[..., str]]:
 
     while container.poll() is None and not os.path.exists(f"/proc/{init_of(container)}/root/run/systemd/private"):
         time.sleep(0.02)
+    if container.poll() is not None:
+        raise LeftOut("systemd-nspawn cannot start a system on this machine")
+    # The status is not 0 if a service of the system fails, as some do in a container.
+    inside("sh", "-c", "systemctl is-system-running --wait || true")
     return container, inside
 
 
@@ -203,46 +241,40 @@ def init_of(container: subprocess.Popen) -> str:
         return children.read().strip()
 
 
-def rpm(stage: Stage, path: str, folder: str) -> Installation:
-    """The RPM package with its scripts, by the program rpm. Debian has the libraries under other names."""
-    need("rpm")
-    root = above(system_for("rpm", stage), folder)
-    run("rpm", f"--root={root}", "--install", "--nodeps", path)
-    return Installation(
-        data=f"{root}/{DATA}",
-        command=in_root(root, "/usr/bin/etched", f"--data-dir=/{DATA}"),
-        remove=lambda: run("rpm", f"--root={root}", "--erase", "--nodeps", "etched"),
-        program=f"{root}/usr/bin/etched",
-    )
+def unpack_image(path: str, root: str) -> dict:
+    """Writes the files of an image into a folder, and returns what a container of it runs."""
+    with tarfile.open(path) as file:
+        [described] = json.loads(content_of(file, "manifest.json"))
+        for layer in described["Layers"]:
+            with tarfile.open(fileobj=file.extractfile(layer)) as content:
+                content.extractall(root)
+        return json.loads(content_of(file, described["Config"]))["config"]
 
 
 def image(_: Stage, path: str, folder: str) -> Installation:
     """The image with its own command and user, and with nothing else."""
-    root = os.path.join(folder, "root")
-    with tarfile.open(path) as file:
-        [described] = json.loads(content_of(file, "manifest.json"))
-        config = json.loads(content_of(file, described["Config"]))["config"]
-        for layer in described["Layers"]:
-            with tarfile.open(fileobj=file.extractfile(layer)) as content:
-                content.extractall(root)
+    root, began = os.path.join(folder, "root"), time.monotonic()
+    config = unpack_image(path, root)
     program, *arguments = config["Cmd"]
     command = in_root(root, f"/usr/local/bin/{program}", *arguments, user=config["User"])
     return Installation(
         data=f"{root}/{IMAGE_DATA}",
+        began=began,
         command=("env", *config["Env"][1:], *COMPOSE_FILE, *command),
         client=in_root(root, "/usr/local/bin/etcdctl", user=config["User"]),
     )
 
 
 def wheel(_: Stage, path: str, folder: str) -> Installation:
-    """The wheel in a new virtual environment."""
+    """The wheel in a new virtual environment. pip chooses it among the wheels for all processors."""
     python = os.path.join(folder, "venv", "bin", "python")
     run(sys.executable, "-m", "venv", os.path.join(folder, "venv"))
-    pip = (python, "-m", "pip", "--quiet", "--disable-pip-version-check")
-    run(*pip, "install", "--no-index", path)
+    pip, began = (python, "-m", "pip", "--quiet", "--disable-pip-version-check"), time.monotonic()
+    run(*pip, "install", "--no-index", "--find-links", ".", "etched", cwd=os.path.dirname(path))
     program, data = os.path.join(folder, "venv", "bin", "etched"), os.path.join(folder, "data")
     return Installation(
         data=data,
+        began=began,
         command=(program, f"--data-dir={data}"),
         remove=lambda: run(*pip, "uninstall", "--yes", "etched"),
         program=program,

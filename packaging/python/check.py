@@ -13,12 +13,14 @@ WHEELS = os.path.join(HERE, "..", "..", "target", "dist", "*", "etched-*.whl")
 
 def main() -> None:
     """Ends with the status of the tests; its last line says how many passed."""
-    wheel = max(glob.glob(WHEELS), key=os.path.getmtime)
+    # The folder may have wheels for several processors.
+    wheels = os.path.dirname(max(glob.glob(WHEELS), key=os.path.getmtime))
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run((sys.executable, "-m", "venv", folder), check=True)
         python = os.path.join(folder, "bin", "python")
         pip = (python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
-        subprocess.run((*pip, "pytest==9.2.0", wheel), check=True)
+        subprocess.run((*pip, "pytest==9.2.0"), check=True)
+        subprocess.run((*pip, "--no-index", "--find-links", wheels, "etched"), check=True)
         pytest = (python, "-B", "-m", "pytest", "-p", "no:cacheprovider", "-q", os.path.join(HERE, "tests"))
         tests = subprocess.run(pytest, check=False, text=True, stdout=subprocess.PIPE)
     print(tests.stdout)

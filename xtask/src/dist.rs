@@ -21,3 +21,34 @@ pub(crate) fn program() -> Command {
     program.env("PYTHONDONTWRITEBYTECODE", "1");
     program
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What the program says when it refuses these arguments.
+    fn refusal(arguments: &[&str]) -> String {
+        let output = program().args(arguments).output().expect("Python runs");
+        assert!(!output.status.success(), "{arguments:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    }
+
+    #[test]
+    fn a_folder_without_the_programs_is_named() {
+        assert_eq!(refusal(&["--programs", "docs"]), "dist: docs/etched is not there\n");
+    }
+
+    #[test]
+    fn programs_are_not_packed_for_another_processor() {
+        let this_test = std::env::current_exe().expect("a path");
+        let folder = this_test.with_extension("programs");
+        std::fs::create_dir_all(&folder).expect("a folder");
+        for program in ["etched", "etchedutl"] {
+            std::fs::copy(&this_test, folder.join(program)).expect("a copy");
+        }
+        let path = folder.to_str().expect("UTF-8");
+        let said = refusal(&["archive", "--arch=amd64", "--arch=arm64", "--programs", path]);
+        std::fs::remove_dir_all(&folder).expect("removed");
+        assert!(said.contains("etched is no program for Linux on "), "{said}");
+    }
+}
