@@ -5,9 +5,17 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"runtime"
 	"strings"
 	"testing"
+	"time"
 )
+
+// patience is how long a start may take.
+const patience = time.Minute
+
+// changesLog finds flags that could hide the line of the log that Start waits for.
+var changesLog = regexp.MustCompile(`^--?(log-|config-file)`)
 
 // serving is the line of the log that says where the server serves clients.
 var serving = regexp.MustCompile(`"serving client traffic (in)?securely.*"address":"(.+?)"`)
@@ -17,6 +25,11 @@ var serving = regexp.MustCompile(`"serving client traffic (in)?securely.*"addres
 // its path.
 func Start(t testing.TB, flags ...string) string {
 	t.Helper()
+	for _, flag := range flags {
+		if changesLog.MatchString(flag) {
+			t.Fatalf("%s is not possible here: Start finds the port of the server in its log", flag)
+		}
+	}
 	program := os.Getenv("ETCHED_BIN")
 	if program == "" {
 		program = "etched"
@@ -38,14 +51,18 @@ func Start(t testing.TB, flags ...string) string {
 	}
 	log := &serverLog{url: make(chan string, 1)}
 	server.Stderr = log
-	if err := server.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ended := make(chan struct{})
+	endWithThread(server)
+	started, ended := make(chan error), make(chan struct{})
 	go func() {
 		defer close(ended)
+		// This thread then lives as long as the server.
+		runtime.LockOSThread()
+		started <- server.Start()
 		_ = server.Wait()
 	}()
+	if err := <-started; err != nil {
+		t.Fatalf("%v: install etched, or set ETCHED_BIN to its path", err)
+	}
 	t.Cleanup(func() {
 		_ = server.Process.Kill()
 		<-ended
@@ -55,8 +72,12 @@ func Start(t testing.TB, flags ...string) string {
 		return url
 	case <-ended:
 		t.Fatalf("etched has ended:\n%s", log.text.String())
-		return ""
+	case <-time.After(patience):
+		_ = server.Process.Kill()
+		<-ended
+		t.Fatalf("etched serves no clients after %v:\n%s", patience, log.text.String())
 	}
+	return ""
 }
 
 // serverLog keeps what the server writes until it serves clients.

@@ -1,7 +1,13 @@
 package etched_test
 
 import (
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"strings"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -39,4 +45,42 @@ func TestTheServerTellsClientsItsRealPort(t *testing.T) {
 	if endpoints := client.Endpoints(); len(endpoints) != 1 || endpoints[0] != url {
 		t.Fatalf("the server is at %s, but tells clients %s", url, endpoints)
 	}
+}
+
+// inOtherProcess runs this test again in a process of its own, where it runs only the body. It returns what that printed.
+func inOtherProcess(t *testing.T, body func()) string {
+	if os.Getenv("ETCHED_TEST_BODY") != "" {
+		body()
+		t.SkipNow()
+	}
+	other := exec.Command(os.Args[0], "-test.run=^"+t.Name()+"$", "-test.timeout=30s")
+	other.Env = append(os.Environ(), "ETCHED_TEST_BODY=1", "TMPDIR="+t.TempDir())
+	printed, _ := other.CombinedOutput()
+	return string(printed)
+}
+
+func TestAFlagThatWouldHideThePortIsRefused(t *testing.T) {
+	printed := inOtherProcess(t, func() { etched.Start(t, "--log-level=error") })
+	if !strings.Contains(printed, "--log-level=error is not possible here") {
+		t.Fatal(printed)
+	}
+}
+
+func TestTheServerEndsWithATestThatRunsNoCleanup(t *testing.T) {
+	url := inOtherProcess(t, func() {
+		fmt.Print(etched.Start(t))
+		os.Exit(1)
+	})
+	address, isURL := strings.CutPrefix(url, "http://")
+	if !isURL {
+		t.Fatal(url)
+	}
+	for began := time.Now(); time.Since(began) < 30*time.Second; time.Sleep(10 * time.Millisecond) {
+		connection, err := net.Dial("tcp", address)
+		if err != nil {
+			return
+		}
+		_ = connection.Close()
+	}
+	t.Fatalf("the server at %s still runs", url)
 }
