@@ -40,7 +40,7 @@ def check_restarts(installed: Installation, ctl: Callable[..., str], until: Call
     assert inside
     for signal in ("KILL", "TERM"):
         others = ("0", shown(installed, "MainPID"))
-        inside("systemctl", "kill", f"--signal={signal}", "etched")
+        inside("systemctl", "kill", "--kill-who=main", f"--signal={signal}", "etched")
         until(f"a restart after {signal}", lambda others=others: shown(installed, "MainPID") not in others)
         until("an answer after that", lambda: "blue" in ctl("get", "color"))
 

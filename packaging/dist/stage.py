@@ -35,7 +35,8 @@ def build(platforms: list[Platform]) -> None:
                  f"or make only the files for this machine with --arch {host_arch()}")
     targets = [f"--target={platform.triple}.{GLIBC}" for platform in platforms]
     tools = os.path.join(BUILT, "zig")
-    run(sys.executable, "-m", "venv", tools)
+    if not os.path.exists(os.path.join(tools, "bin", "pip")):
+        run(sys.executable, "-m", "venv", tools)
     run(os.path.join(tools, "bin", "pip"), "install", "--quiet", "--disable-pip-version-check", *ZIG)
     commit = output("git", "rev-parse", "--short", "HEAD").strip()
     run("cargo", "zigbuild", "--release", "--locked", "--package=etched", *targets,
