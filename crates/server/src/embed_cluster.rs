@@ -26,6 +26,12 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
         let text = format!("several members have the name {:?}", config.name);
         return Err(StartError::Bootstrap(text));
     }
+    // The second member would wait for the first one without end.
+    let mut dirs = BTreeSet::new();
+    if let Some(config) = configs.iter().find(|config| !dirs.insert(&config.data_dir)) {
+        let text = format!("several members have the directory {}", config.data_dir.display());
+        return Err(StartError::Bootstrap(text));
+    }
     for config in &configs {
         refuse_new_ports(config)?;
     }

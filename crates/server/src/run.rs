@@ -315,7 +315,7 @@ pub(crate) fn start_on<D: Disk>(
     booted.raft_thread.start()?;
     let MemberParts { raft_thread, catch_up, .. } = booted;
     let catch_up = spawn_catch_up(catch_up, Arc::clone(&shared), failed_sender.clone());
-    let raft_thread = spawn_engine(raft_thread, failed_sender);
+    let raft_thread = spawn_raft_thread(raft_thread, failed_sender);
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
     let addresses = bound.iter().map(address).collect();
@@ -391,10 +391,13 @@ impl Running {
         shared.received.take()
     }
 
-    /// Stops serving without waiting for anything, because a thread that the others need may have ended.
+    /// Tells all threads to end, but waits for none, because a thread that the others need may have ended.
     fn abandon(self) {
         let _ = self.stop.send(true);
         self.shared.hub.close();
+        // A last checkpoint is not needed: the next start applies the log again.
+        self.shared.inbox.push(Event::Stop);
+        self.shared.flush.stop();
         if let Some(transport) = self.shared.transport.get() {
             transport.stop();
         }
@@ -444,22 +447,14 @@ fn spawn_flusher<D: Disk>(
     failed: &watch::Sender<Option<String>>,
 ) -> JoinHandle<()> {
     let (flusher, failed) = (booted.flusher.take().expect("taken once"), failed.clone());
-    spawn("flusher", move || {
-        if let Err(error) = flusher.run() {
-            let _ = failed.send(Some(error.to_string()));
-        }
-    })
+    spawn_vital("flusher", failed, move || flusher.run())
 }
 
-fn spawn_engine<D: Disk>(
+fn spawn_raft_thread<D: Disk>(
     raft_thread: etched_member::raft::RaftThread<D>,
     failed: watch::Sender<Option<String>>,
 ) -> JoinHandle<()> {
-    spawn("raft", move || {
-        if let Err(error) = raft_thread.run() {
-            let _ = failed.send(Some(error.to_string()));
-        }
-    })
+    spawn_vital("raft", failed, move || raft_thread.run())
 }
 
 fn spawn_catch_up(
@@ -467,10 +462,25 @@ fn spawn_catch_up(
     shared: Arc<MemberState>,
     failed: watch::Sender<Option<String>>,
 ) -> JoinHandle<()> {
-    spawn("watch-catch-up", move || {
-        if let Err(failure) = etched_member::watch_catch_up::run(catch_up, &shared) {
-            let _ = failed.send(Some(failure));
-        }
+    spawn_vital("watch-catch-up", failed, move || {
+        etched_member::watch_catch_up::run(catch_up, &shared)
+    })
+}
+
+/// Starts a thread that the member cannot do without. `failed` gets its error. A panic counts as one, because a program
+/// that embeds the member may go on after a panic.
+fn spawn_vital<E: ToString>(
+    name: &'static str,
+    failed: watch::Sender<Option<String>>,
+    work: impl FnOnce() -> Result<(), E> + Send + 'static,
+) -> JoinHandle<()> {
+    spawn(name, move || {
+        let failure = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)) {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("the thread {name} panicked"),
+        };
+        let _ = failed.send(Some(failure));
     })
 }
 
@@ -685,5 +695,12 @@ mod tests {
         drop(release);
         let ended = runtime.block_on(unless_ended(|| 7, std::future::pending()));
         assert_eq!(ended, Ok(Ok(7)));
+    }
+
+    #[test]
+    fn a_panic_of_a_vital_thread_is_a_failure_of_the_member() {
+        let (sender, failed) = watch::channel(None);
+        join(spawn_vital::<String>("raft", sender.clone(), || panic!("a broken invariant")));
+        assert_eq!(failed.borrow().as_deref(), Some("the thread raft panicked"));
     }
 }

@@ -117,6 +117,47 @@ fn members_of_a_cluster_need_names_of_their_own() {
     assert!(error.contains("default"), "{error}");
 }
 
+/// What `work` returns. It runs on a thread of its own, so that the test fails if it waits without end.
+fn in_time<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let (done, result) = std::sync::mpsc::channel();
+    std::thread::spawn(move || done.send(work()));
+    result.recv_timeout(PATIENCE).expect("it ends")
+}
+
+#[test]
+fn members_of_a_cluster_need_directories_of_their_own() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let config = |name: &str| Config { name: name.into(), ..Config::in_directory(folder.path()) };
+    let configs = ["a", "b"].map(config);
+    let error = in_time(|| start_cluster(configs).err()).expect("one directory").to_string();
+    assert!(error.contains("several members have the directory"), "{error}");
+}
+
+#[tokio::test]
+async fn a_member_that_fails_says_why_and_can_be_started_again() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let config = Config { log_segment_bytes: 64 << 10, ..Config::in_directory(folder.path()) };
+    let (log, away) = (config.paths().wal, folder.path().join("away"));
+    let member = start(config.clone()).unwrap_or_else(|error| panic!("{error}"));
+    member.ready().await.expect("a member");
+    put(&member, 1);
+    // The log cannot begin its next file now.
+    std::fs::rename(&log, &away).expect("moved");
+    let large = format!(r#"{{"key":"bGFyZ2U=","value":"{}"}}"#, "A".repeat(100_000));
+    let is_written = |_| ask(&member, "POST", "/v3/kv/put", &large).starts_with("HTTP/1.1 200");
+    assert!(!(0..10).all(is_written), "the member goes on: the test shows nothing");
+    let end = tokio::time::timeout(PATIENCE, member.wait()).await.expect("it ends");
+    let error = end.expect_err("a failure");
+    assert!(error.to_string().contains("No such file or directory"), "{error}");
+    assert_eq!(member.ready().await, Err(error));
+
+    drop(member);
+    std::fs::rename(&away, &log).expect("moved back");
+    let again = in_time(|| start(config)).unwrap_or_else(|error| panic!("{error}"));
+    again.ready().await.expect("a member");
+    wait_for(&again, READ, "\"0001\"");
+}
+
 #[tokio::test]
 async fn a_member_stops_at_once_although_its_clients_stay() {
     let folder = tempfile::tempdir().expect("a folder");

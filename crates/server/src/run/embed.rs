@@ -39,6 +39,8 @@ pub struct Handle {
 /// the process only if [`Config::memory_lock`] or [`Config::raise_open_files`] is set. Each client connection needs an
 /// open file.
 ///
+/// If another server uses the data directory, this function waits until that server has ended, as etcd does.
+///
 /// # Errors
 /// [`StartError`]: one line that says why the member cannot start.
 pub fn start(config: Config) -> Result<Handle, StartError> {
@@ -107,7 +109,8 @@ impl Handle {
     /// Waits until the member ends by itself: the cluster removed it, and its data directory cannot be used again.
     ///
     /// # Errors
-    /// Why the member cannot go on. Its data directory stays locked until the process ends.
+    /// Why the member cannot go on. Its threads end, and it can be started again. Only after a panic, its data
+    /// directory may stay locked until the process ends.
     pub async fn wait(&self) -> Result<(), MemberError> {
         let mut end = self.end.clone();
         let end = end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
