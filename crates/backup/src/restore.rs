@@ -174,7 +174,7 @@ impl RestoreSource for Contents {
         self.database.size()
     }
 
-    fn give(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
+    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
         let mut leases = Leases::default();
         let mut buckets = self.database.root().entries()?;
         while let Some(entry) = buckets.next()? {

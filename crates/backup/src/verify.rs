@@ -1,7 +1,7 @@
-//! Restores a backup aside, and compares it with the cluster.
+//! Restores a backup into a temporary store, and compares it with the cluster.
 
-use etched_client::copy::aside::Aside;
 use etched_client::copy::plan::CopyError;
+use etched_client::copy::scratch_store::ScratchStore;
 use etched_mvcc::KvHash;
 
 use crate::backup::Backup;
@@ -95,13 +95,13 @@ async fn restored_hash(
         }
     }
     let folder = tempfile::tempdir().map_err(Error::from)?;
-    let mut aside = Aside::new(folder.path())?;
-    let mut snapshot = aside.snapshot_file()?;
+    let mut store = ScratchStore::new(folder.path())?;
+    let mut snapshot = store.snapshot_file()?;
     backup.fetch_snapshot(timeline, base, &mut snapshot).await?;
-    let last = aside.fill(snapshot, timeline.name.cluster)?;
+    let last = store.fill(snapshot, timeline.name.cluster)?;
     let mut changes = backup.changes(timeline, last + 1..=revision, Keys::all())?;
     while let Some(part) = changes.next().await? {
-        aside.add(part.changes.into_iter().map(|change| change.event).collect())?;
+        store.add(part.changes.into_iter().map(|change| change.event).collect())?;
     }
-    Ok(aside.hash(floor.unwrap_or(base.floor), revision)?)
+    Ok(store.hash(floor.unwrap_or(base.floor), revision)?)
 }

@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etched_bolt::Database;
-use etched_storage::{Boot, Options, Storage, View};
-use etched_wal::disk::{Disk, DiskFile as _, Open, RealDisk};
+use etched_storage::{OpenedState, Options, Storage, View};
+use etched_wal::disk::{Disk, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{Contents, Entry, HardState, SnapshotMark, Wal};
 
 use crate::error::RestoreError;
@@ -221,7 +221,7 @@ struct SourceDirectory {
     /// Keeps the store locked.
     _storage: Storage,
     view: Arc<View>,
-    found: Boot,
+    found: OpenedState,
     mark: SnapshotMark,
     log: Contents,
 }
@@ -266,7 +266,7 @@ impl SourceDirectory {
         self.write_database(&to.store, progress)?;
         RealDisk.sync_dir(snap).map_err(failed("sync", snap))?;
         self.write_log(&to.wal)?;
-        let file = RealDisk.open(&to.store, Open::Read).map_err(failed("open", &to.store))?;
+        let file = RealDisk.open(&to.store, OpenMode::Read).map_err(failed("open", &to.store))?;
         let found = Database::open(DiskSource(file))
             .map_err(error::TakeOverError::from)
             .and_then(|database| {
@@ -284,7 +284,7 @@ impl SourceDirectory {
     }
 
     fn write_database(&self, path: &Path, progress: &Progress) -> Result<(), ExportError> {
-        let file = RealDisk.open(path, Open::CreateNew).map_err(failed("create", path))?;
+        let file = RealDisk.open(path, OpenMode::CreateNew).map_err(failed("create", path))?;
         let mut written = Ok(());
         let (result, file) = (&mut written, &file);
         let made = snapshot::database(&self.view, &|| true, |size| {

@@ -41,6 +41,6 @@ impl Sink for Crc {
 /// The store's file cannot be read.
 pub fn whole_store(view: &View) -> Result<u32, Error> {
     let mut crc = Crc::default();
-    buckets::give(view, &mut crc)?;
+    buckets::write_to(view, &mut crc)?;
     Ok(crc.sum)
 }

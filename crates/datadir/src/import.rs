@@ -14,7 +14,7 @@ use bytes::Bytes;
 use etched_bolt::etcd::{self, Revision};
 use etched_bolt::{Bucket, Database, Source};
 use etched_cluster::version::{self, OWN, Version};
-use etched_mvcc::{Indexing, Record, RecordsError};
+use etched_mvcc::{IndexLoader, Record, RecordsError};
 use etched_storage::{Applied, Commit, Durability, Options, Storage, Table};
 
 use crate::known_versions::known;
@@ -93,7 +93,7 @@ pub enum Members {
 pub fn fill(
     storage: Option<&Storage>,
     members: Members,
-    indexing: &mut Option<Indexing>,
+    indexing: &mut Option<IndexLoader>,
     progress: &mut dyn FnMut(u64),
     give: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
@@ -137,7 +137,7 @@ pub struct Import<'scope, 'env> {
     pub latest: i64,
     /// The position in the log that the database names in its rows.
     pub said: Applied,
-    indexing: &'scope mut Option<Indexing>,
+    indexing: &'scope mut Option<IndexLoader>,
     /// Called after each commit with the number of bytes that were read so far.
     progress: &'scope mut dyn FnMut(u64),
 }
@@ -358,7 +358,7 @@ mod tests {
             let folder = tempfile::tempdir().expect("a folder");
             let opened = Storage::open(&folder.path().join("db"), options());
             let (storage, _) = opened.expect("a new file");
-            let mut indexing = Some(Indexing::default());
+            let mut indexing = Some(IndexLoader::default());
             let filled =
                 fill(Some(&storage), Members::Others, &mut indexing, &mut |_| (), |filling| {
                     for main in 2..2 + records as i64 {

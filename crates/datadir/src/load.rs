@@ -8,13 +8,13 @@ use etched_bolt::etcd;
 use etched_cluster::state::Cluster;
 use etched_cluster::version::{self, ETCD_VERSION, Version};
 use etched_lease::Lessor;
-use etched_mvcc::{Attachment, CompactState, Indexing, KvHash, Records, Revision, Store};
+use etched_mvcc::{Attachment, CompactState, IndexLoader, KvHash, Records, Revision, Store};
 use etched_storage::{Storage, Table};
 
 use crate::error::StartError;
 
 /// A store's file, and its state when it was opened.
-pub type OpenedFile = (Storage, etched_storage::Boot);
+pub type OpenedFile = (Storage, etched_storage::OpenedState);
 
 /// [`Storage::open`] on some disk.
 pub type OpenStore<'o> =
@@ -45,7 +45,7 @@ impl LoadedStore {
     pub fn read(
         leases: etched_lease::Options,
         storage: &Arc<Storage>,
-        indexing: Option<Indexing>,
+        indexing: Option<IndexLoader>,
     ) -> Result<Self, StartError> {
         Self::read_parts(leases, Arc::clone(storage) as _, indexing, &|table| {
             Ok(storage.rows(table)?)
@@ -59,7 +59,7 @@ impl LoadedStore {
     pub fn read_parts(
         leases: etched_lease::Options,
         records: Arc<dyn Records>,
-        indexing: Option<Indexing>,
+        indexing: Option<IndexLoader>,
         rows: &dyn Fn(Table) -> Result<Vec<(Bytes, Bytes)>, StartError>,
     ) -> Result<Self, StartError> {
         let compact = compact_rows(&rows(Table::Meta)?)?;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_mvcc::{KvHash, Store};
-use etched_storage::{Boot, Error as StorageError, Options, Storage};
+use etched_storage::{Error as StorageError, OpenedState, Options, Storage};
 
 use crate::error::StartError;
 use crate::load::compact_state;
@@ -81,8 +81,8 @@ impl Offline {
     fn open(
         self,
         file: &Path,
-        open: impl Fn(&Path, Options) -> etched_storage::Result<(Storage, Boot)>,
-    ) -> Result<(Storage, Boot), StartError> {
+        open: impl Fn(&Path, Options) -> etched_storage::Result<(Storage, OpenedState)>,
+    ) -> Result<(Storage, OpenedState), StartError> {
         let deadline = self.lock_timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             let options = Options { create: false, ..Options::default() };

@@ -25,7 +25,7 @@ use etched_bolt::{Database, snapshot};
 use etched_cluster::id;
 use etched_cluster::member::Member;
 use etched_consensus::{ConfChange, ConfChangeKind};
-use etched_mvcc::Indexing;
+use etched_mvcc::IndexLoader;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, Durability, Options, Storage};
@@ -256,9 +256,9 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let (storage, size) = (Arc::new(storage), contents.size());
         let mut read = |bytes: u64| progress(bytes.min(size), size);
         let members = members_of(plan);
-        let mut indexing = Some(Indexing::default());
+        let mut indexing = Some(IndexLoader::default());
         import::fill(Some(&storage), Members::Others, &mut indexing, &mut read, |filling| {
-            contents.give(filling)?;
+            contents.import_into(filling)?;
             if let Some(bump) = plan.bump_revision {
                 filling.bump(bump)?;
             }

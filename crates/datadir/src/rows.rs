@@ -37,7 +37,7 @@ pub fn write(
     send: impl FnMut(Vec<u8>) -> io::Result<()>,
 ) -> Result<(), Error> {
     let mut writer = Writer { part: Vec::with_capacity(PART_BYTES), crc: 0, goes_on, send };
-    buckets::give(view, &mut writer)?;
+    buckets::write_to(view, &mut writer)?;
     writer.item(b"", b"");
     writer.hand_over()?;
     let crc = writer.crc.to_le_bytes().to_vec();

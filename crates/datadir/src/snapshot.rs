@@ -85,7 +85,7 @@ fn filled<W: io::Write>(
     builder: Builder<W>,
 ) -> Result<(Layout, W), Error> {
     let mut filling = DatabaseWriter { builder, goes_on, pairs: 0 };
-    buckets::give(view, &mut filling)?;
+    buckets::write_to(view, &mut filling)?;
     Ok(filling.builder.finish()?)
 }
 

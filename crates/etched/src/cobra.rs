@@ -65,13 +65,13 @@ pub enum ArgumentError {
 
 /// Flags that were given, and the words between them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Given {
+pub struct ParsedArguments {
     values: BTreeMap<&'static str, String>,
     /// Arguments that are neither flags nor their values.
     pub words: Vec<String>,
 }
 
-impl Given {
+impl ParsedArguments {
     /// Parses `arguments` with these flags.
     ///
     /// # Errors
@@ -239,9 +239,9 @@ mod tests {
         Flag { name: "count", short: None, kind: Kind::Number, default: "0", help: "" };
     const ON: Flag = Flag { name: "on", short: None, kind: Kind::Switch, default: "", help: "" };
 
-    fn parse(line: &str) -> Result<Given, ArgumentError> {
+    fn parse(line: &str) -> Result<ParsedArguments, ArgumentError> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Given::parse(&words, &[NAME, COUNT, ON])
+        ParsedArguments::parse(&words, &[NAME, COUNT, ON])
     }
 
     #[test]
@@ -264,7 +264,11 @@ mod tests {
             [("", &["d"][..]), ("--list=", &[]), ("--list a,b --list=c", &["a", "b", "c"])]
         {
             let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            assert_eq!(Given::parse(&words, &[LIST]).unwrap().texts(&LIST), expected, "{line}");
+            assert_eq!(
+                ParsedArguments::parse(&words, &[LIST]).unwrap().texts(&LIST),
+                expected,
+                "{line}"
+            );
         }
     }
 

@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 
 use crate::cobra::{self, Flag};
-use crate::completion::{Place, SHELLS, Tool, Value};
+use crate::completion::{CompletionContext, SHELLS, Tool, Value};
 use crate::flags::{self, Group, Kind};
 use crate::terminal::{print_err, print_out};
 use crate::{manual, proxies};
@@ -34,13 +34,13 @@ pub fn run(arguments: &[String]) -> Option<ExitCode> {
 /// The server and its other commands, for completion.
 fn tool() -> Tool {
     let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
-    let server = Place {
+    let server = CompletionContext {
         at: String::new(),
         words: vec![("completion", "print a script that completes arguments in a shell")],
         flags: shown.map(as_cobra).collect(),
         file: false,
     };
-    let shells = Place {
+    let shells = CompletionContext {
         at: "completion".to_owned(),
         words: SHELLS.map(|shell| (shell, "")).to_vec(),
         flags: Vec::new(),
@@ -50,9 +50,19 @@ fn tool() -> Tool {
     for (name, about, start) in proxies::commands() {
         places[0].words.push((name, about));
         let words = vec![("start", about)];
-        places.push(Place { at: name.to_owned(), words, flags: Vec::new(), file: false });
+        places.push(CompletionContext {
+            at: name.to_owned(),
+            words,
+            flags: Vec::new(),
+            file: false,
+        });
         let at = format!("{name} start");
-        places.push(Place { at, words: Vec::new(), flags: start.to_vec(), file: false });
+        places.push(CompletionContext {
+            at,
+            words: Vec::new(),
+            flags: start.to_vec(),
+            file: false,
+        });
     }
     Tool { name: "etched", places, value }
 }

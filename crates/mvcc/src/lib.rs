@@ -42,7 +42,7 @@ pub use leases::Leases;
 pub use memory::Flushed;
 pub use reader::Reader;
 pub use record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
-pub use store::{Attachment, Changes, CompactState, Indexing, ReplyMode, Store, Sweep};
+pub use store::{Attachment, Changes, CompactState, IndexLoader, ReplyMode, Store, Sweep};
 pub use stream::{Chunk, RangeStream};
 
 /// A limit that is lower in tests, so that small stores also use the code for large ones.

@@ -108,7 +108,7 @@ impl Store {
     pub fn open_indexed(
         records: Arc<dyn Records>,
         compact: CompactState,
-        parts: impl IntoIterator<Item = Indexing>,
+        parts: impl IntoIterator<Item = IndexLoader>,
     ) -> Result<(Self, Vec<Attachment>), Error> {
         if compact.compact_revision() > Revision::MAIN_MAX {
             let what = format!(
@@ -366,7 +366,7 @@ impl Shared {
 
 /// Collects the index of a store from its records, which may come in any order.
 #[derive(Debug, Default)]
-pub struct Indexing {
+pub struct IndexLoader {
     builder: Builder,
     /// The highest main revision.
     last: i64,
@@ -375,7 +375,7 @@ pub struct Indexing {
     bytes: usize,
 }
 
-impl Indexing {
+impl IndexLoader {
     /// Approximate bytes of memory.
     pub const fn bytes(&self) -> usize {
         self.bytes
@@ -410,9 +410,9 @@ impl Indexing {
 }
 
 /// Reads all records, with a thread for each part of the index.
-fn scan(records: &dyn Records) -> Result<[Indexing; SCAN_THREADS], Error> {
-    let mut parts: [(Indexing, Result<(), RecordsError>); SCAN_THREADS] =
-        std::array::from_fn(|_| (Indexing::default(), Ok(())));
+fn scan(records: &dyn Records) -> Result<[IndexLoader; SCAN_THREADS], Error> {
+    let mut parts: [(IndexLoader, Result<(), RecordsError>); SCAN_THREADS] =
+        std::array::from_fn(|_| (IndexLoader::default(), Ok(())));
     let mut visits = parts.each_mut().map(|(part, added)| {
         move |revision: Revision, record: RawRecord<'_>| {
             *added = part.add(revision, record);

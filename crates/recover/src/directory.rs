@@ -243,7 +243,7 @@ impl RestoreSource for Contents<'_> {
         self.file.size()
     }
 
-    fn give(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
+    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
         self.file.import(filling)?;
         let mut key = [0; etcd::Revision::BYTES_MAX];
         for (at, record) in &self.changes.records {

@@ -84,7 +84,7 @@ impl StateFile {
 
     pub(crate) fn import(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
         match self {
-            Self::Etcd(database) => database.0.give(filling),
+            Self::Etcd(database) => database.0.import_into(filling),
             Self::Etched(storage) => import_view(&storage.view(), filling),
         }
     }

@@ -14,7 +14,7 @@ use etched_member::member_state::MemberState;
 use etched_member::peers::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::event::{Event, Waiter};
 use etched_proto::etcdserverpb as pb;
-use etched_wal::disk::{Disk, DiskFile, Open, RealDisk, RealFile};
+use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk, RealFile};
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot::{self, Receiver};
@@ -57,7 +57,7 @@ struct StallingFile(RealFile, Arc<Gate>);
 impl Disk for StallingDisk {
     type File = StallingFile;
 
-    fn open(&self, path: &Path, mode: Open) -> io::Result<StallingFile> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<StallingFile> {
         Ok(StallingFile(RealDisk.open(path, mode)?, Arc::clone(&self.0)))
     }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use etched_wal::disk::{Disk, DiskFile, Open};
+use etched_wal::disk::{Disk, DiskFile, OpenMode};
 
 use crate::file::{Contents, SECTOR_BYTES};
 use crate::tree::{Id, Tree};
@@ -215,16 +215,16 @@ impl State {
 impl Disk for SimDisk {
     type File = SimFile;
 
-    fn open(&self, path: &Path, mode: Open) -> io::Result<SimFile> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<SimFile> {
         let existing = self.state().tree.find_file(path);
         let id = match (mode, existing) {
-            (Open::CreateNew, Ok(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
-            (Open::Create | Open::CreateNew, Err(error))
+            (OpenMode::CreateNew, Ok(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
+            (OpenMode::Create | OpenMode::CreateNew, Err(error))
                 if error.kind() == io::ErrorKind::NotFound =>
             {
                 self.change(|state| state.tree.create_file(path))?
             }
-            (Open::Create, Ok(id)) => self.change(|state| {
+            (OpenMode::Create, Ok(id)) => self.change(|state| {
                 state.tree.file(id).set_len(0);
                 Ok(id)
             })?,

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etched_storage::{
-    Boot, DiskSpace, Medium, Options, ReplacedFile, Result, Storage, StorageBackend,
+    DiskSpace, Medium, OpenedState, Options, ReplacedFile, Result, Storage, StorageBackend,
 };
-use etched_wal::disk::{Disk as _, DiskFile as _, Open};
+use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode};
 
 use crate::{SimDisk, SimFile};
 
@@ -30,7 +30,7 @@ impl SimDisk {
     ///
     /// # Errors
     /// As [`Storage::open`].
-    pub fn open_store(&self, path: &Path, options: Options) -> Result<(Storage, Boot)> {
+    pub fn open_store(&self, path: &Path, options: Options) -> Result<(Storage, OpenedState)> {
         Storage::open_on(Arc::new(SimMedium::at(self, path)), options)
     }
 }
@@ -47,7 +47,7 @@ impl SimMedium {
         Self { disk: disk.clone(), main: main.to_owned(), copy }
     }
 
-    fn open(&self, path: &Path, mode: Open) -> io::Result<Box<dyn StorageBackend>> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn StorageBackend>> {
         Ok(Box::new(SimBackend(self.disk.open(path, mode)?)))
     }
 
@@ -62,7 +62,7 @@ impl Medium for SimMedium {
     }
 
     fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
-        match self.open(&self.main, Open::Write) {
+        match self.open(&self.main, OpenMode::Write) {
             Ok(file) => {
                 self.sync_folder()?;
                 Ok(Some(file))
@@ -74,7 +74,7 @@ impl Medium for SimMedium {
 
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
         self.discard_copy()?;
-        self.open(&self.copy, Open::CreateNew)
+        self.open(&self.copy, OpenMode::CreateNew)
     }
 
     fn discard_copy(&self) -> io::Result<()> {
@@ -85,7 +85,7 @@ impl Medium for SimMedium {
     }
 
     fn keep_main_open(&self) -> io::Result<Option<Box<dyn ReplacedFile>>> {
-        Ok(Some(Box::new(SimBackend(self.disk.open(&self.main, Open::Write)?))))
+        Ok(Some(Box::new(SimBackend(self.disk.open(&self.main, OpenMode::Write)?))))
     }
 
     fn install_copy(&self) -> io::Result<()> {
@@ -96,7 +96,7 @@ impl Medium for SimMedium {
     fn room(&self) -> io::Result<DiskSpace> {
         let (available, taken) = match self.disk.left_for_store() {
             None => (1 << 40, 1 << 30),
-            Some(left) => (left, self.disk.open(&self.main, Open::Write)?.size()?),
+            Some(left) => (left, self.disk.open(&self.main, OpenMode::Write)?.size()?),
         };
         Ok(DiskSpace { available, taken, total: 1 << 40 })
     }

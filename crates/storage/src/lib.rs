@@ -62,7 +62,7 @@ pub use redb::StorageBackend;
 pub use retired::Retired;
 pub use storage::{Defragmentation, Storage, record_bytes};
 pub use types::{
-    Applied, BlockChecksums, Boot, Commit, Counts, Durability, FORMAT_VERSION, Margin, Options,
-    Sizes, Table,
+    Applied, BlockChecksums, Commit, Counts, Durability, FORMAT_VERSION, Margin, OpenedState,
+    Options, Sizes, Table,
 };
 pub use view::View;

@@ -20,7 +20,9 @@ use crate::{
     guard::Guard,
     medium::{FileMedium, Medium},
     read_only::ReadOnlyMedium,
-    types::{Applied, Boot, Commit, Durability, FORMAT_VERSION, Margin, Options, Sizes, Table},
+    types::{
+        Applied, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options, Sizes, Table,
+    },
     view::View,
 };
 
@@ -65,7 +67,7 @@ impl Storage {
     /// # Errors
     /// [`Error::InUse`], [`Error::Missing`], [`Error::TooNew`], [`Error::Foreign`],
     /// [`Error::Damaged`], [`Error::NoSpace`], [`Error::Io`].
-    pub fn open(path: &Path, options: Options) -> Result<(Self, Boot)> {
+    pub fn open(path: &Path, options: Options) -> Result<(Self, OpenedState)> {
         Self::open_on(Arc::new(FileMedium::new(path)), options)
     }
 
@@ -73,7 +75,7 @@ impl Storage {
     ///
     /// # Errors
     /// As [`open`](Self::open); [`Error::Missing`] if there is no file.
-    pub fn open_read_only(path: &Path, options: Options) -> Result<(Self, Boot)> {
+    pub fn open_read_only(path: &Path, options: Options) -> Result<(Self, OpenedState)> {
         let options = Options { create: false, ..options };
         Self::open_on(Arc::new(ReadOnlyMedium::new(path)), options)
     }
@@ -82,7 +84,7 @@ impl Storage {
     ///
     /// # Errors
     /// As [`open`](Self::open).
-    pub fn open_on(medium: Arc<dyn Medium>, options: Options) -> Result<(Self, Boot)> {
+    pub fn open_on(medium: Arc<dyn Medium>, options: Options) -> Result<(Self, OpenedState)> {
         let guard = Arc::new(Guard::new(&medium.name()));
         let opened = OpenFile::open(medium.as_ref(), &guard, &options)?;
         let created = opened.is_none();
@@ -102,7 +104,7 @@ impl Storage {
             discarded.map_err(|error| guard.io("remove an unfinished copy of it", error))?;
         }
         let view = file.view(state.clone())?;
-        let boot = Boot {
+        let boot = OpenedState {
             created,
             applied: state.applied,
             conf_state: state.conf_state.clone(),

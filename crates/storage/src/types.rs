@@ -144,7 +144,7 @@ impl Counts {
 
 /// The state that a file had when it was opened.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Boot {
+pub struct OpenedState {
     /// The file did not exist or was empty, and was created.
     pub created: bool,
     /// The index of the log that the contents belong to. The replay starts after it.

@@ -23,7 +23,7 @@ use etched_storage::{
 };
 use redb::TableDefinition;
 
-fn open(path: &Path) -> (Storage, etched_storage::Boot) {
+fn open(path: &Path) -> (Storage, etched_storage::OpenedState) {
     Storage::open(path, Options::default()).expect("the folder is there")
 }
 

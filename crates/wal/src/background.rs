@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 
 use crate::Error;
 use crate::create::{self, Reserved};
-use crate::disk::{Disk, Open};
+use crate::disk::{Disk, OpenMode};
 use crate::options::Options;
 use crate::segment::Segment;
 
@@ -131,7 +131,7 @@ fn reserved<D: Disk>(
     path: PathBuf,
     options: &Options,
 ) -> Result<Reserved<D::File>, Error> {
-    let reserved = create::reserve(disk, &path, Open::Create, options);
+    let reserved = create::reserve(disk, &path, OpenMode::Create, options);
     if reserved.is_err() {
         // Frees the space that was reserved so far. The first error says more than one from here.
         let _ = disk.remove(&path);

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::Error;
-use crate::disk::{Disk, DiskFile, Open, parent};
+use crate::disk::{Disk, DiskFile, OpenMode, parent};
 use crate::options::Options;
 use crate::segment::{self, Name, Segment, exists};
 
@@ -66,9 +66,9 @@ pub(crate) fn first_segment<D: Disk>(
 /// Creates and locks the file `building`. Only its owner may create a log in `dir`. If the file exists, another
 /// creation is under way or was interrupted.
 fn take<D: Disk>(disk: &D, dir: &Path, building: &Path) -> Result<D::File, Error> {
-    let opened = match disk.open(building, Open::CreateNew) {
+    let opened = match disk.open(building, OpenMode::CreateNew) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            disk.open(building, Open::Write)
+            disk.open(building, OpenMode::Write)
         }
         opened => opened,
     };
@@ -118,7 +118,7 @@ fn clear_etcds<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     };
     for name in names {
         let path = name.path(building);
-        let file = disk.open(&path, Open::Write);
+        let file = disk.open(&path, OpenMode::Write);
         let free = file.and_then(|file| file.try_lock_segment());
         if !free.map_err(|error| Error::io("lock", &path, error))? {
             return Err(Error::Locked { path });
@@ -138,7 +138,7 @@ pub(crate) struct Reserved<F> {
 pub(crate) fn reserve<D: Disk>(
     disk: &D,
     path: &Path,
-    mode: Open,
+    mode: OpenMode,
     options: &Options,
 ) -> Result<Reserved<D::File>, Error> {
     let file = disk.open(path, mode).map_err(|error| Error::io("create", path, error))?;

@@ -14,7 +14,7 @@ pub use real::{RealDisk, RealFile};
 
 /// How [`Disk::open`] opens a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Open {
+pub enum OpenMode {
     /// An existing file, to read only.
     Read,
     /// An existing file, to read and write.
@@ -33,7 +33,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     type File: DiskFile;
 
     /// Opens the file at `path`.
-    fn open(&self, path: &Path, mode: Open) -> io::Result<Self::File>;
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File>;
     /// Gives `from` the name `to`; a file of that name is replaced in one step.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Gives the file `from` a second name, `to`, in the same directory; one of that name is an error
@@ -100,14 +100,14 @@ pub trait DiskFile: Send + Sync + 'static {
 /// # Errors
 /// The operating system's.
 pub fn open_to_read<D: Disk>(disk: &D, path: &Path) -> io::Result<D::File> {
-    match disk.open(path, Open::Write) {
+    match disk.open(path, OpenMode::Write) {
         Err(error)
             if matches!(
                 error.kind(),
                 io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem
             ) =>
         {
-            disk.open(path, Open::Read)
+            disk.open(path, OpenMode::Read)
         }
         opened => opened,
     }

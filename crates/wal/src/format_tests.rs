@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use etched_proto::raftpb::ConfState;
 
-use crate::disk::{Disk as _, Open, RealDisk};
+use crate::disk::{Disk as _, OpenMode, RealDisk};
 use crate::record::{Encoder, decode_entry, decode_snapshot, decode_state};
 use crate::segment::{Reader, Record, Step};
 use crate::{Entry, EntryKind, HardState, SnapshotMark};
@@ -93,7 +93,7 @@ fn a_message_of_another_kind_or_with_a_field_too_many_does_not_decode() {
 
 /// All records of a segment, and where it ends.
 fn read_all(path: &Path) -> (Vec<Record>, u64) {
-    let file = RealDisk.open(path, Open::Read).unwrap();
+    let file = RealDisk.open(path, OpenMode::Read).unwrap();
     let mut reader = Reader::new(&file, None).unwrap();
     let mut records = Vec::new();
     loop {

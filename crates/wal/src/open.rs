@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use crate::create;
-use crate::disk::{self, Disk, DiskFile, Open, open_to_read};
+use crate::disk::{self, Disk, DiskFile, OpenMode, open_to_read};
 use crate::options::Options;
 use crate::segment::{self, Name, Reader, Record, Segment, Step};
 use crate::tail::{self, Tail};
@@ -61,7 +61,7 @@ pub(crate) fn open<D: Disk>(
     options: &Options,
 ) -> Result<Opened<D::File>, Error> {
     let segments = lock_segments(disk, dir, at.index, options.wait_for_lock, |path| {
-        disk.open(path, Open::Write)
+        disk.open(path, OpenMode::Write)
     })?;
     let known = (options.known, options.known_bytes);
     let mut opened = read_segments(disk, dir, segments, Replay::new(at, TornEnd::Repaired, known))?;
@@ -219,7 +219,7 @@ pub fn valid_snapshots_to_damage<D: Disk>(
     'segments: for (position, name) in names.iter().enumerate() {
         let path = name.path(dir);
         let failed = |error| Error::io("read", &path, error);
-        let file = disk.open(&path, Open::Read).map_err(failed)?;
+        let file = disk.open(&path, OpenMode::Read).map_err(failed)?;
         let mut reader = Reader::new(&file, crc).map_err(failed)?;
         loop {
             match reader.next().map_err(failed)? {
@@ -285,7 +285,7 @@ pub fn make_durable<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     for name in listed(disk, dir)? {
         let path = name.path(dir);
         let file =
-            disk.open(&path, Open::Write).map_err(|error| Error::io("open", &path, error))?;
+            disk.open(&path, OpenMode::Write).map_err(|error| Error::io("open", &path, error))?;
         file.sync_data().map_err(|error| Error::io("sync", &path, error))?;
     }
     disk.sync_dir(dir).map_err(|error| Error::io("sync", dir, error))
@@ -550,7 +550,7 @@ fn repair<D: Disk>(disk: &D, path: &Path, file: &D::File, offset: u64) -> Result
     let mut broken = path.as_os_str().to_owned();
     broken.push(".broken");
     let broken = PathBuf::from(broken);
-    let copied = disk.open(&broken, Open::Create).and_then(|copy| copy_file(file, &copy));
+    let copied = disk.open(&broken, OpenMode::Create).and_then(|copy| copy_file(file, &copy));
     copied.map_err(|error| Error::io("write", &broken, error))?;
     if let Some(dir) = path.parent() {
         disk.sync_dir(dir).map_err(|error| Error::io("sync", dir, error))?;

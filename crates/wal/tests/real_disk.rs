@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use etched_proto::raftpb::ConfState;
-use etched_wal::disk::{Disk as _, DiskFile as _, Open, RealDisk};
+use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{
     Entry, Error, HardState, Options, SnapshotMark, Wal, read, read_to_damage, valid_snapshots,
     valid_snapshots_to_damage,
@@ -281,7 +281,7 @@ fn a_creation_that_was_interrupted_starts_over_and_one_under_way_is_respected() 
     let building = temp.path().join("wal.tmp");
     RealDisk.create_dir(&building).unwrap();
     let left = building.join("0000000000000000-0000000000000000.wal");
-    let file = RealDisk.open(&left, Open::CreateNew).unwrap();
+    let file = RealDisk.open(&left, OpenMode::CreateNew).unwrap();
     assert!(file.try_lock_segment().unwrap());
     let refused = Wal::create(RealDisk, &dir, METADATA, &options()).unwrap_err();
     assert!(matches!(refused, Error::Locked { .. }), "{refused}");

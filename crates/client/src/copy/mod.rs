@@ -26,8 +26,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::copy::plan::{Copied, CopyError, CopyPlan, RESTARTS_MAX, Stop};
 
-pub mod aside;
 pub mod plan;
+pub mod scratch_store;
 mod source;
 mod target;
 

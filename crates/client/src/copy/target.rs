@@ -16,7 +16,7 @@ use etched_datadir::import::{self, ImportError, Members, REVISION_MAX};
 use etched_datadir::load::{LoadedStore, UNSERVED, compact_state};
 use etched_datadir::paths::Paths;
 use etched_datadir::restore::{self, Restore, RestoreDisk};
-use etched_mvcc::{Indexing, KvHash, Record, Revision};
+use etched_mvcc::{IndexLoader, KvHash, Record, Revision};
 use etched_proto::leasepb::Lease;
 use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
@@ -167,7 +167,7 @@ impl Target {
         let snap = store.parent().expect("the store lies in a folder");
         RealDisk.create_dir(snap).map_err(restore::io("mkdir", snap))?;
         let (storage, _) = Storage::open(store, Options::default()).map_err(ImportError::from)?;
-        let mut indexing = Some(Indexing::default());
+        let mut indexing = Some(IndexLoader::default());
         import::fill(Some(&storage), Members::Others, &mut indexing, &mut |_| (), |filling| {
             filling.take(&database)?;
             filling.commit(Durability::Buffered)

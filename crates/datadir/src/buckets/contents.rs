@@ -41,7 +41,7 @@ pub trait RestoreSource {
     ///
     /// # Errors
     /// [`ImportError`].
-    fn give(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError>;
+    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError>;
 }
 
 impl<S: Source> RestoreSource for Database<S> {
@@ -64,7 +64,7 @@ impl<S: Source> RestoreSource for Database<S> {
         Self::size(self)
     }
 
-    fn give(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
+    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
         filling.take(self)
     }
 }
@@ -107,7 +107,7 @@ impl RestoreSource for EtchedStoreCopy {
         self.size
     }
 
-    fn give(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
+    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
         import_view(&self.view, filling)
     }
 }
@@ -117,7 +117,7 @@ impl RestoreSource for EtchedStoreCopy {
 /// # Errors
 /// [`ImportError`].
 pub fn import_view(view: &View, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-    super::give(view, &mut BucketImport { filling, bucket: "" })
+    super::write_to(view, &mut BucketImport { filling, bucket: "" })
 }
 
 /// Passes buckets to an [`Import`].

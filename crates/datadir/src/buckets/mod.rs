@@ -30,11 +30,11 @@ pub trait Sink {
 ///
 /// # Errors
 /// The store's file cannot be read, or `sink` fails.
-pub fn give<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
+pub fn write_to<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     for name in etcd::BUCKETS {
         sink.bucket(name)?;
         let Some(table) = Table::ALL.into_iter().find(|table| table.name() == name) else {
-            give_records(view, sink)?;
+            write_records(view, sink)?;
             continue;
         };
         let mut rows = view.rows(table)?;
@@ -50,7 +50,7 @@ pub fn give<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     Ok(())
 }
 
-fn give_records<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
+fn write_records<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     let mut key = [0; Revision::BYTES_MAX];
     let (mut given, mut count) = (Ok(()), 0);
     view.scan(

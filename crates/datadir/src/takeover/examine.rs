@@ -17,7 +17,7 @@ use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::{self, ConfState};
 use etched_proto::snappb;
 use etched_storage::{Applied, Table};
-use etched_wal::disk::{Disk, DiskFile, Open};
+use etched_wal::disk::{Disk, DiskFile, OpenMode};
 use etched_wal::{Contents, Entry, EntryKind, SnapshotMark};
 use prost::Message as _;
 
@@ -220,7 +220,7 @@ fn members_beside<D: Disk>(
 ) -> Result<ConfState, TakeOverError> {
     let path = paths.store.with_file_name(format!("{:016x}-{:016x}.snap", mark.term, mark.index));
     let read = || {
-        let file = disk.open(&path, Open::Read)?;
+        let file = disk.open(&path, OpenMode::Read)?;
         let size = file.size()?;
         if size > SNAP_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());

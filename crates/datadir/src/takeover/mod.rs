@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etched_bolt::{Database, Source as _};
-use etched_storage::{Boot, Durability, Error as StorageError, Storage};
-use etched_wal::disk::{Disk, DiskFile, Open, open_to_read};
+use etched_storage::{Durability, Error as StorageError, OpenedState, Storage};
+use etched_wal::disk::{Disk, DiskFile, OpenMode, open_to_read};
 
 use crate::error::StartError;
 use crate::import::{self, ImportError, Members};
@@ -68,7 +68,7 @@ pub fn take_over<D: Disk>(
     disk: &D,
     paths: &Paths,
     learners_max: usize,
-    open: impl FnOnce(&Path) -> Result<(Storage, Boot), StorageError>,
+    open: impl FnOnce(&Path) -> Result<(Storage, OpenedState), StorageError>,
 ) -> Result<Option<LockedDatabase<D::File>>, StartError> {
     let progress = &Progress::default();
     let conversion = Conversion { disk, paths, learners_max, progress, began: Instant::now() };
@@ -120,9 +120,9 @@ struct Conversion<'s, D> {
 impl<D: Disk> Conversion<'_, D> {
     fn run(
         &self,
-        open: impl FnOnce(&Path) -> Result<(Storage, Boot), StorageError>,
+        open: impl FnOnce(&Path) -> Result<(Storage, OpenedState), StorageError>,
     ) -> Result<Option<LockedDatabase<D::File>>, TakeOverError> {
-        let to_write = |disk: &D, path: &Path| disk.open(path, Open::Write);
+        let to_write = |disk: &D, path: &Path| disk.open(path, OpenMode::Write);
         let Some(file) = self.lock(to_write)? else { return Ok(None) };
         let database = Database::open(&file)?;
         let found = examine(self.disk, self.paths, &database, self.learners_max)?;
@@ -175,7 +175,7 @@ impl<D: Disk> Conversion<'_, D> {
     /// Whether the file is a database of etcd. For other and missing files, opening the store reports the error.
     fn is_etcds(&self) -> Result<bool, TakeOverError> {
         let store = &self.paths.store;
-        let file = match self.disk.open(store, Open::Read) {
+        let file = match self.disk.open(store, OpenMode::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             file => DiskSource(file.map_err(io_error("open", store))?),
         };
@@ -192,7 +192,7 @@ impl<D: Disk> Conversion<'_, D> {
         &self,
         database: &Database<&DiskSource<D::File>>,
         found: &EtcdDirectory,
-        open: impl FnOnce(&Path) -> Result<(Storage, Boot), StorageError>,
+        open: impl FnOnce(&Path) -> Result<(Storage, OpenedState), StorageError>,
     ) -> Result<(), TakeOverError> {
         let (storage, _) = open(&self.beside(UNFINISHED)).map_err(ImportError::from)?;
         self.transfer(database, found, Some(&storage))?;
@@ -273,7 +273,7 @@ impl<D: Disk> Conversion<'_, D> {
     /// Length and first bytes of a file.
     fn head(&self, path: &Path) -> Result<(u64, Vec<u8>), TakeOverError> {
         let read = || {
-            let file = self.disk.open(path, Open::Read)?;
+            let file = self.disk.open(path, OpenMode::Read)?;
             let mut bytes = vec![0; HEAD_BYTES];
             let read = file.read_at(0, &mut bytes)?;
             bytes.truncate(read);

@@ -22,14 +22,14 @@ pub struct Tool {
     /// Its name.
     pub name: &'static str,
     /// What can come where; the beginning of the line is the first.
-    pub places: Vec<Place>,
+    pub places: Vec<CompletionContext>,
     /// What stands behind a flag.
     pub value: fn(&Flag) -> Value,
 }
 
 /// What can come at one place of a command line.
 #[derive(Debug)]
-pub struct Place {
+pub struct CompletionContext {
     /// The commands before, separated by blanks; empty at the beginning.
     pub at: String,
     /// Commands or other words, with what they are for.

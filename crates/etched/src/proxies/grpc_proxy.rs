@@ -9,7 +9,7 @@ use etched_server::{TlsInfo, TlsVersion, check_cipher_suites, self_signed};
 use super::{
     DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN, discovery, duration, flag, path,
 };
-use crate::cobra::{Flag, Given, Kind};
+use crate::cobra::{Flag, Kind, ParsedArguments};
 use crate::go_values::quote;
 use crate::logging::Level;
 
@@ -245,14 +245,14 @@ pub(super) const FLAGS: [Flag; 39] = [
     STREAMS,
 ];
 
-pub(super) fn start(given: &Given, _: &[String]) -> Result<(), StartError> {
+pub(super) fn start(given: &ParsedArguments, _: &[String]) -> Result<(), StartError> {
     check(given)?;
     super::start_log(if given.is_on(DEBUG.name) { Level::Debug } else { Level::Info });
     grpc::run(settings(given)?)
 }
 
 /// Refuses values that do not go together.
-fn check(given: &Given) -> Result<(), StartError> {
+fn check(given: &ParsedArguments) -> Result<(), StartError> {
     let (prefix, ttl) = (given.text(&RESOLVER_PREFIX), number(given, &RESOLVER_TTL));
     if !prefix.is_empty() && ttl < 1 {
         return Err(StartError::line(format!("invalid resolver-ttl {ttl}")));
@@ -287,11 +287,11 @@ fn check(given: &Given) -> Result<(), StartError> {
     Ok(())
 }
 
-fn number(given: &Given, flag: &Flag) -> i64 {
+fn number(given: &ParsedArguments, flag: &Flag) -> i64 {
     given.text(flag).parse().unwrap_or(i64::MAX)
 }
 
-fn version(given: &Given, flag: &Flag) -> Result<Option<TlsVersion>, StartError> {
+fn version(given: &ParsedArguments, flag: &Flag) -> Result<Option<TlsVersion>, StartError> {
     match given.text(flag) {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
@@ -305,12 +305,12 @@ fn version(given: &Given, flag: &Flag) -> Result<Option<TlsVersion>, StartError>
 }
 
 /// A limit in bytes, or `default` for none.
-fn bytes(given: &Given, flag: &Flag, default: usize) -> usize {
+fn bytes(given: &ParsedArguments, flag: &Flag, default: usize) -> usize {
     usize::try_from(number(given, flag)).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
 }
 
 /// The certificates for clients, generated if the flags say so.
-fn client_tls(given: &Given) -> Result<Option<TlsInfo>, StartError> {
+fn client_tls(given: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
     let mut info = files(given, [&CERT, &KEY, &CA]);
     if info.is_none() && given.is_on(AUTO_TLS.name) {
         let folder = PathBuf::from(given.text(&DATA_DIR)).join("fixtures").join("proxy");
@@ -329,14 +329,14 @@ fn client_tls(given: &Given) -> Result<Option<TlsInfo>, StartError> {
 }
 
 /// Certificate, key and CA, if one of them is given.
-fn files(given: &Given, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo> {
+fn files(given: &ParsedArguments, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo> {
     let (cert_file, key_file) = (path(given, cert), path(given, key));
     let trusted_ca_file = path(given, ca);
     let has_one = cert_file.is_some() || key_file.is_some() || trusted_ca_file.is_some();
     has_one.then(|| TlsInfo { cert_file, key_file, trusted_ca_file, ..TlsInfo::default() })
 }
 
-fn settings(given: &Given) -> Result<Settings, StartError> {
+fn settings(given: &ParsedArguments) -> Result<Settings, StartError> {
     let text = |flag: &Flag| given.text(flag).to_owned();
     let time = |flag: &Flag| duration(given, flag).saturating();
     let (prefix, ttl) = (text(&RESOLVER_PREFIX), number(given, &RESOLVER_TTL));

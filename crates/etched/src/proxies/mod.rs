@@ -11,7 +11,7 @@ use etched_proxy::discovery::Discovery;
 use etched_proxy::{StartError, gateway};
 use tracing::dispatcher::{self, Dispatch};
 
-use crate::cobra::{Flag, Given, Kind, list};
+use crate::cobra::{Flag, Kind, ParsedArguments, list};
 use crate::go_values::{GoDuration, with_gos_reasons};
 use crate::logging::{Level, LogSubscriber, Options, Output};
 use crate::signals;
@@ -23,7 +23,7 @@ struct Proxy {
     about: &'static str,
     start_about: &'static str,
     flags: &'static [Flag],
-    start: fn(&Given, &[String]) -> Result<(), StartError>,
+    start: fn(&ParsedArguments, &[String]) -> Result<(), StartError>,
 }
 
 const PROXIES: [Proxy; 2] = [
@@ -93,7 +93,7 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
     let starts = first_word(&rest).filter(|at| rest[*at] == "start").map(|at| rest.remove(at));
     let flags = if starts.is_some() { proxy.flags } else { &[] };
     let usage = if starts.is_some() { proxy.usage_of_start() } else { proxy.usage() };
-    let given = match Given::parse(&rest, &[flags, &[HELP]].concat()) {
+    let given = match ParsedArguments::parse(&rest, &[flags, &[HELP]].concat()) {
         Ok(given) => given,
         Err(error) => {
             print_err(&format!("Error: {error}\n{usage}\n{error}"));
@@ -156,7 +156,7 @@ fn start_log(level: Level) {
     dispatcher::set_global_default(log).expect("nothing else sets the subscriber");
 }
 
-fn start_gateway(given: &Given, arguments: &[String]) -> Result<(), StartError> {
+fn start_gateway(given: &ParsedArguments, arguments: &[String]) -> Result<(), StartError> {
     start_log(Level::Info);
     tracing::info!(args = ?arguments, "Running: ");
     gateway::run(&gateway::Settings {
@@ -167,7 +167,7 @@ fn start_gateway(given: &Given, arguments: &[String]) -> Result<(), StartError> 
     })
 }
 
-fn discovery(given: &Given, domain: &Flag, ca: &Flag) -> Discovery {
+fn discovery(given: &ParsedArguments, domain: &Flag, ca: &Flag) -> Discovery {
     Discovery {
         domain: given.text(domain).to_owned(),
         service_suffix: given.text(&DISCOVERY_NAME).to_owned(),
@@ -176,10 +176,10 @@ fn discovery(given: &Given, domain: &Flag, ca: &Flag) -> Discovery {
     }
 }
 
-fn path(given: &Given, flag: &Flag) -> Option<PathBuf> {
+fn path(given: &ParsedArguments, flag: &Flag) -> Option<PathBuf> {
     Some(given.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-fn duration(given: &Given, flag: &Flag) -> GoDuration {
+fn duration(given: &ParsedArguments, flag: &Flag) -> GoDuration {
     GoDuration::parse(given.text(flag)).expect("the parser of arguments checked it")
 }

@@ -26,7 +26,7 @@ use etched_datadir::paths::Paths;
 use etched_metrics::Metrics;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;
-use etched_storage::{Applied, Boot};
+use etched_storage::{Applied, OpenedState};
 use etched_wal::disk::Disk;
 use etched_wal::{Contents, Entry, EntryKind, HardState, SnapshotMark, Wal};
 use etched_watch::{CatchUp, Hub};
@@ -232,7 +232,7 @@ fn open_log<D: Disk>(
     begins: Option<&InitialCluster>,
     disk: D,
     paths: &Paths,
-    found: &Boot,
+    found: &OpenedState,
 ) -> Result<OpenLog<D>, StartError> {
     if etched_wal::exists(&disk, &paths.wal)? {
         return reopen_log(config, begins, disk, &paths.wal, found);
@@ -306,7 +306,7 @@ fn reopen_log<D: Disk>(
     begins: Option<&InitialCluster>,
     disk: D,
     dir: &Path,
-    found: &Boot,
+    found: &OpenedState,
 ) -> Result<OpenLog<D>, StartError> {
     let marks = etched_wal::valid_snapshots(&disk, dir)?;
     let alone = found.conf_state.as_ref().is_none_or(|of| of.voters.len() + of.learners.len() < 2);

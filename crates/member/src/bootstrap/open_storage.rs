@@ -9,8 +9,8 @@ use etched_datadir::error::StartError;
 use etched_datadir::load::{OpenStore, OpenedFile};
 use etched_datadir::paths::Paths;
 use etched_datadir::takeover::{self, LockedDatabase, two_logs};
-use etched_mvcc::Indexing;
-use etched_storage::{Boot, Storage};
+use etched_mvcc::IndexLoader;
+use etched_storage::{OpenedState, Storage};
 use etched_wal::disk::Disk;
 
 use crate::config::Config;
@@ -20,9 +20,9 @@ use crate::peers::received_snapshots::{PreparedIndex, ReceivedSnapshots};
 /// The store's file, opened.
 pub struct OpenedStorage {
     pub storage: Storage,
-    pub boot: Boot,
+    pub boot: OpenedState,
     /// The index of all its records, if this process has just made the file.
-    pub indexing: Option<Indexing>,
+    pub indexing: Option<IndexLoader>,
 }
 
 /// The opened store, and etcd's database if the store was just converted from it.

@@ -31,11 +31,11 @@ use etched_datadir::takeover::error::TakeOverError;
 use etched_datadir::takeover::rows::check_rows;
 use etched_failpoints::{Failpoint, hit};
 use etched_metrics::received;
-use etched_mvcc::Indexing;
+use etched_mvcc::IndexLoader;
 use etched_storage::{Applied, BlockChecksums, Durability, Options, Storage};
 use etched_transport::SnapshotBody;
 use etched_wal::SnapshotMark;
-use etched_wal::disk::{Disk, DiskFile, Open, RealDisk};
+use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::member_state::MemberState;
@@ -184,7 +184,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
             });
         }
         write_whole(self.disk, database, incoming)?;
-        let file = DiskSource(self.disk.open(database, Open::Read)?);
+        let file = DiskSource(self.disk.open(database, OpenMode::Read)?);
         let database = Database::open(CancellableSource { file, goes_on: self.goes_on })?;
         self.make(store, mark, |import| import.take(&database))
     }
@@ -198,7 +198,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
     ) -> Result<Option<PreparedIndex>, BoxError> {
         let began = Instant::now();
         let last = Cell::new(began);
-        let (mut indexing, sums) = (Some(Indexing::default()), BlockChecksums::default());
+        let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
         let options = Options { sums: Some(sums.clone()), ..import::options() };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
         import::fill(Some(&storage), Members::Kept, &mut indexing, &mut |_| (), |import| {
@@ -259,7 +259,7 @@ fn stopping() -> io::Error {
 }
 
 fn write_whole<D: Disk>(disk: &D, path: &Path, mut incoming: IncomingSnapshot) -> io::Result<()> {
-    let file = disk.open(path, Open::Create)?;
+    let file = disk.open(path, OpenMode::Create)?;
     let mut offset = 0;
     while let Some(piece) = incoming.next()? {
         file.write_at(offset, &piece)?;

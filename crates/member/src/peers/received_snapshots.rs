@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use etched_mvcc::Indexing;
+use etched_mvcc::IndexLoader;
 use etched_storage::BlockChecksums;
 use etched_wal::disk::Disk;
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ pub(super) struct Announcement {
 #[derive(Debug)]
 pub struct PreparedIndex {
     /// The index of all records.
-    pub indexing: Indexing,
+    pub indexing: IndexLoader,
     pub(crate) sums: BlockChecksums,
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use etched_sim::{SimDisk, SimFile};
-use etched_wal::disk::{Disk, DiskFile, Open};
+use etched_wal::disk::{Disk, DiskFile, OpenMode};
 
 use super::account::{self, Account, charge};
 
@@ -21,7 +21,7 @@ fn apart<T>(work: impl FnOnce() -> T) -> T {
 impl Disk for CountedDisk {
     type File = CountedFile;
 
-    fn open(&self, path: &Path, mode: Open) -> io::Result<CountedFile> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<CountedFile> {
         apart(|| self.0.open(path, mode).map(CountedFile))
     }
 

@@ -15,8 +15,8 @@ use etched_member::testing::{config, propose, with_member};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::membershippb::ClusterVersionSetRequest;
 use etched_sim::{Loss, SimDisk};
-use etched_storage::{Boot, Error as StorageError, Storage};
-use etched_wal::disk::{Disk, DiskFile, Open};
+use etched_storage::{Error as StorageError, OpenedState, Storage};
+use etched_wal::disk::{Disk, DiskFile, OpenMode};
 use etched_wal::{Entry, EntryKind, HardState, SnapshotMark, Wal};
 use prost::Message as _;
 
@@ -155,7 +155,7 @@ fn names(disk: &SimDisk) -> Vec<String> {
     disk.list(Path::new(MAIN).parent().expect("a folder")).expect("a folder")
 }
 
-fn open(disk: &SimDisk, path: &Path) -> Result<(Storage, Boot), StorageError> {
+fn open(disk: &SimDisk, path: &Path) -> Result<(Storage, OpenedState), StorageError> {
     let options = etched_storage::Options { cache_bytes: 1 << 20, ..Default::default() };
     disk.open_store(path, options)
 }
@@ -241,7 +241,7 @@ fn a_power_cut_after_a_take_over_leaves_no_store_that_is_ahead_of_its_log() {
     for crash_at in 0.. {
         let disk = etcds.lay();
         disk.put(&path, &bytes[..SYNCED]).expect("a working disk");
-        let file = disk.open(&path, Open::Write).expect("there");
+        let file = disk.open(&path, OpenMode::Write).expect("there");
         file.write_at(SYNCED as u64, &bytes[SYNCED..]).expect("a working disk");
         drop(file);
         disk.crash_after(crash_at);
@@ -287,7 +287,7 @@ struct NoRename(SimDisk);
 impl Disk for NoRename {
     type File = etched_sim::SimFile;
 
-    fn open(&self, path: &Path, mode: Open) -> io::Result<Self::File> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File> {
         self.0.open(path, mode)
     }
 
@@ -355,7 +355,7 @@ fn a_name_that_another_database_has_is_left_to_it() {
 fn a_database_in_use_is_left_alone_until_it_is_free() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
-    let etcd = disk.open(Path::new(MAIN), Open::Write).expect("there");
+    let etcd = disk.open(Path::new(MAIN), OpenMode::Write).expect("there");
     assert!(etcd.try_lock().expect("a working disk"));
     refused(&disk, "in use");
     drop(etcd);

@@ -22,7 +22,7 @@ use etched_proto::etcdserverpb as pb;
 use etched_proto::raftpb::{ConfState, Message, MessageType};
 use etched_sim::cluster::Packet;
 use etched_sim::{Loss, SimDisk};
-use etched_storage::{Boot, View};
+use etched_storage::{OpenedState, View};
 use etched_wal::disk::Disk as _;
 use etched_wal::{HardState, Options, Wal};
 use prost::Message as _;
@@ -170,7 +170,11 @@ impl Host {
         })
     }
 
-    fn open_log(&self, boot: &Boot, world: &World) -> Result<(Wal<SimDisk>, InitialState), Failed> {
+    fn open_log(
+        &self,
+        boot: &OpenedState,
+        world: &World,
+    ) -> Result<(Wal<SimDisk>, InitialState), Failed> {
         let (dir, applied) = (Path::new(LOG), boot.applied.index);
         let options = log_options(world, applied);
         let conf_state = boot.conf_state.clone().unwrap_or_default();

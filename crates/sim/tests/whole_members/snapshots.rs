@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_member::peers::receive_snapshot::{IncomingSnapshot, StoreBuilder};
 use etched_member::peers::received_snapshots::ReceivedSnapshots;
 use etched_sim::SimDisk;
-use etched_storage::{Boot, Options, Storage, View};
+use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::SnapshotMark;
 use etched_wal::disk::Disk as _;
 use tokio::sync::mpsc;
@@ -44,7 +44,7 @@ pub(crate) fn open_store(
     disk: &SimDisk,
     path: &Path,
     options: Options,
-) -> etched_storage::Result<(Storage, Boot)> {
+) -> etched_storage::Result<(Storage, OpenedState)> {
     disk.open_store(path, Options { write_behind: false, ..options })
 }
 

@@ -14,8 +14,8 @@ use etched_fuzz::Rng;
 use etched_mvcc::{RawRecord, Record, Revision, VisitPart};
 use etched_proto::raftpb::ConfState;
 use etched_storage::{
-    Applied, Boot, Commit, DiskSpace, Durability, Medium, Options, ReplacedFile, Result, Storage,
-    Table, View,
+    Applied, Commit, DiskSpace, Durability, Medium, OpenedState, Options, ReplacedFile, Result,
+    Storage, Table, View,
 };
 use redb::StorageBackend;
 
@@ -80,11 +80,11 @@ impl MemMedium {
         self.disk().steps.len()
     }
 
-    pub fn open(&self) -> Result<(Storage, Boot)> {
+    pub fn open(&self) -> Result<(Storage, OpenedState)> {
         self.open_with(Options { cache_bytes: 256 << 10, ..Options::default() })
     }
 
-    pub fn open_with(&self, options: Options) -> Result<(Storage, Boot)> {
+    pub fn open_with(&self, options: Options) -> Result<(Storage, OpenedState)> {
         Storage::open_on(Arc::new(self.clone()), options)
     }
 

@@ -11,7 +11,7 @@ use nix::libc;
 use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno as Failed;
 
-use super::{Disk, DiskFile, Open, parent};
+use super::{Disk, DiskFile, OpenMode, parent};
 
 /// The operating system's files.
 #[derive(Debug, Clone, Copy, Default)]
@@ -20,16 +20,16 @@ pub struct RealDisk;
 impl Disk for RealDisk {
     type File = RealFile;
 
-    fn open(&self, path: &Path, mode: Open) -> io::Result<RealFile> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<RealFile> {
         let mut options = OpenOptions::new();
         options.read(true).mode(0o600);
         match mode {
-            Open::Read => &mut options,
-            Open::Write => options.write(true),
-            Open::Create => options.write(true).create(true).truncate(true),
-            Open::CreateNew => options.write(true).create_new(true),
+            OpenMode::Read => &mut options,
+            OpenMode::Write => options.write(true),
+            OpenMode::Create => options.write(true).create(true).truncate(true),
+            OpenMode::CreateNew => options.write(true).create_new(true),
         };
-        options.open(path).map(|file| RealFile { file, writes: mode != Open::Read })
+        options.open(path).map(|file| RealFile { file, writes: mode != OpenMode::Read })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

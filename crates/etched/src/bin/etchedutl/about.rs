@@ -1,7 +1,7 @@
 //! What the tool says about itself to shells and to `man`, made from the table of commands.
 
-use etched::cobra::{ArgumentError, Flag, Given, Kind};
-use etched::completion::{Place, Tool, Value};
+use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched::completion::{CompletionContext, Tool, Value};
 use etched::manual::Page;
 
 use crate::Failure;
@@ -12,7 +12,11 @@ use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
 ///
 /// # Errors
 /// [`Failure::Arguments`].
-pub(crate) fn completion(given: &Given, usage: String, root: &Command) -> Result<String, Failure> {
+pub(crate) fn completion(
+    given: &ParsedArguments,
+    usage: String,
+    root: &Command,
+) -> Result<String, Failure> {
     let [shell] = given.words.as_slice() else {
         let error = ArgumentError::Count { wanted: 1, given: given.words.len() };
         return Err(Failure::Arguments { error, usage });
@@ -33,7 +37,7 @@ fn value(flag: &Flag) -> Value {
     }
 }
 
-fn places(root: &Command) -> Vec<Place> {
+fn places(root: &Command) -> Vec<CompletionContext> {
     let mut places = Vec::new();
     add(root, "", &mut places);
     let commands = places[0].words.clone();
@@ -42,10 +46,10 @@ fn places(root: &Command) -> Vec<Place> {
     places
 }
 
-fn add(command: &Command, at: &str, places: &mut Vec<Place>) {
+fn add(command: &Command, at: &str, places: &mut Vec<CompletionContext>) {
     let below = command.subcommands.iter().map(|below| (below.name(), below.about));
     let words = command.valid_arguments.iter().map(|word| (*word, ""));
-    places.push(Place {
+    places.push(CompletionContext {
         at: at.to_owned(),
         words: below.chain(words).collect(),
         flags: command.flags.iter().chain(&GLOBAL).chain([&HELP_FLAG]).copied().collect(),

@@ -9,7 +9,7 @@ use crate::Failure;
 use crate::output::Format;
 use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
 use crate::{about, backup, console, migrate, offline, recover, restore};
-use etched::cobra::{Flag, Given};
+use etched::cobra::{Flag, ParsedArguments};
 use etched::completion::SHELLS;
 
 const STATUS: Command = Command {
@@ -124,7 +124,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     let usage = command.usage(&path);
     let mut flags: Vec<Flag> = command.flags.iter().chain(&GLOBAL).copied().collect();
     flags.push(HELP_FLAG);
-    let given = match Given::parse(&rest, &flags) {
+    let given = match ParsedArguments::parse(&rest, &flags) {
         Ok(given) => given,
         Err(error) => return Err(Failure::Arguments { error, usage }),
     };
@@ -204,7 +204,7 @@ fn version() -> String {
     format!("{TOOL} version: {etcd}\nAPI version: 3.7\netched version: {etched}\n")
 }
 
-fn status(given: &Given) -> Result<String, Failure> {
+fn status(given: &ParsedArguments) -> Result<String, Failure> {
     let [path] = given.words.as_slice() else {
         let text = "snapshot status requires exactly one argument";
         return Err(Failure::BadArguments(text.to_owned()));

@@ -6,7 +6,7 @@
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_console::{Settings, run as serve};
 use etched_server::TlsInfo;
 
@@ -55,7 +55,7 @@ pub(crate) const FLAGS: [Flag; 10] =
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &Given) -> Result<String, Failure> {
+pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     let settings = settings(given)?;
     let mode = if settings.may_write {
         "Its page can change and delete keys, after a confirmation."
@@ -74,7 +74,7 @@ pub(crate) fn run(given: &Given) -> Result<String, Failure> {
     Err(Failure::Failed(format!("cannot show the cluster at {place}: {reason}")))
 }
 
-fn settings(given: &Given) -> Result<Settings, Failure> {
+fn settings(given: &ParsedArguments) -> Result<Settings, Failure> {
     let file = |flag| Some(value(given, flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
     let endpoints = Some(value(given, &ENDPOINTS)).filter(|text| !text.is_empty());
     let port = Some(given.text(&PORT)).filter(|text| !text.is_empty()).unwrap_or("0");
@@ -96,7 +96,7 @@ fn settings(given: &Given) -> Result<Settings, Failure> {
 }
 
 /// The value of a flag, or of etcdctl's variable for it.
-fn value(given: &Given, flag: &Flag) -> String {
+fn value(given: &ParsedArguments, flag: &Flag) -> String {
     let variable = || format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
     match given.text(flag) {
         "" => std::env::var(variable()).unwrap_or_default(),
@@ -105,7 +105,7 @@ fn value(given: &Given, flag: &Flag) -> String {
 }
 
 /// Name and password, as etcdctl takes them.
-fn user(given: &Given) -> Result<Option<(String, String)>, Failure> {
+fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
     let (user, password) = (value(given, &USER), value(given, &PASSWORD));
     let (name, password) = match user.split_once(':') {
         _ if user.is_empty() => return Ok(None),
@@ -125,7 +125,7 @@ mod tests {
 
     fn of(line: &str) -> Result<Settings, Failure> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        settings(&Given::parse(&words, &FLAGS).unwrap())
+        settings(&ParsedArguments::parse(&words, &FLAGS).unwrap())
     }
 
     #[test]

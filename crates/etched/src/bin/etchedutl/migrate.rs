@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etched::cobra::{ArgumentError, Flag, Given, Kind};
+use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched::go_values::io_reason;
 use etched_server::{
     EtcdDirectory, Export, ExportError, Exported, Offline, Progress, RestoreError, check_take_over,
@@ -97,7 +97,7 @@ pub(crate) fn unsupported() -> Failure {
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let (to, checks) = (given.text(&TO), given.is_on(CHECK.name));
     if !given.text(&copy::FROM).is_empty() {
         if checks || !to.is_empty() {
@@ -131,7 +131,7 @@ pub(crate) fn run(given: &Given, usage: String) -> Result<String, Failure> {
     }
 }
 
-fn wal_dir(given: &Given) -> Option<PathBuf> {
+fn wal_dir(given: &ParsedArguments) -> Option<PathBuf> {
     Some(given.text(&WAL_DIR)).filter(|dir| !dir.is_empty()).map(PathBuf::from)
 }
 
@@ -142,7 +142,7 @@ fn exists(store: &Path) -> Result<(), Failure> {
 }
 
 /// A directory that etcd starts from.
-fn back(given: &Given) -> Result<String, Failure> {
+fn back(given: &ParsedArguments) -> Result<String, Failure> {
     let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
     let format = Format::simple_or_json(given)?;
     exists(&store_file(Path::new(data_dir)))?;
@@ -191,7 +191,7 @@ fn quota(database_bytes: u64) -> String {
 }
 
 /// What a start would find.
-fn check(given: &Given) -> Result<String, Failure> {
+fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let data_dir = given.text(&DATA_DIR);
     let format = Format::simple_or_json(given)?;
     let store = store_file(Path::new(data_dir));

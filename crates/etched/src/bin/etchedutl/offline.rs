@@ -10,7 +10,7 @@ use crate::Failure;
 use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::usage::{TIMEOUT, WRITE_OUT};
-use etched::cobra::{ArgumentError, Flag, Given, Kind};
+use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 
 const REVISION: Flag = Flag {
     name: "rev",
@@ -35,7 +35,7 @@ pub(crate) const DEFRAG_FLAGS: [Flag; 1] = [DATA_DIR];
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn hash_kv(given: &Given, usage: String) -> Result<String, Failure> {
+pub(crate) fn hash_kv(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let [file] = given.words.as_slice() else {
         let error = ArgumentError::Count { wanted: 1, given: given.words.len() };
         return Err(Failure::Arguments { error, usage });
@@ -52,7 +52,7 @@ pub(crate) fn hash_kv(given: &Given, usage: String) -> Result<String, Failure> {
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn defragment(given: &Given, usage: String) -> Result<String, Failure> {
+pub(crate) fn defragment(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let data_dir = given.text(&DATA_DIR);
     if data_dir.is_empty() {
         let error = ArgumentError::Required(DATA_DIR.name);
@@ -73,7 +73,7 @@ fn exists(file: &Path) -> Result<(), String> {
     found.map(|_| ()).map_err(|error| format!("stat {}: {}", file.display(), io_reason(&error)))
 }
 
-fn offline(given: &Given) -> Offline {
+fn offline(given: &ParsedArguments) -> Offline {
     let timeout =
         GoDuration::parse(given.text(&TIMEOUT)).map_or(Duration::ZERO, GoDuration::saturating);
     Offline { lock_timeout: Some(timeout).filter(|timeout| !timeout.is_zero()) }

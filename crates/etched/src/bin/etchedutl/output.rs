@@ -1,6 +1,6 @@
 //! Prints the status of a snapshot, and a hash, in each of etcdutl's formats.
 
-use etched::cobra::Given;
+use etched::cobra::ParsedArguments;
 use etched_bolt::snapshot::Status;
 use etched_server::KvHash;
 
@@ -42,7 +42,7 @@ impl Format {
     ///
     /// # Errors
     /// The format is another one.
-    pub(crate) fn simple_or_json(given: &Given) -> Result<Self, Failure> {
+    pub(crate) fn simple_or_json(given: &ParsedArguments) -> Result<Self, Failure> {
         match Self::of(given.text(&WRITE_OUT))? {
             Self::Fields | Self::Table => Err(Failure::Format(
                 "only simple and json are supported as output format".to_owned(),

@@ -12,7 +12,7 @@ mod report;
 
 use std::path::PathBuf;
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_recover::{Comparison, Directory, RecoverError, Unreadable, compare};
 
 use crate::output::Format;
@@ -65,7 +65,7 @@ type Found = (PathBuf, Result<Directory, Unreadable>);
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &Given) -> Result<String, Failure> {
+pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     if given.words.is_empty() {
         let text = "recover requires at least one data directory";
         return Err(Failure::BadArguments(text.to_owned()));
@@ -116,7 +116,7 @@ pub(crate) fn run(given: &Given) -> Result<String, Failure> {
 }
 
 /// The value of `--bump-revision`, by the rules of `snapshot restore`.
-fn bump(given: &Given) -> Result<Option<u64>, Failure> {
+fn bump(given: &ParsedArguments) -> Result<Option<u64>, Failure> {
     let bump = given.text(&BUMP).parse().ok();
     if bump.is_none() && !given.is_on(restore::COMPACTED.name) {
         return Ok(None);
@@ -125,7 +125,7 @@ fn bump(given: &Given) -> Result<Option<u64>, Failure> {
 }
 
 fn apply(
-    given: &Given,
+    given: &ParsedArguments,
     bump: Option<u64>,
     directories: &[Directory],
     compared: &Comparison,

@@ -9,7 +9,7 @@ use etched_server::{Restore, RestoreError};
 
 use crate::Failure;
 use crate::progress::with_progress_bar;
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 
 const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag { name, short: None, kind, default, help }
@@ -81,7 +81,7 @@ pub(crate) const FLAGS: [Flag; 10] = [
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &Given) -> Result<String, Failure> {
+pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     let [snapshot] = given.words.as_slice() else {
         let text = "snapshot restore requires exactly one argument";
         return Err(Failure::BadArguments(text.to_owned()));
@@ -97,13 +97,13 @@ pub(crate) fn run(given: &Given) -> Result<String, Failure> {
 }
 
 /// The value of `--bump-revision`.
-pub(crate) fn bump(given: &Given) -> Result<u64, Failure> {
+pub(crate) fn bump(given: &ParsedArguments) -> Result<u64, Failure> {
     let bump = given.text(&BUMP).parse().unwrap_or_default();
     check_bump(given, bump).map(|()| bump)
 }
 
 /// Checks that `--mark-compacted` is given with a higher revision, and only then.
-pub(crate) fn check_bump(given: &Given, bump: u64) -> Result<(), Failure> {
+pub(crate) fn check_bump(given: &ParsedArguments, bump: u64) -> Result<(), Failure> {
     if (bump > 0) == given.is_on(COMPACTED.name) {
         return Ok(());
     }
@@ -113,7 +113,7 @@ pub(crate) fn check_bump(given: &Given, bump: u64) -> Result<(), Failure> {
 
 /// What is restored for which cluster, by these flags; `cluster` has its members.
 pub(crate) fn plan(
-    given: &Given,
+    given: &ParsedArguments,
     snapshot: &Path,
     bump: u64,
     cluster: &str,

@@ -24,7 +24,7 @@ pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
 /// of what was compacted.
 pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
     let mut rows = Rows { bucket: "", is_swept, facts: Facts::new() };
-    buckets::give(&shared.storage.view(), &mut rows).expect("a whole file");
+    buckets::write_to(&shared.storage.view(), &mut rows).expect("a whole file");
     let mut facts = rows.facts;
     of_keys(shared, &mut facts);
     let lessor = shared.lessor.lock();

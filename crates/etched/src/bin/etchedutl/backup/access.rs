@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_backup::Access;
 use etched_server::TlsInfo;
 
@@ -37,7 +37,7 @@ pub(super) const PASSWORD: Flag = flag(
 );
 
 /// The value of a flag, or of etcdctl's variable for it.
-fn value(given: &Given, flag: &Flag) -> String {
+fn value(given: &ParsedArguments, flag: &Flag) -> String {
     let variable = || format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
     match given.text(flag) {
         "" => std::env::var(variable()).unwrap_or_default(),
@@ -46,7 +46,7 @@ fn value(given: &Given, flag: &Flag) -> String {
 }
 
 /// The cluster and the credentials for it; None without endpoints.
-pub(super) fn access(given: &Given) -> Result<Option<Access>, Failure> {
+pub(super) fn access(given: &ParsedArguments) -> Result<Option<Access>, Failure> {
     let endpoints = value(given, &ENDPOINTS);
     let endpoints: Vec<String> =
         endpoints.split(',').filter(|text| !text.is_empty()).map(str::to_owned).collect();
@@ -68,7 +68,7 @@ pub(super) fn access(given: &Given) -> Result<Option<Access>, Failure> {
 }
 
 /// Name and password, as etcdctl takes them.
-fn user(given: &Given) -> Result<Option<(String, String)>, Failure> {
+fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
     let (user, password) = (value(given, &USER), value(given, &PASSWORD));
     if user.is_empty() {
         return Ok(None);

@@ -2,7 +2,7 @@
 
 use std::env::temp_dir;
 
-use etched::cobra::{ArgumentError, Flag, Given, Kind};
+use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_backup::{Backup, Keys, View, differences};
 use jiff::ZonedDateTime;
 
@@ -17,7 +17,7 @@ pub(super) const FLAGS: [Flag; 3] = [FROM, TIMELINE, PREFIX];
 
 const WORDS: Words = ["created", "changed", "deleted"];
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let (first, second) = match given.words.as_slice() {
         [first] => (&**first, "now"),

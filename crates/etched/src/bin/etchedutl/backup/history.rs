@@ -2,7 +2,7 @@
 
 use std::env::temp_dir;
 
-use etched::cobra::{ArgumentError, Flag, Given};
+use etched::cobra::{ArgumentError, Flag, ParsedArguments};
 use etched_backup::{Backup, Change, Error, KeyValue, Keys, Timeline, View};
 use etched_console::{differing_lines, readable};
 use serde_json::json;
@@ -14,7 +14,7 @@ use crate::Failure;
 
 pub(super) const FLAGS: [Flag; 2] = [FROM, TIMELINE];
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let [key] = given.words.as_slice() else {
         let error = ArgumentError::Count { wanted: 1, given: given.words.len() };

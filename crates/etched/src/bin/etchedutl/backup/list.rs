@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::fmt::Write as _;
 
-use etched::cobra::Given;
+use etched::cobra::ParsedArguments;
 use etched_backup::{Base, Timeline};
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ use crate::Failure;
 /// Pauses that are shown. A backup that was often stopped has more.
 const PAUSES_MAX: usize = 10;
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let backup = with_backup(given, usage, async |backup| Ok::<_, Infallible>(backup))?;
     Ok(match is_json {

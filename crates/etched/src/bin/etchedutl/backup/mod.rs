@@ -18,7 +18,7 @@ mod show;
 mod status;
 mod verify;
 
-use etched::cobra::{ArgumentError, Flag, Given, Kind};
+use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_backup::{Backup, Millis, Place};
 use jiff::Timestamp;
 
@@ -82,7 +82,7 @@ pub(crate) const BACKUP: Command = Command {
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(name: &str, given: &Given, usage: String) -> Result<String, Failure> {
+pub(crate) fn run(name: &str, given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     match name {
         "diff" => diff::run(given, usage),
         "history" => history::run(given, usage),
@@ -97,7 +97,11 @@ pub(crate) fn run(name: &str, given: &Given, usage: String) -> Result<String, Fa
 }
 
 /// The value of a flag that must be given.
-fn required<'g>(given: &'g Given, flag: &Flag, usage: String) -> Result<&'g str, Failure> {
+fn required<'g>(
+    given: &'g ParsedArguments,
+    flag: &Flag,
+    usage: String,
+) -> Result<&'g str, Failure> {
     match given.text(flag) {
         "" => Err(Failure::Arguments { error: ArgumentError::Required(flag.name), usage }),
         text => Ok(text),
@@ -106,7 +110,7 @@ fn required<'g>(given: &'g Given, flag: &Flag, usage: String) -> Result<&'g str,
 
 /// Opens the backup that `--from` names, and does something with it.
 fn with_backup<T, E: std::fmt::Display>(
-    given: &Given,
+    given: &ParsedArguments,
     usage: String,
     work: impl AsyncFnOnce(Backup) -> Result<T, E>,
 ) -> Result<T, Failure> {
@@ -127,7 +131,7 @@ fn with_backup<T, E: std::fmt::Display>(
 }
 
 /// The format of a command that has only two.
-fn is_json(given: &Given) -> Result<bool, Failure> {
+fn is_json(given: &ParsedArguments) -> Result<bool, Failure> {
     match Format::of(given.text(&WRITE_OUT))? {
         Format::Fields | Format::Table => {
             Err(Failure::Format("only simple and json are supported as output format".to_owned()))

@@ -2,7 +2,7 @@
 
 use std::env::temp_dir;
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_backup::{Backup, Error, Millis, Moment, Timeline};
 use jiff::civil::{DateTime, Time};
 use jiff::{Timestamp, ZonedDateTime};
@@ -38,7 +38,7 @@ pub(super) struct Found {
 
 impl Wanted {
     /// The value of `--at` or `--revision`.
-    pub(super) fn of(given: &Given) -> Result<Self, Failure> {
+    pub(super) fn of(given: &ParsedArguments) -> Result<Self, Failure> {
         let revision = given.text(&REVISION).parse().unwrap_or(i64::MAX);
         match (given.text(&AT), revision) {
             ("", 0) => Ok(Self::Last),

@@ -1,6 +1,6 @@
 //! `etchedutl backup prune`.
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_backup::{Keep, Pruned, prune};
 use serde_json::json;
 
@@ -18,12 +18,12 @@ pub(super) const DAILY: Flag =
 pub(super) const FLAGS: [Flag; 3] = [FROM, HOURLY, DAILY];
 
 /// What stays, by these flags or by their defaults.
-pub(super) fn keep(given: &Given) -> Keep {
+pub(super) fn keep(given: &ParsedArguments) -> Keep {
     let number = |flag| given.text(flag).parse().unwrap_or(u32::MAX);
     Keep { hours: number(&HOURLY), days: number(&DAILY) }
 }
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let keep = keep(given);
     let pruned = with_backup(given, usage, async |backup| prune(&backup, keep).await)?;

@@ -3,7 +3,7 @@
 use std::env::temp_dir;
 use std::path::Path;
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_backup::{
     Difference, Error, Keys, KeysPlan, KeysRestored, RestoreError, Restored, Server, UNKNOWN_TTL,
     View, restore, restore_keys,
@@ -87,7 +87,7 @@ const OF_CLUSTER: [Flag; 9] = [
 
 const PLANNED: Words = ["create", "change", "delete"];
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let wanted = Wanted::of(given)?;
     let prefix = given.text(&PREFIX);
@@ -100,7 +100,7 @@ pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
     into_directory(given, usage, wanted, is_json)
 }
 
-fn first_given(given: &Given, flags: &[Flag]) -> Option<&'static str> {
+fn first_given(given: &ParsedArguments, flags: &[Flag]) -> Option<&'static str> {
     flags.iter().find(|flag| given.text(flag) != flag.default).map(|flag| flag.name)
 }
 
@@ -109,7 +109,7 @@ fn refused(text: &str) -> Failure {
 }
 
 fn into_directory(
-    given: &Given,
+    given: &ParsedArguments,
     usage: String,
     wanted: Wanted,
     is_json: bool,
@@ -177,7 +177,7 @@ fn directory_text(plan: &Restore, found: &Found, restored: Restored, is_json: bo
 }
 
 fn into_cluster(
-    given: &Given,
+    given: &ParsedArguments,
     usage: String,
     wanted: Wanted,
     keys: Keys,

@@ -1,6 +1,6 @@
 //! `etchedutl backup run`.
 
-use etched::cobra::{ArgumentError, Flag, Given, Kind};
+use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_backup::Settings;
 
 use super::access::{self, access};
@@ -37,7 +37,7 @@ pub(super) const FLAGS: [Flag; 11] = [
     access::PASSWORD,
 ];
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let place = required(given, &TO, usage.clone())?;
     let Some(access) = access(given)? else {
         let error = ArgumentError::Required(access::ENDPOINTS.name);

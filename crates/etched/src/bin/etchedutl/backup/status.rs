@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched::go_values::GoDuration;
 use etched_backup::Error;
 use serde_json::json;
@@ -18,7 +18,7 @@ const MAX_BEHIND: Flag = flag(
 );
 pub(super) const FLAGS: [Flag; 3] = [FROM, TIMELINE, MAX_BEHIND];
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let last = with_backup(given, usage, async |backup| {
         backup.newest(|_| true)?.and_then(|timeline| timeline.spans().pop()).ok_or(Error::NoBase)

@@ -1,6 +1,6 @@
 //! `etchedutl backup verify`.
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_backup::{Verified, verify};
 use serde_json::json;
 
@@ -23,7 +23,7 @@ pub(super) const FLAGS: [Flag; 10] = [
     access::PASSWORD,
 ];
 
-pub(super) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let access = access(given)?;
     let revision = given.text(&REVISION).parse().ok().filter(|revision| *revision > 0);

@@ -7,7 +7,7 @@ use etched_server::{Copied, CopyError, CopyPlan, TlsInfo};
 use crate::Failure;
 use crate::output::Format;
 use crate::restore;
-use etched::cobra::{ArgumentError, Flag, Given, Kind};
+use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 
 const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
     Flag { name, short: None, kind, default: "", help }
@@ -46,7 +46,7 @@ const PASSWORD_VARIABLE: &str = "ETCDCTL_PASSWORD";
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &Given, usage: String) -> Result<String, Failure> {
+pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let data_dir = given.text(&super::DATA_DIR);
     if data_dir.is_empty() {
         let error = ArgumentError::Required(super::DATA_DIR.name);
@@ -81,14 +81,14 @@ pub(crate) fn run(given: &Given, usage: String) -> Result<String, Failure> {
 
 /// The new cluster. It has one member, which others join: a second copy, made for another member, would be of another
 /// revision.
-fn alone(given: &Given) -> String {
+fn alone(given: &ParsedArguments) -> String {
     let name = given.text(&restore::NAME);
     let urls = given.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));
     urls.collect::<Vec<_>>().join(",")
 }
 
 /// Name and password, as etcdctl takes them.
-fn user(given: &Given) -> Result<Option<(String, String)>, Failure> {
+fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
     let (user, password) = (given.text(&USER), given.text(&PASSWORD));
     let (name, password) = match (user, password) {
         ("", _) => return Ok(None),

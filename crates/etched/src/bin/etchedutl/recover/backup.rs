@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use etched::cobra::{Flag, Given, Kind};
+use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_backup::{Backup, Error, Keys, Place, Span, Timeline, block_on};
 use etched_recover::Directory;
 use jiff::Timestamp;
@@ -39,7 +39,7 @@ pub(super) struct NewestBackup {
 /// # Errors
 /// [`Failure`].
 pub(super) fn compare(
-    given: &Given,
+    given: &ParsedArguments,
     best: &Directory,
     uncertain_entries: u64,
 ) -> Result<Option<NewestBackup>, Failure> {

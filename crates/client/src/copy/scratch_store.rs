@@ -11,11 +11,11 @@ use super::plan::{CopyError, Stop};
 use super::target::Target;
 
 /// A store that no server will use.
-pub struct Aside {
+pub struct ScratchStore {
     target: Target,
 }
 
-impl Aside {
+impl ScratchStore {
     /// Begins in an empty folder, which the caller removes.
     ///
     /// # Errors
