@@ -15,7 +15,7 @@
 //!
 //! ```text
 //! rust                                    compat
-//! build    the release build       ──>    crash, robust, dist, console, kube    ──>    common
+//! build    the release build       ──>    crash, robust, dist, kube    ──>    common, console
 //! oracles  etcd and Kubernetes
 //! ```
 //! A stage's totals are read from what its programs print; the last line printed is the sum. A stage goes on after a
@@ -51,7 +51,8 @@ enum Lane {
     First,
     /// Beside `First`, with the processor time that this one leaves.
     Second,
-    /// After all others: some of its tests fail if a command takes seconds.
+    /// After all others. Some tests of `common` fail if a command takes seconds. Chromium raises its own priority, so it
+    /// would delay the tests that measure time.
     Alone,
 }
 
@@ -94,7 +95,7 @@ const STAGES: [Stage; 8] = [
     },
     Stage {
         name: "console",
-        lane: Lane::Second,
+        lane: Lane::Alone,
         needs: &[&tools::GO, &tools::PYTHON],
         parts: &["clusters"],
         commands: || vec![with_binary(tools::command("compat-tests", "./run", &["console"]))],
