@@ -3,6 +3,9 @@ package kube
 import (
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -20,7 +23,9 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 
 		c.setMembers(true, false, true)
 		c.helmRefuses("store-etcd-1 is not ready", "upgrade")
-		c.helmDoes("upgrade", "upgradeUnready={store-etcd-1}")
+		c.helmDoes("upgrade", "upgradeUnready=3")
+		// Helm keeps the value, but it allows no second upgrade.
+		c.helmRefuses("add --set upgradeUnready=4.", "upgrade", "--reuse-values")
 		c.expectCluster(3, "existing")
 
 		c.setMembers(true, true, true)
@@ -40,6 +45,21 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 		c.helmDoes("install")
 		c.expectCluster(3, "existing")
 		require.Equal(c, password, c.rootPassword())
+	})
+}
+
+func TestTheCommandThatDeletesTheDataOfAStoreLeavesItsBackup(t *testing.T) {
+	readme := string(need(os.ReadFile(filepath.Join(chartFolder(), "README.md"))))
+	command := regexp.MustCompile(`kubectl delete pvc,configmap,secret -l (\S+)`).FindStringSubmatch(readme)
+	require.NotNil(t, command)
+	Plain.OnEtched(t, func(c *Case) {
+		c.helmDoes("install", "backup.enabled=true")
+		c.helmDoes("uninstall")
+		c.Get(c.Path("v1", "persistentvolumeclaims", fullName+"-backup"))
+		for resource, count := range map[string]int{"persistentvolumeclaims": 0, "configmaps": 1, "secrets": 1} {
+			found := c.Get(query(c.Path("v1", resource), "labelSelector", command[1]))
+			require.Len(c, listAt(found, "items"), count, resource)
+		}
 	})
 }
 

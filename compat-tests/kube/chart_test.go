@@ -3,6 +3,9 @@ package kube
 import (
 	"math/bits"
 	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -21,7 +24,7 @@ var chartOptions = [][]string{
 	{clientTLS, clientTLS + ",auth.client.enableAuthentication=true", clientTLS + ",auth.client.existingSecret=given",
 		clientTLS + ",auth.client.issuerRef.name=given,auth.client.issuerRef.kind=ClusterIssuer"},
 	{peerTLS, peerTLS + ",auth.peer.existingSecret=given", peerTLS + ",auth.peer.issuerRef.name=given"},
-	{"autoCompactionMode=revision,autoCompactionRetention=1k"},
+	{"autoCompactionMode=revision,autoCompactionRetention=1000", "autoCompactionRetention=30m"},
 	{"extraEnvVars[0].name=ETCD_DATA_DIR,extraEnvVars[0].value=/var/lib/etcd", "extraEnvVars[0].name=A"},
 	{"extraArgs={--max-txn-ops=500}"},
 	{"persistence.storageClass=fast,persistence.size=1.5Ti"},
@@ -68,6 +71,7 @@ func combinations() [][]string {
 func TestChartIsAcceptedWithEachPairOfOptions(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		objects := map[string]Object{}
+		require.Subset(c, slices.Concat(combinations()...), slices.Concat(chartOptions...), "a value is in no combination")
 		for _, values := range combinations() {
 			for _, object := range renderChart(c, values...) {
 				objects[string(asJSON(object))] = object
@@ -83,7 +87,7 @@ func TestChartIsAcceptedWithEachPairOfOptions(t *testing.T) {
 				c.Errorf("%s: %d: %.600s\n%s", kind, answer.Code, answer.Body, text)
 			}
 		}
-		require.Len(c, kinds, 12, "kinds of objects: %v", kinds)
+		require.Len(c, kinds, 13, "kinds of objects: %v", kinds)
 	})
 }
 
@@ -114,10 +118,10 @@ func (c *Case) defineForeignKinds() {
 		"privateKey": fields(Object{"algorithm": text, "size": number, "rotationPolicy": text}),
 		"usages":     list(text), "dnsNames": list(text), "ipAddresses": list(text),
 	})
-	c.defineForeign("monitoring.coreos.com", "v1", "ServiceMonitor", Object{
-		"selector": labels, "endpoints": list(fields(Object{"port": text, "interval": text,
-			"relabelings": list(fields(Object{"targetLabel": text, "replacement": text}))})),
-	})
+	endpoints := list(fields(Object{"port": text, "interval": text,
+		"relabelings": list(fields(Object{"targetLabel": text, "replacement": text}))}))
+	c.defineForeign("monitoring.coreos.com", "v1", "ServiceMonitor", Object{"selector": labels, "endpoints": endpoints})
+	c.defineForeign("monitoring.coreos.com", "v1", "PodMonitor", Object{"selector": labels, "podMetricsEndpoints": endpoints})
 	c.defineForeign("monitoring.coreos.com", "v1", "PrometheusRule", Object{
 		"groups": list(fields(Object{"name": text, "rules": list(fields(Object{
 			"alert": text, "expr": text, "for": text, "labels": texts, "annotations": texts}))})),
@@ -151,6 +155,10 @@ func TestChartNamesTheValueThatItRefuses(t *testing.T) {
 		"auth.peer.existingSecret=given":        "auth.peer.existingSecret: this value needs",
 		"backup.existingSecret=given":           "backup.existingSecret: this value needs backup.place",
 		"persistence.enabled=false":             "persistence.enabled: without volumes, only replicaCount=1 works",
+		// These would take the quorum, or keep data outside the volume.
+		"pdb.maxUnavailable=2": "pdb.maxUnavailable: with replicaCount=3, the highest value is 1",
+		"extraEnvVars[0].name=ETCD_DATA_DIR,extraEnvVars[0].value=/bitnami/etcd": "ETCD_DATA_DIR must be in /var/lib/etcd",
+		"extraEnvVars[0].name=ETCD_WAL_DIR,extraEnvVars[0].value=/var/lib/etcd2": "ETCD_WAL_DIR must be in /var/lib/etcd",
 		// These are misspelt.
 		"replicacount=5":           "additional properties 'replicacount' not allowed",
 		"auth.peer.issuer=x":       "at '/auth/peer': additional properties 'issuer' not allowed",
@@ -177,4 +185,29 @@ func TestChartRestartsNoMemberWhenItTellsThemOfTheCluster(t *testing.T) {
 	require.Equal(t, "existing", variable(t, after, "ETCD_INITIAL_CLUSTER_STATE"))
 	require.NotContains(t, variable(t, before, "ETCD_INITIAL_CLUSTER"), "store-etcd-3")
 	require.Contains(t, variable(t, after, "ETCD_INITIAL_CLUSTER"), ",store-etcd-3=http://store-etcd-3.")
+}
+
+func TestChartTakesANumberOfRevisionsFromAFile(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "values.yaml")
+	require.NoError(t, os.WriteFile(file, []byte("autoCompactionMode: revision\nautoCompactionRetention: 1000000\n"), 0o644))
+	set := chosen(t, renderChart(t, "--values="+file), "StatefulSet", fullName)
+	require.Contains(t, listAt(container(set), "env"), Object{"name": "ETCD_AUTO_COMPACTION_RETENTION", "value": "1000000"})
+}
+
+// By default, cert-manager makes a new key with each renewal.
+func TestChartKeepsTheKeyOfItsAuthority(t *testing.T) {
+	t.Parallel()
+	authority := chosen(t, renderChart(t, peerTLS), "Certificate", fullName+"-peer-ca")
+	require.Equal(t, "Never", textAt(authority, "spec", "privateKey", "rotationPolicy"))
+}
+
+func TestChartShowsTheBackupToPrometheusButNotAsAStore(t *testing.T) {
+	t.Parallel()
+	objects := renderChart(t, "backup.enabled=true", "metrics.serviceMonitor.enabled=true")
+	monitor, backup := chosen(t, objects, "PodMonitor", fullName+"-backup"), chosen(t, objects, "Deployment", fullName+"-backup")
+	require.Equal(t, at(backup, "spec", "template", "metadata", "labels"), at(monitor, "spec", "selector", "matchLabels"))
+	endpoint := listAt(monitor, "spec", "podMetricsEndpoints")[0]
+	require.Equal(t, textAt(listAt(container(backup), "ports")[0], "name"), textAt(endpoint, "port"))
+	require.Equal(t, []Object{{"targetLabel": "job", "replacement": "store-kv-backup"}}, listAt(endpoint, "relabelings"))
 }

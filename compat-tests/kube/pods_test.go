@@ -87,6 +87,26 @@ func TestAStoreOfTheChartSurvivesAnUpgradeAndALostVolume(t *testing.T) {
 	})
 }
 
+// Argo CD and `helm template` check nothing, and do not change `new` to `existing`.
+func TestMembersThatAreAddedByTheirNumberAloneMakeNoSecondStore(t *testing.T) {
+	withPods(t, func(p *pods) {
+		p.apply(patient, "auth.rbac.create=false", "replicaCount=1")
+		p.start(0)
+		p.awaitReady(0)
+		p.apply(patient, "auth.rbac.create=false", "replicaCount=3")
+		p.start(1, 2)
+		for _, number := range []int{1, 2} {
+			select {
+			case <-p.running[number].done:
+				require.Contains(t, p.running[number].LogOfRun(), "another cluster already runs")
+			case <-time.After(Deadline):
+				t.Fatalf("%s runs", podName(number))
+			}
+		}
+		p.put(p.client("", ""), "still alone")
+	})
+}
+
 // add tells the cluster of a member that will start, and returns its ID.
 func (p *pods) add(
 	call func(context.Context, []string) (*clientv3.MemberAddResponse, error), scheme string, number int,

@@ -31,9 +31,9 @@ replicaCount: 3
 # `helm template` and Argo CD do not ask Kubernetes. With them, set `existing` yourself as soon as the members are
 # ready. Members that you add do not start with `new`.
 initialClusterState: ""
-# Members that need not be ready for `helm upgrade`, such as `store-etcd-0`. "A member does not start" in README.md says
-# when you need this.
-upgradeUnready: []
+# The number of one revision of the release that `helm upgrade` may make although a member is not ready. Helm names the
+# number when it refuses. "A member does not start" in README.md says when you need this.
+upgradeUnready: 0
 
 auth:
   rbac:
@@ -98,7 +98,7 @@ service:
 pdb:
   # Creates a PodDisruptionBudget: Kubernetes then drains only a few nodes with members at the same time.
   create: true
-  # How many members may be missing.
+  # How many members may be missing: at most 1 of three, or 2 of five.
   maxUnavailable: 1
 
 networkPolicy:
@@ -133,7 +133,7 @@ metrics:
   # Adds the annotations by which a Prometheus without the operator finds the pods.
   scrapeAnnotations: true
   serviceMonitor:
-    # Creates a ServiceMonitor for the operator of Prometheus.
+    # Creates a ServiceMonitor for the operator of Prometheus, and a PodMonitor for the backup.
     enabled: false
     # The time between two requests for metrics.
     interval: 30s

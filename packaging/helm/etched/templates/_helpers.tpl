@@ -18,6 +18,16 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 
 {{- define "etched.labels" -}}
 {{ include "etched.selector" . }}
+{{ include "etched.origin" . }}
+{{- end -}}
+
+{{/* The command that deletes the volumes of the store by their labels must not find the volume of the backup. */}}
+{{- define "etched.backupLabels" -}}
+{{ include "etched.backupSelector" . }}
+{{ include "etched.origin" . }}
+{{- end -}}
+
+{{- define "etched.origin" -}}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
@@ -80,7 +90,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 - name: ETCD_AUTO_COMPACTION_MODE
   value: {{ .Values.autoCompactionMode }}
 - name: ETCD_AUTO_COMPACTION_RETENTION
-  value: {{ .Values.autoCompactionRetention | quote }}
+  {{- /* Helm would write a large number from a file with an exponent. */}}
+  value: {{ kindIs "string" .Values.autoCompactionRetention | ternary .Values.autoCompactionRetention (int64 .Values.autoCompactionRetention) | quote }}
 {{- if .Values.auth.client.secureTransport }}
 - name: ETCD_CERT_FILE
   value: /etc/etcd/client/tls.crt

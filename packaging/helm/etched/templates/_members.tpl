@@ -81,10 +81,10 @@ All is empty if Helm cannot ask Kubernetes.
 {{- if and $ready (ge $number $new) -}}
 {{- printf "replicaCount: %s is still a member. First remove it from the cluster with `etcdctl member remove`. \"Scale\" in the README of the chart has the commands." $name | fail -}}
 {{- end -}}
-{{- if and $ready $missing -}}
-{{- printf "%s is not ready. An upgrade can restart %s before it, and the store could stop. Wait until all members are ready. If %s needs new values, read \"A member does not start\" in the README of the chart." $missing $name $missing | fail -}}
+{{- if and $ready $missing (ne (int $.Values.upgradeUnready) (int $.Release.Revision)) -}}
+{{- printf "%s is not ready. An upgrade can restart %s before it, and the store could stop. Wait until all members are ready. If %s needs new values, read \"A member does not start\" in the README of the chart, and add --set upgradeUnready=%d." $missing $name $missing (int $.Release.Revision) | fail -}}
 {{- end -}}
-{{- if not (or $ready (has $name $.Values.upgradeUnready)) }}{{ $missing = $name }}{{ end -}}
+{{- if not $ready }}{{ $missing = $name }}{{ end -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -102,6 +102,15 @@ All is empty if Helm cannot ask Kubernetes.
 {{- with .Values.backup -}}
 {{- if and .existingSecret (not .place) -}}
 {{- fail "backup.existingSecret: this value needs backup.place. A volume needs no credentials." -}}
+{{- end -}}
+{{- end -}}
+{{- $tolerated := div (sub (int .Values.replicaCount) 1) 2 | max 1 -}}
+{{- if and .Values.pdb.create (gt (int .Values.pdb.maxUnavailable) (int $tolerated)) -}}
+{{- printf "pdb.maxUnavailable: with replicaCount=%d, the highest value is %d. With more members missing, the store would stop." (int .Values.replicaCount) $tolerated | fail -}}
+{{- end -}}
+{{- range .Values.extraEnvVars -}}
+{{- if and (has .name (list "ETCD_DATA_DIR" "ETCD_WAL_DIR")) .value (not (hasPrefix "/var/lib/etcd/" (printf "%s/" (clean (.value | default ""))))) -}}
+{{- printf "extraEnvVars: %s must be in /var/lib/etcd. Other folders are not on the volume." .name | fail -}}
 {{- end -}}
 {{- end -}}
 {{- if and (not .Values.persistence.enabled) (gt (int .Values.replicaCount) 1) -}}

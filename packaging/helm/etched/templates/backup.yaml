@@ -6,7 +6,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  labels: {{- include "etched.labels" $ | nindent 4 }}
+  labels: {{- include "etched.backupLabels" $ | nindent 4 }}
 spec:
   replicas: 1
   # Two pods on different nodes cannot have the same volume.
@@ -103,7 +103,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $name }}
-  labels: {{- include "etched.labels" $ | nindent 4 }}
+  labels: {{- include "etched.backupLabels" $ | nindent 4 }}
   annotations:
     # A backup must outlive what it backs up.
     helm.sh/resource-policy: keep

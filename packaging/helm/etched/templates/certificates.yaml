@@ -24,7 +24,8 @@ spec:
   commonName: {{ $authority }}
   secretName: {{ $authority }}
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256}
+  # With a new key, members would not trust the certificates that were signed after the renewal.
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $authority }}-root, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1

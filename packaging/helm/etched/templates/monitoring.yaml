@@ -18,6 +18,25 @@ spec:
       relabelings:
         # The alert rules find a store by "etcd" in the name of its job.
         - {targetLabel: job, replacement: {{ contains "etcd" $full | ternary $full (printf "etcd-%s" $full) }}}
+{{- if $.Values.backup.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ $full }}-backup
+  labels:
+    {{- include "etched.backupLabels" $ | nindent 4 }}
+    {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  selector:
+    matchLabels: {{- include "etched.backupSelector" $ | nindent 6 }}
+  podMetricsEndpoints:
+    - port: metrics
+      interval: {{ .interval }}
+      relabelings:
+        # With "etcd" or "etched" in the name of this job, the alert rules would take the backup for a store.
+        - {targetLabel: job, replacement: {{ regexReplaceAll "etcd|etched" $full "kv" }}-backup}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.metrics.prometheusRule }}
