@@ -17,6 +17,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+# Seconds that a start may take.
+PATIENCE = 60
+
 
 @dataclass(frozen=True)
 class Server:
@@ -35,6 +38,9 @@ class Server:
 @contextmanager
 def start(*flags: str) -> Iterator[Server]:
     """Runs a new, empty server, which listens on free ports of the loopback. You can give it more flags."""
+    for flag in flags:
+        if re.match(r"--?(log-|config-file)", flag):
+            raise ValueError(f"{flag} is not possible here: this package finds the port of the server in its log")
     # Settings for a real server may be in the environment.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
     with tempfile.TemporaryDirectory(prefix="etched-") as directory:
@@ -65,6 +71,7 @@ def program() -> str:
 
 def served(process: "subprocess.Popen[bytes]", log: Path) -> Server:
     """Waits until the server says where it serves clients."""
+    end = time.monotonic() + PATIENCE
     while True:
         has_ended = process.poll() is not None
         text = log.read_text()
@@ -72,4 +79,6 @@ def served(process: "subprocess.Popen[bytes]", log: Path) -> Server:
             return Server(found[2], int(found[3]), "http" if found[1] else "https")
         if has_ended:
             raise RuntimeError(f"etched has ended:\n{text}")
+        if time.monotonic() > end:
+            raise TimeoutError(f"etched serves no clients after {PATIENCE} s:\n{text}")
         time.sleep(0.002)

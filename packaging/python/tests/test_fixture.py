@@ -38,3 +38,8 @@ def test_flags_reach_the_server_and_a_server_that_cannot_start_says_why() -> Non
     assert member["name"] == "alice"
     with pytest.raises(RuntimeError, match="no-such-flag"), start("--no-such-flag"):
         pass
+
+
+def test_a_flag_that_would_hide_the_port_is_refused() -> None:
+    with pytest.raises(ValueError, match="--log-level=error is not possible"), start("--log-level=error"):
+        pass
