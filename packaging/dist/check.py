@@ -121,8 +121,10 @@ def until(wanted: str, look: Callable[[], object]) -> None:
 def use(installed: Installation) -> float:
     """Does what a new user does; seconds from the installation to the first write."""
     installed.start()
-    until("the first write", lambda: ctl("--command-timeout=1s", "put", "color", "red"))
+    # A write that takes too long may still happen, so the watch below uses another key.
+    until("the first write", lambda: ctl("--command-timeout=1s", "put", "greeting", "hello"))
     seconds = time.monotonic() - installed.began
+    ctl("put", "color", "red")
     if installed.client:
         run(*installed.client, "endpoint", "health")
     with subprocess.Popen((CLIENT, "watch", "--rev=1", "color"), text=True, stdout=subprocess.PIPE) as watch:
