@@ -15,7 +15,7 @@
 //!
 //! ```text
 //! rust                                    compat
-//! build    the release build       ──>    crash, robust, dist, kube    ──>    common, console
+//! build    the release build       ──>    crash, robust, dist    ──>    common, console, kube
 //! oracles  etcd and Kubernetes
 //! ```
 //! A stage's totals are read from what its programs print; the last line printed is the sum. A stage goes on after a
@@ -51,8 +51,8 @@ enum Lane {
     First,
     /// Beside `First`, with the processor time that this one leaves.
     Second,
-    /// After all others. Some tests of `common` fail if a command takes seconds. Chromium raises its own priority, so it
-    /// would delay the tests that measure time.
+    /// After all others. Tests of `common` and `kube` fail if a request takes seconds. Chromium raises its own priority,
+    /// so it would delay the tests that measure time.
     Alone,
 }
 
@@ -102,7 +102,7 @@ const STAGES: [Stage; 8] = [
     },
     Stage {
         name: "kube",
-        lane: Lane::Second,
+        lane: Lane::Alone,
         needs: &[&tools::GO, &tools::PYTHON],
         parts: &["kube-apiserver"],
         commands: || {
