@@ -38,6 +38,44 @@ pub(crate) struct PieceContent {
     pub(crate) last_change: Option<LastChange>,
 }
 
+/// A [`PieceContent`] whose batches stay encoded. A running backup needs much less memory this way.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct EncodedPiece {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub(crate) batches: Vec<Vec<u8>>,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) leases: Vec<Lease>,
+    #[prost(message, optional, tag = "3")]
+    pub(crate) last_change: Option<LastChange>,
+}
+
+impl EncodedPiece {
+    /// Begins a batch without events.
+    pub(crate) fn begin_batch(&mut self, time: i64) {
+        self.batches.push(Batch { time, events: Vec::new() }.encode_to_vec());
+    }
+
+    /// Adds an event to the last batch. Protobuf joins the lists of two messages that follow each other.
+    pub(crate) fn push(&mut self, event: Event) {
+        let batch = self.batches.last_mut().expect("a batch has begun");
+        Batch { time: 0, events: vec![event] }.encode(batch).expect("a vector grows");
+    }
+
+    /// The memory that a reader needs for the decoded events.
+    pub(crate) fn memory(&self) -> Result<usize, prost::DecodeError> {
+        /// A batch whose events are only counted.
+        #[derive(prost::Message)]
+        struct Counted {
+            #[prost(message, repeated, tag = "2")]
+            events: Vec<()>,
+        }
+        let memory = |batch: &Vec<u8>| {
+            Ok(Counted::decode(&**batch)?.events.len() * size_of::<Event>() + batch.len())
+        };
+        self.batches.iter().map(memory).sum()
+    }
+}
+
 /// The last change of the last complete revision. A cluster that does not have it has another history, although its id,
 /// its term and its revision may fit.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -176,6 +214,26 @@ pub(crate) fn unpack(object: &[u8]) -> Result<Vec<u8>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_encoded_piece_has_the_bytes_of_a_decoded_one() {
+        let event = |key: &'static str| Event {
+            kv: Some(KeyValue { key: key.into(), ..KeyValue::default() }),
+            ..Event::default()
+        };
+        let batches = vec![
+            Batch { time: 5, events: vec![event("a"), event("b")] },
+            Batch { time: 7, events: vec![event("c")] },
+        ];
+        let mut encoded = EncodedPiece::default();
+        for batch in &batches {
+            encoded.begin_batch(batch.time);
+            batch.events.iter().for_each(|event| encoded.push(event.clone()));
+        }
+        let decoded = PieceContent { batches, ..PieceContent::default() };
+        assert_eq!(encoded.encode_to_vec(), decoded.encode_to_vec());
+        assert_eq!(encoded.memory().unwrap() / size_of::<Event>(), 3);
+    }
 
     #[test]
     fn every_damaged_byte_and_every_cut_of_an_object_is_found() {

@@ -10,7 +10,7 @@ use etched_proto::leasepb::Lease;
 use prost::Message as _;
 
 use crate::error::Error;
-use crate::format::{PieceContent, memory};
+use crate::format::EncodedPiece;
 use crate::names::{Piece, TimelineName};
 use crate::place::Place;
 
@@ -29,12 +29,13 @@ pub(crate) async fn merge(
     let mut merged = Vec::new();
     let mut group = Group::default();
     for &piece in pieces {
-        let content: PieceContent = match place.read(&name(timeline, piece)).await {
+        let name = name(timeline, piece);
+        let content: EncodedPiece = match place.read(&name).await {
             // Another writer has merged this piece.
             Err(Error::Missing { .. }) => continue,
             content => content?,
         };
-        let bytes = content.batches.iter().flat_map(|batch| &batch.events).map(memory).sum();
+        let bytes = content.memory().map_err(|error| Error::damaged(&name, error))?;
         if !group.takes(piece, bytes) {
             merged.extend(std::mem::take(&mut group).store(place, timeline).await?);
         }
@@ -52,7 +53,7 @@ fn name(timeline: TimelineName, piece: Piece) -> String {
 #[derive(Default)]
 struct Group {
     pieces: Vec<Piece>,
-    content: PieceContent,
+    content: EncodedPiece,
     bytes: usize,
 }
 
@@ -66,7 +67,7 @@ impl Group {
         })
     }
 
-    fn add(&mut self, piece: Piece, content: PieceContent, bytes: usize) {
+    fn add(&mut self, piece: Piece, content: EncodedPiece, bytes: usize) {
         self.pieces.push(piece);
         self.content.batches.extend(content.batches);
         self.content.leases.extend(content.leases);

@@ -14,7 +14,7 @@ use crate::names::{Base, Millis, TimelineName};
 use crate::place::Place;
 
 /// Bytes of a part before compression.
-const PART_BYTES: usize = if cfg!(test) { 20_000 } else { 8 << 20 };
+const PART_BYTES: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
 
 /// Stores a snapshot while it arrives, and names the base when everything is stored.
 pub struct BaseWriter {
@@ -39,7 +39,7 @@ impl BaseWriter {
             place,
             timeline,
             id: getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?,
-            part: Vec::new(),
+            part: Vec::with_capacity(PART_BYTES),
             parts: 0,
             bytes: 0,
             stored: 0,
@@ -54,7 +54,7 @@ impl BaseWriter {
     /// # Errors
     /// [`Error::Storage`].
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        if self.part.len() >= PART_BYTES {
+        if !self.part.is_empty() && self.part.len() + bytes.len() > PART_BYTES {
             self.store_part().await?;
         }
         self.part.extend_from_slice(bytes);

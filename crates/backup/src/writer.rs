@@ -15,7 +15,7 @@ use prost::Message as _;
 
 use crate::changes::follow;
 use crate::error::Error;
-use crate::format::{Batch, LastChange, PieceContent, State, memory};
+use crate::format::{EncodedPiece, LastChange, State, memory};
 use crate::names::{Millis, Piece, StateName, TimelineName};
 use crate::place::Place;
 
@@ -42,7 +42,12 @@ pub struct Writer {
     /// The time of the last stored change. The next piece covers no earlier time.
     pub(crate) stored_time: Millis,
     pub(crate) last_change: Option<LastChange>,
-    content: PieceContent,
+    content: EncodedPiece,
+    /// The time of the last collected change, unless it is stored.
+    collected_time: Option<Millis>,
+    /// The leases of the collected keys.
+    leases: BTreeSet<i64>,
+    /// The memory that a reader needs for the collected changes.
     bytes: usize,
     /// Bytes of all objects that this writer has stored.
     stored: u64,
@@ -63,7 +68,9 @@ impl Writer {
             awaited: None,
             stored_time: now,
             last_change: None,
-            content: PieceContent::default(),
+            content: EncodedPiece::default(),
+            collected_time: None,
+            leases: BTreeSet::new(),
             bytes: 0,
             stored: 0,
         }
@@ -115,10 +122,12 @@ impl Writer {
         let awaited = self.awaited.filter(|(awaited, _)| revision <= *awaited);
         let time = awaited.map_or(now, |(_, time)| time).max(self.until);
         self.bytes += memory(&event);
-        match self.content.batches.last_mut() {
-            Some(batch) if batch.time >= time => batch.events.push(event),
-            _ => self.content.batches.push(Batch { time, events: vec![event] }),
+        self.leases.extend(event.kv.as_ref().map(|kv| kv.lease).filter(|id| *id != 0));
+        if self.collected_time.is_none_or(|last| last < time) {
+            self.collected_time = Some(time);
+            self.content.begin_batch(time);
         }
+        self.content.push(event);
     }
 
     /// Whether the watch has been silent or unread for so long that the caller must ask the cluster for its revision.
@@ -170,10 +179,7 @@ impl Writer {
     /// The leases of the collected keys whose TTL has not been added.
     pub fn unknown_leases(&self) -> Vec<i64> {
         let known: BTreeSet<i64> = self.content.leases.iter().map(|lease| lease.id).collect();
-        let events = self.content.batches.iter().flat_map(|batch| &batch.events);
-        let leases = events.filter_map(|event| event.kv.as_ref()).map(|kv| kv.lease);
-        let unknown: BTreeSet<i64> = leases.filter(|&id| id != 0 && !known.contains(&id)).collect();
-        unknown.into_iter().collect()
+        self.leases.difference(&known).copied().collect()
     }
 
     /// Adds the granted TTL of a lease in seconds, 0 if it has already ended.
@@ -200,9 +206,9 @@ impl Writer {
         let name = format!("{}/changes/{piece}", self.timeline);
         self.content.last_change = self.last_change.clone();
         self.stored += self.place.put(&name, &self.content.encode_to_vec()).await?;
-        self.stored_time = self.content.batches.last().map_or(self.stored_time, |batch| batch.time);
+        self.stored_time = self.collected_time.take().unwrap_or(self.stored_time);
         (self.start, self.since) = (end, until);
-        (self.content, self.bytes) = (PieceContent::default(), 0);
+        (self.content, self.leases, self.bytes) = Default::default();
         Ok(Some(piece))
     }
 
