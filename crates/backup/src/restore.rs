@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -50,8 +51,10 @@ pub enum RestoreError {
 }
 
 /// What was restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
+    /// What is wrong with each base that was left out.
+    pub damaged_bases: Vec<String>,
     /// Users and roles had changed between this time and the revision, and the directory has the older ones.
     pub old_users: Option<Millis>,
     /// Leases whose TTL the backup does not have. They get [`UNKNOWN_TTL`].
@@ -92,10 +95,9 @@ async fn fill(
     server: Server,
     progress: &Arc<Progress>,
 ) -> Result<Restored, RestoreError> {
-    let (base, old_users) = base_for(backup, timeline, revision).await?;
+    let Fetched { base, snapshot, old_users, damaged_bases } =
+        fetch_base(backup, timeline, revision, &plan.data_dir).await?;
     let mut changes = backup.changes(timeline, base.revision + 1..=revision, Keys::all())?;
-    let mut snapshot = tempfile::tempfile_in(&plan.data_dir).map_err(Error::from)?;
-    backup.fetch_snapshot(timeline, base, &mut snapshot).await?;
     let database = Database::open(snapshot).map_err(Error::from)?;
     let (parts, to_come) = mpsc::channel(1);
     let contents = Contents {
@@ -116,7 +118,43 @@ async fn fill(
         }
     }
     let unknown_leases = making.await.expect("a restore does not panic")?;
-    Ok(Restored { old_users, unknown_leases })
+    Ok(Restored { damaged_bases, old_users, unknown_leases })
+}
+
+/// The snapshot of a base, in a temporary file.
+struct Fetched {
+    base: Base,
+    snapshot: File,
+    old_users: Option<Millis>,
+    damaged_bases: Vec<String>,
+}
+
+/// Fetches the best base that is whole. If there is none, the error is that of the best one.
+async fn fetch_base(
+    backup: &Backup,
+    timeline: &Timeline,
+    revision: i64,
+    folder: &Path,
+) -> Result<Fetched, Error> {
+    let (mut timeline, mut damages) = (timeline.clone(), Vec::new());
+    loop {
+        let (base, old_users) = match base_for(backup, &timeline, revision).await {
+            Err(error @ Error::NoRevision(_)) => {
+                return Err(damages.into_iter().next().unwrap_or(error));
+            }
+            found => found?,
+        };
+        let mut snapshot = tempfile::tempfile_in(folder)?;
+        match backup.fetch_snapshot(&timeline, base, &mut snapshot).await {
+            Ok(()) => {
+                let damaged_bases = damages.iter().map(Error::to_string).collect();
+                return Ok(Fetched { base, snapshot, old_users, damaged_bases });
+            }
+            Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => damages.push(error),
+            Err(error) => return Err(error),
+        }
+        timeline.bases.retain(|other| *other != base);
+    }
 }
 
 /// The base to begin with. If it has other users than the revision had, also returns its time. Passwords are only in
@@ -132,8 +170,11 @@ async fn base_for(
     let next = timeline.bases.iter().find(|base| base.revision > revision);
     let next = next.filter(|base| base.floor <= revision).copied();
     for base in [Some(newest), next].into_iter().flatten() {
-        if backup.users_of(timeline, base).await? == Some(auth) {
-            return Ok((base, None));
+        match backup.users_of(timeline, base).await {
+            Ok(users) if users != Some(auth) => {}
+            // The caller finds the same damage, and leaves this base out.
+            Ok(_) | Err(Error::Damaged { .. } | Error::Missing { .. }) => return Ok((base, None)),
+            Err(error) => return Err(error),
         }
     }
     Ok((newest, Some(newest.time)))

@@ -108,3 +108,34 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
         }
     });
 }
+
+#[test]
+fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
+    let (place_folder, place) = folder();
+    let cluster = Cluster::new(80);
+    run(async {
+        write_base(&place, &cluster, 20, 10).await.unwrap();
+        let older = objects(place_folder.path(), "snapshots").remove(0);
+        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
+        write_base(&place, &cluster, 60, 50).await.unwrap();
+        let snapshots = objects(place_folder.path(), "snapshots");
+        let newer = snapshots.iter().find(|snapshot| **snapshot != older).unwrap();
+        std::fs::write(newer.join("000000.zst"), "no part").unwrap();
+        let (backup, timeline) = open(&place).await;
+        let restore_in = async |out: &Path| {
+            restore(&backup, &timeline, 80, &plan(out), Server::Etcd, &Arc::default()).await
+        };
+
+        let out = tempfile::tempdir().unwrap();
+        let restored = restore_in(out.path()).await.unwrap();
+        assert_eq!(contents(&plan(out.path()).data_dir).0, cluster.keys(80));
+        let [damage] = &restored.damaged_bases[..] else { panic!("{restored:?}") };
+        assert!(damage.contains("is damaged"), "{damage}");
+
+        std::fs::remove_dir_all(older).unwrap();
+        let out = tempfile::tempdir().unwrap();
+        assert_eq!(restore_in(out.path()).await.unwrap_err().to_string(), *damage);
+        assert!(!plan(out.path()).data_dir.exists());
+    });
+}

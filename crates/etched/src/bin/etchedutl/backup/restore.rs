@@ -35,31 +35,15 @@ const SHOWN: Flag = flag(
     "With --apply: the revision at which the changes were shown. If a key was changed later, the restore stops",
 );
 
-pub(super) const FLAGS: [Flag; 23] = [
-    FROM,
-    TIMELINE,
-    AT,
-    REVISION,
-    TO,
-    directory::DATA_DIR,
-    directory::WAL_DIR,
-    directory::CLUSTER,
-    directory::TOKEN,
-    directory::PEER_URLS,
-    directory::NAME,
-    directory::BUMP,
-    directory::COMPACTED,
-    PREFIX,
-    APPLY,
-    SHOWN,
-    access::ENDPOINTS,
-    access::CA,
-    access::CERT,
-    access::KEY,
-    access::SKIP_VERIFY,
-    access::USER,
-    access::PASSWORD,
-];
+pub(super) const FLAGS: [Flag; 23] = {
+    let mut flags = [FROM; 23];
+    let (shared, rest) = flags.split_at_mut(5);
+    let (of_directory, of_cluster) = rest.split_at_mut(OF_DIRECTORY.len());
+    shared.copy_from_slice(&[FROM, TIMELINE, AT, REVISION, PREFIX]);
+    of_directory.copy_from_slice(&OF_DIRECTORY);
+    of_cluster.copy_from_slice(&OF_CLUSTER);
+    flags
+};
 
 /// The flags that only a restore into a directory has, and those that only a restore into a cluster has.
 const OF_DIRECTORY: [Flag; 9] = [
@@ -147,10 +131,10 @@ fn into_directory(
             ))
         })
     })?;
-    Ok(directory_text(&plan, &found, restored, is_json))
+    Ok(directory_text(&plan, &found, &restored, is_json))
 }
 
-fn directory_text(plan: &Restore, found: &Found, restored: Restored, is_json: bool) -> String {
+fn directory_text(plan: &Restore, found: &Found, restored: &Restored, is_json: bool) -> String {
     let Found { revision, end, .. } = found;
     let (dir, old_users) = (plan.data_dir.to_string_lossy(), restored.old_users.map(time));
     if is_json {
@@ -158,6 +142,7 @@ fn directory_text(plan: &Restore, found: &Found, restored: Restored, is_json: bo
             "dataDir": dir,
             "timeline": found.timeline.name.to_string(),
             "revision": revision,
+            "damagedBases": restored.damaged_bases,
             "usersOf": old_users,
             "unknownLeases": restored.unknown_leases,
         });
@@ -173,7 +158,9 @@ fn directory_text(plan: &Restore, found: &Found, restored: Restored, is_json: bo
             "leases that get a TTL of {UNKNOWN_TTL} s, because the backup does not have theirs: {count}\n"
         ),
     };
-    format!("restored revision {revision}{end} to {dir}\n{users}{leases}")
+    let damage = |reason| format!("another base was used, because {reason}\n");
+    let damages: String = restored.damaged_bases.iter().map(damage).collect();
+    format!("restored revision {revision}{end} to {dir}\n{damages}{users}{leases}")
 }
 
 fn into_cluster(
