@@ -1,76 +1,32 @@
 //! Entries change the state in the order of the log, without a thread, a file or a clock.
 
-use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::time::Duration;
+mod support;
 
 use bytes::Bytes;
 use etched_apply::answer::Answer;
-use etched_apply::applier::{Applier, ApplyResult, Notice, Options};
+use etched_apply::applier::{FINISHED_COMPACTION, Notice, Options, SCHEDULED_COMPACTION};
 use etched_apply::error::Error;
-use etched_apply::raft_request::Request;
-use etched_apply::state::ReplicatedState;
-use etched_apply::users::Users;
-use etched_auth_store::Caller;
-use etched_cluster::state::Cluster;
-use etched_lease::Lessor;
-use etched_mvcc::{CompactState, Record, Records, RecordsError, Revision, Store};
+use etched_apply::quota::visit_deletions;
+use etched_apply::raft_request::{self, Field, Request};
+use etched_mvcc::Revision;
 use etched_proto::etcdserverpb as pb;
-use etched_storage::{Applied, Table};
-use etched_watch::Hub;
-use parking_lot::{Mutex, RwLock};
+use etched_proto::membershippb::ClusterVersionSetRequest;
+use etched_storage::Table;
+use pb::alarm_request::AlarmAction::{Activate, Deactivate, Get};
+use pb::request_op::Request as Op;
+use support::{Member, grant, put, revoke};
 
-/// The file of a new store.
-struct NoRecords;
-
-impl Records for NoRecords {
-    fn get(&self, _: Revision) -> Result<Option<Record>, RecordsError> {
-        Ok(None)
-    }
-
-    fn scan(
-        &self,
-        _: Revision,
-        _: Revision,
-        _: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
-    ) -> Result<(), RecordsError> {
-        Ok(())
-    }
+fn txn(success: impl IntoIterator<Item = Op>) -> pb::TxnRequest {
+    let success = success.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
 }
 
-/// A new member's state, and the index of the last entry.
-struct Member(Applier, u64);
-
-impl Member {
-    fn new() -> Self {
-        let (store, _) = Store::open_indexed(Arc::new(NoRecords), CompactState::default(), [])
-            .expect("an empty store");
-        let leases = etched_lease::Options { min_ttl: 1, checkpoints: None };
-        let lessor = Lessor::restore::<Bytes, Bytes>(leases, []).expect("no leases");
-        let state = ReplicatedState {
-            reader: store.reader(),
-            hub: Arc::new(Hub::new(store.current_revision(), 0).0),
-            lessor: Arc::new(Mutex::new(lessor)),
-            users: Arc::new(Users::new(etched_auth_store::Store::default())),
-            cluster: Arc::new(RwLock::new(Cluster::default())),
-        };
-        let options = Options { persists_checkpoints: false, max_learners: 1 };
-        Self(Applier::new(store, state, options, None, Vec::new()), 1)
-    }
-
-    fn apply(&mut self, request: Request) -> ApplyResult {
-        self.1 += 1;
-        let result = self.0.apply(self.1, &Caller::default(), request, Duration::ZERO, true);
-        result.expect("a working store")
-    }
-
-    fn refused(&mut self, request: Request) -> Error {
-        self.apply(request).answer.expect_err("it is refused")
-    }
+fn deletion(key: &'static str) -> Op {
+    Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), ..Default::default() })
 }
 
-fn put(key: &'static str, lease: i64) -> Request {
-    Request::Put(pb::PutRequest { key: key.into(), lease, ..Default::default() })
+fn compaction(revision: i64) -> Request {
+    Request::Compaction(pb::CompactionRequest { revision, physical: false })
 }
 
 fn alarm(action: pb::alarm_request::AlarmAction) -> Request {
@@ -81,24 +37,21 @@ fn alarm(action: pb::alarm_request::AlarmAction) -> Request {
 #[test]
 fn a_batch_is_one_change_of_the_file() {
     let mut member = Member::new();
-    let grant = Request::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: 60 });
-    assert!(matches!(member.apply(grant).answer, Ok(Answer::LeaseGranted { id: 5, ttl: 60 })));
+    assert!(matches!(member.apply(grant(5)).answer, Ok(Answer::LeaseGranted { id: 5, ttl: 60 })));
     assert!(member.apply(put("a", 5)).answer.is_ok());
     assert_eq!(member.refused(put("b", 6)), Error::LeaseNotFound);
-    let batch = member.0.finish_batch(Applied { index: 4, term: 1 }).expect("a working store");
+    let batch = member.finish_batch();
     assert_eq!((batch.commit.applied.index, batch.commit.records.len()), (4, 1));
     assert!(matches!(batch.commit.rows[..], [(Table::Lease, ..)]));
     assert!(!batch.revoked_leases);
-    let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 });
-    assert!(member.apply(revoke).answer.is_ok());
-    let batch = member.0.finish_batch(Applied { index: 5, term: 1 }).expect("a working store");
+    assert!(member.apply(revoke(5)).answer.is_ok());
+    let batch = member.finish_batch();
     assert_eq!(batch.commit.records.len(), 1, "the key goes with its lease");
     assert!(batch.revoked_leases);
 }
 
 #[test]
 fn under_alarm_nospace_new_data_is_refused_and_deletions_are_not() {
-    use pb::alarm_request::AlarmAction::{Activate, Deactivate};
     let mut member = Member::new();
     let raised = member.apply(alarm(Activate)).notice.expect("the log says it");
     assert!(matches!(*raised, Notice::AlarmRaised { member_id: 7, .. }));
@@ -106,6 +59,114 @@ fn under_alarm_nospace_new_data_is_refused_and_deletions_are_not() {
     assert_eq!(member.refused(put("a", 0)), Error::NoSpace);
     let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
     assert!(member.apply(Request::DeleteRange(delete)).answer.is_ok());
+    let writes = txn([Op::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() })]);
+    assert_eq!(member.refused(Request::Txn(writes)), Error::NoSpace);
+    member.accept([Request::Txn(txn([deletion("a")]))]);
     assert!(member.apply(alarm(Deactivate)).notice.is_some());
     assert!(member.apply(put("a", 0)).answer.is_ok());
+}
+
+#[test]
+fn alarms_are_listed_and_one_without_a_type_is_not_raised() {
+    let mut member = Member::new();
+    let none = pb::AlarmRequest { action: Activate as i32, member_id: 8, alarm: 0 };
+    member.accept([Request::Alarm(none), alarm(Activate)]);
+    let all = pb::AlarmRequest { action: Get as i32, ..Default::default() };
+    let Ok(Answer::Alarms(alarms)) = member.apply(Request::Alarm(all)).answer else { panic!() };
+    assert_eq!(alarms, [pb::AlarmMember { member_id: 7, alarm: pb::AlarmType::Nospace as i32 }]);
+}
+
+#[test]
+fn a_key_that_is_written_without_its_lease_outlives_it() {
+    let mut member = Member::new();
+    member.accept([grant(5), put("a", 5), put("b", 5), put("a", 0)]);
+    member.finish_batch();
+    member.accept([revoke(5)]);
+    assert_eq!(member.finish_batch().commit.records.len(), 1, "only b is deleted");
+}
+
+#[test]
+fn a_checkpoint_of_a_lease_is_stored_if_the_option_or_the_version_says_so() {
+    for (persists_checkpoints, version, rows) in
+        [(false, "3.5.0", 0), (true, "3.5.0", 1), (false, "3.6.0", 1)]
+    {
+        let mut member = Member::with(Options { persists_checkpoints, max_learners: 1 });
+        let version = ClusterVersionSetRequest { ver: version.to_owned() };
+        member.accept([Request::ClusterVersionSet(version), grant(5)]);
+        member.finish_batch();
+        let checkpoints = vec![pb::LeaseCheckpoint { id: 5, remaining_ttl: 30 }];
+        member.accept([Request::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints })]);
+        assert_eq!(member.finish_batch().commit.rows.len(), rows);
+    }
+}
+
+#[test]
+fn records_reach_the_watch_hub_and_leave_memory_when_the_file_has_them() {
+    let mut member = Member::new();
+    member.accept([put("a", 0), put("b", 0)]);
+    assert_eq!(member.applier.revision(), 3);
+    let record_bytes = member.finish_batch().record_bytes;
+    assert_eq!(member.state.hub.current_revision(), 3);
+    assert!(member.applier.memory_bytes() >= record_bytes);
+    member.applier.flushed(Revision::start_of(3));
+    assert_eq!(member.applier.memory_bytes(), 0);
+}
+
+#[test]
+fn a_compaction_is_stored_when_it_is_applied_and_again_when_it_is_swept() {
+    let row = |name: &'static [u8], revision: u8| {
+        let value = [0, 0, 0, 0, 0, 0, 0, revision, b'_', 0, 0, 0, 0, 0, 0, 0, 0];
+        (Table::Meta, Bytes::from_static(name), Some(Bytes::copy_from_slice(&value)))
+    };
+    let mut member = Member::new();
+    member.accept((0..200).map(|nth| put(&(nth % 100).to_string(), 0)));
+    assert!(!member.applier.is_sweeping());
+    member.accept([compaction(150)]);
+    assert_eq!(member.finish_batch().commit.rows, [row(SCHEDULED_COMPACTION, 150)]);
+    drop(member.applier.take_hash_jobs());
+    assert_eq!(member.applier.sweep(1).expect("work").finished, None);
+    // A second compaction arrives while the first one is swept.
+    member.accept([compaction(201)]);
+    member.finish_batch();
+    drop(member.applier.take_hash_jobs());
+    while member.applier.is_sweeping() {
+        member.applier.sweep(1).expect("work is left");
+    }
+    assert_eq!(member.finish_batch().commit.rows.last(), Some(&row(FINISHED_COMPACTION, 201)));
+}
+
+#[test]
+fn each_deletion_of_a_transaction_is_visited_also_in_nested_ones() {
+    let mut outer = txn([deletion("a"), Op::RequestTxn(txn([deletion("b")]))]);
+    outer.failure = txn([deletion("c")]).success;
+    let mut keys = Vec::new();
+    let visited = visit_deletions(&outer, &mut |deletion| {
+        keys.push(deletion.key.clone());
+        if deletion.key == "c" { Err("refused") } else { Ok(()) }
+    });
+    assert_eq!(keys, ["a", "b", "c"]);
+    assert_eq!(visited, Err("refused"));
+}
+
+#[test]
+fn an_entry_says_whether_it_revokes_a_lease_and_may_have_the_old_id() {
+    assert!(raft_request::revokes(&raft_request::encode(1, Field::LeaseRevoke, &[])));
+    assert!(!raft_request::revokes(&raft_request::encode(1, Field::Put, &[])));
+    assert_eq!(raft_request::decode(Bytes::from_static(b"\x08\x07\x22\x00")).expect("a put").id, 7);
+}
+
+#[test]
+fn other_members_get_the_texts_that_etcd_compares() {
+    assert_eq!(Error::MemberNotFound.peer_text(), "membership: ID not found");
+    assert_eq!(Error::NoLeader.peer_text(), "etcdserver: no leader");
+}
+
+#[cfg(feature = "tonic")]
+#[test]
+fn an_error_becomes_the_status_of_etcd() {
+    let status = tonic::Status::from(Error::NoLeader);
+    assert_eq!(
+        (status.code(), status.message()),
+        (tonic::Code::Unavailable, "etcdserver: no leader")
+    );
 }

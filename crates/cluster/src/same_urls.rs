@@ -135,6 +135,14 @@ mod tests {
     }
 
     #[test]
+    fn a_name_without_an_address_is_given_up_before_the_deadline() {
+        let deadline = Instant::now() + RETRY_INTERVAL / 2;
+        // With this port, the look-up fails without a name server.
+        let error = resolve("http://a:x", deadline).expect_err("no address");
+        assert!(error.starts_with(r#"failed to resolve "http://a:x""#), "{error}");
+    }
+
+    #[test]
     fn a_difference_is_told_in_the_words_of_etcd() {
         for (ours, theirs, words) in [
             (

@@ -30,6 +30,7 @@ pub(crate) struct Log {
     before: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// As at the start. raft-rs asks for these two only then.
     hard_state: HardState,
     conf_state: ConfState,
     snapshots: RefCell<Snapshots>,
@@ -89,10 +90,6 @@ impl Log {
     /// Removes all snapshots and requests.
     pub(crate) fn clear_snapshots(&mut self) {
         *self.snapshots.get_mut() = Snapshots::default();
-    }
-
-    pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
-        self.hard_state = hard_state;
     }
 
     pub(crate) fn last(&self) -> u64 {
@@ -248,7 +245,7 @@ mod tests {
         let mut log = log();
         log.trim(7, 0, None);
         assert_eq!((log.first_index(), log.last_index()), (Ok(8), Ok(9)));
-        assert_eq!(log.term(7), Ok(2));
+        assert_eq!((log.term(7), log.bytes), (Ok(2), 20));
         log.trim(9, 1, None);
         assert_eq!((log.first_index(), log.last_index()), (Ok(9), Ok(9)));
         log.trim(9, 0, None);
@@ -262,6 +259,28 @@ mod tests {
         assert_eq!(got.len(), 1);
         let got = log.entries(5, 9, None, GetEntriesContext::empty(false)).expect("entries");
         assert_eq!(got.len(), 4);
+    }
+
+    #[test]
+    fn entries_that_just_fit_the_size_limit_come_back() {
+        let two = 2 * (10 + ENTRY_OVERHEAD);
+        let got = |limit| {
+            log().entries(5, 9, limit, GetEntriesContext::empty(false)).map(|all| all.len())
+        };
+        assert_eq!((got(two - 1), got(two)), (Ok(1), Ok(2)));
+    }
+
+    #[test]
+    fn a_snapshot_is_given_once_if_the_log_continues_it_and_it_was_not_withdrawn() {
+        let given = |index, withdraw: fn(&mut Log)| {
+            let (mut log, mut snapshot) = (log(), Snapshot::default());
+            snapshot.mut_metadata().index = index;
+            log.set_snapshot(2, snapshot);
+            withdraw(&mut log);
+            log.snapshot(0, 2).is_ok() && log.snapshot(0, 2).is_err()
+        };
+        assert!(given(4, |_| {}) && !given(3, |_| {}));
+        assert!(!given(4, |log| log.remove_snapshot(2)) && !given(4, Log::clear_snapshots));
     }
 
     #[test]

@@ -135,3 +135,32 @@ fn commit_term_field(message: &mut eraftpb::Message) -> Option<&mut u64> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_term_of_a_votes_commit_index_travels_in_a_field_that_etcd_ignores() {
+        use eraftpb::MessageType as Type;
+        for (msg_type, fields) in [
+            (Type::MsgRequestVote, (4, 0)),
+            (Type::MsgRequestPreVote, (4, 0)),
+            (Type::MsgRequestVoteResponse, (0, 4)),
+            (Type::MsgRequestPreVoteResponse, (0, 4)),
+        ] {
+            let message = eraftpb::Message { msg_type, commit_term: 4, ..Default::default() };
+            let wire = to_wire(message.clone());
+            assert_eq!((wire.reject_hint(), wire.log_term()), fields, "{msg_type:?}");
+            assert_eq!(from_wire(wire), Some(message));
+        }
+    }
+
+    #[test]
+    fn each_kind_of_entry_reads_back() {
+        for kind in [EntryKind::Normal, EntryKind::ConfChange, EntryKind::ConfChangeV2] {
+            let entry = Entry { term: 2, index: 3, kind, data: "data".into() };
+            assert_eq!(entry_from_wire(entry_to_wire(entry.clone())), Some(entry));
+        }
+    }
+}

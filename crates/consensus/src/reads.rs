@@ -120,3 +120,35 @@ impl ReadContexts {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn context(reads: &mut ReadContexts) -> Vec<u8> {
+        reads.new_request().1.entries[0].data.to_vec()
+    }
+
+    #[test]
+    fn only_an_answer_to_this_member_since_its_start_ends_a_read() {
+        let mut reads = ReadContexts::new(1, 7);
+        context(&mut reads);
+        let own = context(&mut reads);
+        let id =
+            |request_ctx| Some(reads.result_of(&raft::ReadState { index: 9, request_ctx })?.id);
+        assert_eq!(id(own.clone()), Some(2));
+        assert_eq!(id([own, vec![0]].concat()), None);
+        assert_eq!(id(context(&mut ReadContexts::new(1, 6))), None, "before a restart");
+        assert_eq!(id(context(&mut ReadContexts::new(2, 7))), None, "of another member");
+    }
+
+    #[test]
+    fn postponed_reads_are_bounded_and_end_with_the_term() {
+        let mut reads = ReadContexts::new(1, 7);
+        for (term, left) in [(0, POSTPONED_MAX), (3, 0)] {
+            (0..=POSTPONED_MAX).for_each(|_| reads.postpone(eraftpb::Message::default()));
+            reads.set_leader_term(term);
+            assert_eq!(reads.take_postponed().len(), left);
+        }
+    }
+}

@@ -17,7 +17,7 @@ use etched_wal::{Entry, SnapshotMark};
 use raft::Ready;
 use raft::eraftpb::{self, MessageType};
 
-use crate::convert::{entry_from_raft, hard_state_from_raft, hard_state_to_raft, mark_from_raft};
+use crate::convert::{entry_from_raft, hard_state_from_raft, mark_from_raft};
 use crate::node::{Node, Output, SoftState, Unsynced, acknowledgement, role};
 use crate::writer::{Append, Writer};
 use crate::{Error, message};
@@ -180,7 +180,6 @@ impl Node {
         assert!(must_sync || new.is_empty() && snapshot.is_none(), "new entries need a sync");
         let entries: Vec<Entry> = new.iter().map(entry_from_raft).collect();
         store.append(new);
-        store.set_hard_state(hard_state_to_raft(&self.hard_state));
         if !must_sync {
             return None;
         }
@@ -304,4 +303,34 @@ fn is_repeated(held: &eraftpb::Message, message: &eraftpb::Message) -> bool {
             | MessageType::MsgRequestPreVoteResponse
     );
     repeats && about(held) == about(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Which of these are sent. Each has a type, a receiver, an index, and a number of entries.
+    fn sent(all: &[(MessageType, u64, u64, usize)]) -> Vec<u64> {
+        let message = |(&(msg_type, to, index, entries), commit)| eraftpb::Message {
+            msg_type,
+            to,
+            index,
+            entries: vec![eraftpb::Entry::default(); entries].into(),
+            commit,
+            ..eraftpb::Message::default()
+        };
+        let mut messages = all.iter().zip(0..).map(message).collect();
+        drop_overtaken(&mut messages);
+        messages.iter().map(|message| message.commit).collect()
+    }
+
+    #[test]
+    fn an_empty_append_is_dropped_only_before_later_entries_for_the_same_follower() {
+        use MessageType::{MsgAppend, MsgHeartbeat};
+        assert_eq!(sent(&[(MsgAppend, 2, 5, 0), (MsgAppend, 2, 5, 1)]), [1]);
+        assert_eq!(sent(&[(MsgAppend, 2, 5, 1), (MsgAppend, 2, 6, 0)]), [0, 1]);
+        assert_eq!(sent(&[(MsgAppend, 2, 5, 0), (MsgAppend, 3, 5, 1)]), [0, 1]);
+        assert_eq!(sent(&[(MsgAppend, 2, 5, 0), (MsgAppend, 2, 4, 1)]), [0, 1]);
+        assert_eq!(sent(&[(MsgHeartbeat, 2, 0, 0), (MsgAppend, 2, 5, 1)]), [0, 1]);
+    }
 }

@@ -82,6 +82,36 @@ mod tests {
     }
 
     #[test]
+    fn a_member_without_a_term_gets_the_first_one() {
+        let (entries, state) = force_new_cluster(1, &[], Bytes::new(), HardState::default());
+        assert_eq!((entries[0].term, state.term), (1, 1));
+    }
+
+    #[test]
+    fn entries_after_the_commit_index_stay_only_while_the_member_is_the_sole_voter() {
+        // Entry 3 is the last one that is known to be committed. After `joins`, there is a second voter.
+        let kept = |is_sole_voter: bool, joins: u64| {
+            let mut start = InitialState {
+                hard_state: HardState { term: 1, vote: 1, commit: 3 },
+                mark: (0, 0),
+                entries: (1..=6).map(|index| Entry { index, ..Entry::default() }).collect(),
+                conf_state: Default::default(),
+                applied: 1,
+            };
+            let mut followed = Vec::new();
+            let done = keep_committed(&mut start, is_sole_voter, |entry| {
+                followed.push(entry.index);
+                Ok::<_, ()>(entry.index < joins)
+            });
+            assert_eq!((done, start.entries.len() as u64), (Ok(()), start.hard_state.commit));
+            followed
+        };
+        assert_eq!(kept(false, 0), [2, 3]);
+        assert_eq!(kept(true, 5), [2, 3, 4, 5]);
+        assert_eq!(kept(true, 9), [2, 3, 4, 5, 6]);
+    }
+
+    #[test]
     fn the_others_are_removed_and_the_member_itself_is_there() {
         use ConfChangeKind::{AddNode, RemoveNode};
         assert_eq!(changes(2, &[1, 2, 3]), [(RemoveNode, 1), (RemoveNode, 3)]);

@@ -4,7 +4,7 @@
 
 mod support;
 
-use etched_consensus::{Config, DISK_STALL_MAX, Role};
+use etched_consensus::{ConfChange, ConfChangeKind, Config, DISK_STALL_MAX, InvalidMessage, Role};
 use etched_proto::raftpb::{self, MessageType};
 use support::{ELECTION_TICKS, Group, Member, config, of_type};
 
@@ -300,4 +300,122 @@ fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_f
     }
     let last = group.at(1).soft_states.last().unwrap();
     assert_eq!((last.role, last.leader), (Role::Follower, 0));
+}
+
+#[test]
+fn a_member_without_ticks_knows_how_long_its_disk_has_been_waited_for() {
+    let mut member = Member::new(1, &[1], &[]);
+    member.disk_works = false;
+    member.node.set_time(DISK_STALL_MAX);
+    member.node.campaign().unwrap();
+    member.drain();
+    member.node.set_time(3 * DISK_STALL_MAX);
+    assert_eq!(member.node.disk_waits(), 2 * DISK_STALL_MAX);
+}
+
+#[test]
+fn a_follower_whose_disk_hangs_still_forwards_proposals_and_reads() {
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    group.at(2).disk_works = false;
+    group.propose(1, "a");
+    group.run();
+    group.propose(2, "b");
+    group.at(2).node.read_index().unwrap();
+    group.run();
+    assert_eq!(group.at(1).texts(), ["a", "b"]);
+    assert_eq!(group.at(2).reads.len(), 1);
+}
+
+#[test]
+fn a_late_append_does_not_lower_the_answer_that_waits_for_the_disk() {
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    group.at(2).disk_works = false;
+    for text in ["a", "b"] {
+        group.propose(1, text);
+        group.run_holding(|message| message.to() != 1);
+    }
+    let appends: Vec<_> = group.held.iter().filter(|held| held.to() == 2).cloned().collect();
+    for append in [&appends[0], &appends[1], &appends[0]] {
+        group.at(2).node.step(append.clone()).unwrap();
+    }
+    assert_eq!(group.at(2).drain(), []);
+    group.at(2).persist();
+    let answers = group.at(2).drain();
+    assert_eq!(answers.iter().map(raftpb::Message::index).collect::<Vec<_>>(), [3]);
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_asks_an_active_voter_each_time() {
+    let (voters, learners) = ([1, 2, 3], [4]);
+    let members = [1, 2, 3, 4].map(|id| (id, Member::new(id, &voters, &learners)));
+    let mut group = Group { members: members.into(), ..Group::default() };
+    group.at(1).node.campaign().unwrap();
+    group.run();
+    let is_request = |message: &raftpb::Message| message.r#type() == MessageType::MsgTimeoutNow;
+    for _ in 0..2 {
+        group.at(1).disk_works = false;
+        group.propose(1, "a");
+        group.run();
+        group.now += DISK_STALL_MAX;
+        group.tick(1);
+        group.run_holding(is_request);
+        assert_eq!(group.held.drain(..).map(|request| request.to()).collect::<Vec<_>>(), [3]);
+        // The disk answers before the other member has heard of it.
+        group.at(1).disk_works = true;
+        for _ in 0..=ELECTION_TICKS {
+            group.run_holding(is_request);
+            group.tick(1);
+        }
+        group.held.clear();
+    }
+}
+
+/// A message to member 1.
+fn to_1(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
+    let (to, from, term) = (Some(1), Some(from), Some(term));
+    raftpb::Message { r#type: Some(kind.into()), to, from, term, ..raftpb::Message::default() }
+}
+
+#[test]
+fn the_time_that_a_member_waits_for_its_disk_counts_towards_its_next_election() {
+    let mut group = Group::new(&[1, 2, 3]);
+    group.at(1).disk_works = false;
+    group.at(1).node.step(to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
+    for _ in 0..2 * ELECTION_TICKS {
+        group.tick(1);
+        assert_eq!(group.at(1).drain(), []);
+    }
+    group.at(1).persist();
+    group.tick(1);
+    assert_eq!(of_type(&group.at(1).drain(), MessageType::MsgPreVote).len(), 2);
+}
+
+#[test]
+fn a_term_that_is_not_even_given_to_the_disk_makes_no_leader() {
+    let mut sole = Member::new(1, &[1], &[2]);
+    sole.node.step(to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
+    sole.node.campaign().unwrap();
+    assert!(!sole.node.is_leader());
+    let mut candidate = Member::of(&Config { pre_vote: false, ..config(1) }, &[1, 2], &[]);
+    candidate.node.campaign().unwrap();
+    let vote = to_1(MessageType::MsgVoteResp, 2, 1);
+    assert_eq!(candidate.node.step(vote), Err(InvalidMessage::Unasked));
+}
+
+#[test]
+fn a_late_pre_vote_makes_no_sole_voter_lead_whose_entries_wait_for_the_disk() {
+    let members = [1, 2, 3].map(|id| (id, Member::new(id, &[1, 2], &[3])));
+    let mut group = Group { members: members.into(), ..Group::default() };
+    group.at(2).node.campaign().unwrap();
+    group.run();
+    group.at(1).disk_works = false;
+    group.propose(2, "a");
+    group.run();
+    let node = &mut group.at(1).node;
+    node.campaign().unwrap();
+    let kind = ConfChangeKind::RemoveNode;
+    node.apply_conf_change(&ConfChange { id: 0, kind, node_id: 2, context: Default::default() })
+        .unwrap();
+    node.step(to_1(MessageType::MsgPreVoteResp, 3, 2)).unwrap();
+    assert!(!node.is_leader());
 }

@@ -169,3 +169,59 @@ fn a_follower_that_lost_what_was_under_way_catches_up() {
     assert_eq!(group.at(1).node.commit(), last);
     assert_eq!(bytes(&sent_to_2(&mut group, 70)), 64 * LARGE, "all was answered for");
 }
+
+#[test]
+fn a_follower_answers_entries_but_not_the_news_that_they_are_committed() {
+    let mut group = Group::led_by(1, &[1, 2]);
+    let is_answer = |message: &Message| message.r#type() == MessageType::MsgAppResp;
+    group.propose(1, "a");
+    group.run_holding(is_answer);
+    let answer = group.held.pop().unwrap();
+    group.at(1).node.step(answer).unwrap();
+    let [news] = &group.at(1).drain()[..] else { panic!("one message") };
+    // The answer to a heartbeat acknowledges nothing.
+    let heartbeat = Some(MessageType::MsgHeartbeat.into());
+    group.at(2).node.step(Message { r#type: heartbeat, commit: None, ..news.clone() }).unwrap();
+    group.at(2).drain();
+    let mut answers = |message: Message| {
+        group.at(2).node.step(message).unwrap();
+        group.at(2).drain().iter().filter(|message| is_answer(message)).count()
+    };
+    assert_eq!(answers(news.clone()), 0);
+    assert_eq!(answers(news.clone()), 1, "a repetition may mean that the leader has missed it");
+    assert_eq!(answers(news.clone()), 1);
+    assert_eq!(answers(Message { commit: Some(1), ..news.clone() }), 1);
+}
+
+#[test]
+fn the_news_of_a_commit_is_answered_if_it_acknowledges_more_or_is_refused() {
+    for (index, log_term) in [(1, 1), (7, 1)] {
+        let mut group = Group::led_by(1, &[1, 2]);
+        group.propose(1, "a");
+        group.run_holding(|message| message.from() == 2);
+        let news = Message {
+            r#type: Some(MessageType::MsgApp.into()),
+            index: Some(index),
+            log_term: Some(log_term),
+            commit: Some(2),
+            ..Message { from: Some(1), to: Some(2), term: Some(1), ..Message::default() }
+        };
+        group.at(2).node.step(news).unwrap();
+        assert_eq!(of_type(&group.at(2).drain(), MessageType::MsgAppResp).len(), 1, "{index}");
+    }
+}
+
+#[test]
+fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_sent() {
+    for (entries, asked) in [(3, None), (70, Some(65))] {
+        let mut group = Group::led_by(1, &[1, 2, 3]);
+        sent_of_size(&mut group, entries, 1);
+        group.tick(1);
+        group.run_holding(|message| message.r#type() == MessageType::MsgApp);
+        let probe = group.held.iter().find(|held| held.to() == 2 && held.entries.is_empty());
+        // raft-rs itself asks a follower whose window is open, once.
+        let probes = group.held.iter().filter(|held| held.to() == 2).count();
+        assert_eq!(probes, 1, "{:?}", group.held);
+        assert_eq!(probe.map(Message::index), asked.or(Some(1 + entries as u64)));
+    }
+}

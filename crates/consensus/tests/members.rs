@@ -159,3 +159,32 @@ fn followers_forward_what_is_proposed_to_them() {
     let mut lost = Group::new(&[1, 2, 3]);
     assert!(!lost.propose(2, "nobody leads"));
 }
+
+#[test]
+fn proposals_need_a_leader_that_is_not_handing_over() {
+    let states = |group: &mut Group, id| {
+        let node = &group.at(id).node;
+        (node.takes_proposals(), node.is_handing_over(), node.term())
+    };
+    assert_eq!(states(&mut Group::new(&[1, 2, 3]), 1), (false, false, 0));
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    assert_eq!([1, 2].map(|id| states(&mut group, id)), [(true, false, 1); 2]);
+    group.at(1).node.transfer_leader(2);
+    assert_eq!(states(&mut group, 1), (false, true, 1));
+}
+
+#[test]
+fn a_follower_keeps_its_leader_when_another_member_is_removed() {
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    group.at(2).node.apply_conf_change(&change(ConfChangeKind::RemoveNode, 3)).unwrap();
+    assert_eq!(group.at(2).node.leader(), 1);
+}
+
+#[test]
+fn only_the_sole_voter_without_learners_writes_its_log_itself() {
+    let inline = |id, voters: &[u64], learners: &[u64]| {
+        support::Member::new(id, voters, learners).node.syncs_inline()
+    };
+    assert!(inline(1, &[1], &[]));
+    assert!(!inline(1, &[1], &[2]) && !inline(1, &[1, 2], &[]) && !inline(2, &[1], &[]));
+}

@@ -174,7 +174,9 @@ fn entries_follow_each_other() {
         data: Some(Bytes::from_static(data)),
         ..entry(2, 5)
     };
-    refused(vec![of(EntryType::EntryConfChangeV2, b"\x10\0")], 2);
+    let several = follower_says(append(vec![of(EntryType::EntryConfChangeV2, b"\x10\0")]));
+    let reason = "a change of several members";
+    assert_eq!(several, Err(InvalidMessage::Entry { index: 2, reason }));
     refused(vec![of(EntryType::EntryConfChange, b"")], 2);
     refused(vec![of(EntryType::EntryConfChange, b"\xff")], 2);
     refused(vec![Entry { r#type: Some(9), ..entry(2, 5) }], 2);
@@ -250,4 +252,52 @@ fn a_vote_that_nobody_asked_for_makes_no_leader() {
     let granted = message(MessageType::MsgVoteResp, 1);
     assert_eq!(group.at(1).node.step(granted), Err(InvalidMessage::Unasked));
     assert!(!group.at(1).node.is_leader());
+}
+
+#[test]
+fn a_context_and_the_entries_of_a_message_have_limits() {
+    let heartbeat = |bytes| Message {
+        context: Some(vec![0; bytes].into()),
+        ..message(MessageType::MsgHeartbeat, 5)
+    };
+    assert_eq!(follower_says(heartbeat(4096)), Ok(()));
+    assert_eq!(follower_says(heartbeat(4097)), Err(InvalidMessage::TooLong(4097)));
+    let data = Bytes::from(vec![0; 1 << 20]);
+    let entries = |count: u64| -> Vec<Entry> {
+        (2..2 + count).map(|index| Entry { data: Some(data.clone()), ..entry(index, 5) }).collect()
+    };
+    let proposal = |entries| Message { entries, ..message(MessageType::MsgProp, 0) };
+    for message in [append, proposal] {
+        assert_eq!(follower_says(message(entries(512))), Ok(()));
+        assert_eq!(follower_says(message(entries(513))), Err(InvalidMessage::TooLong(513 << 20)));
+    }
+    let answer = message(MessageType::MsgReadIndexResp, 5);
+    assert_eq!(follower_says(answer), Err(InvalidMessage::EntryCount(0)));
+}
+
+#[test]
+fn half_of_the_metadata_of_a_snapshot_is_not_empty() {
+    let snapshot = snapshot(9, 0, &[]).snapshot;
+    let said = follower_says(Message { snapshot, ..message(MessageType::MsgHeartbeat, 5) });
+    assert_eq!(said, Err(InvalidMessage::Foreign("snapshot metadata")));
+}
+
+#[test]
+fn a_late_answer_to_a_former_leader_is_not_compared_with_its_log() {
+    let late = Message { index: Some(9), ..message(MessageType::MsgAppResp, 1) };
+    assert_eq!(follower_says(late), Ok(()));
+}
+
+#[test]
+fn a_snapshot_in_the_middle_of_a_change_of_several_members_is_refused() {
+    for half_done in [
+        ConfState { voters_outgoing: vec![3], ..ConfState::default() },
+        ConfState { learners_next: vec![3], ..ConfState::default() },
+        ConfState { auto_leave: Some(true), ..ConfState::default() },
+    ] {
+        let mut wrong = snapshot(9, 5, &[]);
+        let metadata = wrong.snapshot.as_mut().unwrap().metadata.as_mut().unwrap();
+        metadata.conf_state = Some(ConfState { voters: vec![1, 2], ..half_done });
+        assert_eq!(follower_says(wrong), Err(InvalidMessage::Snapshot("its members cannot be")));
+    }
 }

@@ -218,3 +218,28 @@ fn entries_behind_a_snapshot_stay_for_a_member_that_takes_it_in_and_for_no_other
     assert!(!behind(Some(false), false), "it did not arrive");
     assert!(!behind(Some(true), true), "the member has left");
 }
+
+#[test]
+fn twice_as_many_bytes_stay_for_a_member_that_needs_a_newer_snapshot() {
+    let large = Bytes::from(vec![0; 100 << 20]);
+    let are_600_mib_kept = |group: &mut Group| {
+        let snapshot = group.at(1).node.commit();
+        for _ in 0..6 {
+            group.at(1).node.propose([large.clone()]).unwrap();
+            group.run();
+        }
+        group.at(1).node.term_of(snapshot).is_some()
+    };
+    let offer_again = |group: &mut Group| {
+        group.at(1).node.report_snapshot(3, false);
+        group.tick(1);
+        group.run();
+        offered(group);
+    };
+    let mut group = lagging();
+    offered(&mut group);
+    offer_again(&mut group);
+    assert!(!are_600_mib_kept(&mut group), "the same snapshot was offered twice");
+    offer_again(&mut group);
+    assert!(are_600_mib_kept(&mut group));
+}

@@ -568,3 +568,38 @@ fn what_was_offered_to_be_revoked_is_not_renewed_whatever_the_lag_is_afterwards(
     lessor.set_expiry_delay(secs(5));
     assert_eq!(lessor.renew(1, START + secs(10)), Err(RenewError::Expired));
 }
+
+#[test]
+fn checkpoints_come_in_parts_of_the_requested_size() {
+    let mut lessor = leader(WITH_CHECKPOINTS);
+    for id in 1..=3 {
+        lessor.grant(id, 1000, START).unwrap();
+    }
+    let due = START + CHECKPOINT_INTERVAL;
+    assert_eq!([(); 3].map(|()| lessor.due_checkpoints(due, 2).len()), [2, 1, 0]);
+}
+
+#[test]
+fn an_expired_lease_gets_no_checkpoint_because_0_would_mean_its_full_ttl() {
+    let mut lessor = leader(WITH_CHECKPOINTS);
+    lessor.grant(1, 400, START).unwrap();
+    assert_eq!(lessor.due_checkpoints(START + secs(400), 10), []);
+}
+
+#[test]
+fn a_lease_as_long_as_the_interval_gets_no_checkpoint() {
+    let mut lessor = leader(WITH_CHECKPOINTS);
+    lessor.grant(1, CHECKPOINT_INTERVAL.as_secs() as i64, START).unwrap();
+    lessor.renew(1, START + secs(100)).unwrap();
+    assert_eq!(lessor.due_checkpoints(START + CHECKPOINT_INTERVAL, 10), []);
+}
+
+#[test]
+fn leases_are_counted_for_the_metrics() {
+    let mut lessor = with_leases(3, 60);
+    assert_eq!((lessor.lease_count(), lessor.listing().count()), (3, 3));
+    assert_eq!(lessor.granted_ttls().collect::<Vec<_>>(), [60; 3]);
+    assert!(lessor.is_primary());
+    lessor.demote();
+    assert!(!lessor.is_primary());
+}

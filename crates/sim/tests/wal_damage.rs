@@ -261,3 +261,10 @@ fn an_entry_that_is_committed_cannot_be_replaced() {
     wal.save(Some(&state(2)), &[entry(1, b"one"), entry(2, b"two")], false).unwrap();
     let _ = wal.save(None, &[entry(2, b"other")], false);
 }
+
+#[test]
+fn a_log_that_is_open_is_locked_on_the_simulated_disk_too() {
+    let disk = SimDisk::new();
+    let _wal = new_log(&disk);
+    assert!(matches!(open(&disk), Err(Error::Locked { .. })));
+}

@@ -131,3 +131,11 @@ fn records_of_etcd_encode_to_the_same_bytes_again() {
     assert_eq!(kinds[0], 1);
     assert!(kinds[1..].iter().all(|&count| count > 2), "the fixture holds too little: {kinds:?}");
 }
+
+#[test]
+fn an_entry_has_a_term_and_an_index_and_a_frame_has_a_record() {
+    for data in [b"\x10\x00\x18\x01", b"\x10\x01\x18\x00"] {
+        assert!(decode_entry(&Bytes::from_static(data)).is_err(), "{data:?}");
+    }
+    assert!(!crate::record::Frame::parse(0).is_possible());
+}

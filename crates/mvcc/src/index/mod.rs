@@ -25,6 +25,8 @@ mod keys;
 mod leaf;
 mod node;
 #[cfg(test)]
+mod shape_tests;
+#[cfg(test)]
 mod tests;
 
 use std::ops::ControlFlow;

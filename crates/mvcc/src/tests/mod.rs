@@ -1,11 +1,13 @@
 //! Compares the store with a model that keeps every revision.
 
 mod checks;
+mod edges;
 mod fake;
 mod fuzz;
 mod hashes;
 mod issues;
 mod model;
+mod parts;
 mod replay;
 mod requests;
 mod specs;

@@ -1,0 +1,99 @@
+//! The permissions at an entry's place in the log decide whether it is applied.
+
+mod support;
+
+use etched_apply::answer::{Answer, AuthAnswer};
+use etched_apply::applier::Notice;
+use etched_apply::error::Error;
+use etched_apply::raft_request::{AuthRequest, Request};
+use etched_auth_store::Caller;
+use etched_proto::authpb::{Permission, UserAddOptions, permission};
+use etched_proto::etcdserverpb as pb;
+use support::{Member, grant, put, revoke};
+
+fn auth(request: AuthRequest) -> Request {
+    Request::Auth(Box::new(request))
+}
+
+fn add_role(name: &str) -> Request {
+    auth(AuthRequest::AuthRoleAdd(pb::AuthRoleAddRequest { name: name.to_owned() }))
+}
+
+fn get_user(name: &str) -> Request {
+    auth(AuthRequest::AuthUserGet(pb::AuthUserGetRequest { name: name.to_owned() }))
+}
+
+fn get_role(role: &str) -> Request {
+    auth(AuthRequest::AuthRoleGet(pb::AuthRoleGetRequest { role: role.to_owned() }))
+}
+
+fn may_write_a() -> Permission {
+    let perm_type = permission::Type::Readwrite as i32;
+    Permission { perm_type, key: "a".into(), ..Default::default() }
+}
+
+/// Authentication is enabled. The user and the role `app` may write the key `a`. The key `b` has lease 5.
+fn guarded() -> Member {
+    let mut member = Member::new();
+    for name in ["root", "app"].map(str::to_owned) {
+        let options = Some(UserAddOptions { no_password: true });
+        let user = pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() };
+        member.accept([auth(AuthRequest::AuthUserAdd(user)), add_role(&name)]);
+        let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
+        member.accept([auth(AuthRequest::AuthUserGrantRole(role))]);
+    }
+    let perm = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm: Some(may_write_a()) };
+    member.accept([auth(AuthRequest::AuthRoleGrantPermission(perm)), grant(5), put("b", 5)]);
+    assert!(!member.state.users.is_enabled());
+    member.accept([auth(AuthRequest::AuthEnable(pb::AuthEnableRequest {}))]);
+    member
+}
+
+fn sign_in(member: &mut Member, username: &str) {
+    let revision = member.state.users.revision();
+    member.caller = Caller { username: username.to_owned(), revision };
+}
+
+fn answer(member: &mut Member, request: Request) -> AuthAnswer {
+    match member.apply(request).answer {
+        Ok(Answer::Auth(answer)) => *answer,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn names(names: &[&str]) -> AuthAnswer {
+    AuthAnswer::Names(names.iter().map(|name| (*name).to_owned()).collect())
+}
+
+#[test]
+fn a_user_writes_only_permitted_keys_also_through_a_lease() {
+    let mut member = guarded();
+    assert_eq!(member.refused(put("a", 0)), Error::UserEmpty);
+    sign_in(&mut member, "app");
+    member.accept([put("a", 0)]);
+    assert_eq!(member.refused(put("b", 0)), Error::PermissionDenied);
+    assert_eq!(member.refused(revoke(5)), Error::PermissionDenied);
+}
+
+#[test]
+fn a_user_reads_only_its_own_roles() {
+    let mut member = guarded();
+    sign_in(&mut member, "app");
+    assert_eq!(answer(&mut member, get_user("app")), names(&["app"]));
+    assert_eq!(answer(&mut member, get_role("app")), AuthAnswer::Permissions(vec![may_write_a()]));
+    for request in [get_user("root"), get_role("root"), add_role("other")] {
+        assert_eq!(member.refused(request), Error::PermissionDenied);
+    }
+}
+
+#[test]
+fn the_member_hears_whether_a_request_has_changed_users_or_roles() {
+    let mut member = guarded();
+    sign_in(&mut member, "root");
+    let list = || auth(AuthRequest::AuthUserList(pb::AuthUserListRequest {}));
+    assert_eq!(answer(&mut member, list()), names(&["app", "root"]));
+    for (request, expected) in [(list(), false), (add_role("other"), true)] {
+        let notice = member.apply(request).notice.expect("a notice");
+        assert!(matches!(*notice, Notice::Auth { changed, .. } if changed == expected));
+    }
+}

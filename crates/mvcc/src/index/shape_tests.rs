@@ -1,0 +1,175 @@
+//! The sizes of nodes and the work of one step. No answer depends on them, but the time and the memory do.
+//!
+//! In tests, a node has at most six keys or children, and a new tree has four.
+
+use super::counts::OldCounts;
+use super::keys::grow;
+use super::leaf::Leaf;
+use super::*;
+
+fn at(main: usize) -> Revision {
+    Revision::start_of(main as i64 + 2)
+}
+
+fn put(nth: usize) -> Entry {
+    Entry::next(None, at(nth), Some(1))
+}
+
+/// A key of this length. Keys differ only in their last byte.
+fn key(nth: usize, bytes: usize) -> Vec<u8> {
+    [vec![b'k'; bytes - 1], vec![u8::try_from(nth).unwrap()]].concat()
+}
+
+fn leaf(keys: usize, bytes: usize) -> Leaf {
+    let mut leaf = Leaf::default();
+    (0..keys).for_each(|nth| leaf.push(&key(nth, bytes), &[put(nth)]));
+    leaf
+}
+
+fn built(keys: usize, bytes: usize) -> Tree {
+    let mut builder = Builder::default();
+    (0..keys).for_each(|nth| builder.push(&key(nth, bytes), put(nth), 0));
+    Builder::finish([builder]).tree
+}
+
+/// The numbers of keys in the leaves, and of children in the inner nodes.
+#[derive(Debug, Default)]
+struct Shape {
+    leaves: Vec<usize>,
+    inner: Vec<usize>,
+}
+
+impl Shape {
+    fn of(tree: &Tree) -> Self {
+        let (mut shape, mut left) = (Self::default(), vec![&tree.root]);
+        while let Some(child) = left.pop() {
+            match &*child.node {
+                Node::Leaf(leaf) => shape.leaves.push(leaf.len()),
+                Node::Inner(inner) => {
+                    shape.inner.push(inner.children().len());
+                    left.extend(inner.children());
+                }
+            }
+        }
+        shape
+    }
+}
+
+#[test]
+fn a_leaf_is_split_for_its_keys_or_for_their_bytes_unless_it_has_only_one() {
+    for (keys, bytes, is_split) in [
+        (6, 1, false),
+        (7, 1, true),
+        (8, 1, true),
+        (2, 16 << 10, false),
+        (2, (16 << 10) + 1, true),
+        (1, 1 << 20, false),
+    ] {
+        assert_eq!(leaf(keys, bytes).is_over_full(), is_split, "{keys} keys of {bytes} bytes");
+    }
+}
+
+#[test]
+fn two_leaves_are_merged_if_they_fill_at_most_half_of_one() {
+    for (left, right, bytes, is_merged) in
+        [(1, 2, 1, true), (1, 3, 1, false), (1, 1, 8 << 10, true), (1, 1, (8 << 10) + 1, false)]
+    {
+        let fits = leaf(left, bytes).fits_with(&leaf(right, bytes));
+        assert_eq!(fits, is_merged, "{left} and {right} keys of {bytes} bytes");
+    }
+}
+
+#[test]
+fn an_inner_node_is_split_in_halves_for_its_children_or_for_the_bytes_of_its_separators() {
+    for (bytes, most) in [(1, 6), (16 << 10, 5), (20_000, 4), (40_000, 3)] {
+        let (mut tree, mut seen) = (Tree::default(), Vec::new());
+        for nth in 0..60 {
+            tree.write(&key(nth, bytes), at(nth), Some(1));
+            seen.extend(Shape::of(&tree).inner);
+        }
+        let sizes = (seen.iter().min(), seen.iter().max());
+        assert_eq!(sizes, (Some(&2), Some(&most)), "keys of {bytes} bytes");
+    }
+}
+
+#[test]
+fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
+    for (kept, bytes) in [(0, 1), (1, 1), (2, 1), (3, 1), (30, 1), (90, 1), (30, 20_000)] {
+        let mut tree = built(180, bytes);
+        for nth in (0..180).filter(|nth| kept == 0 || nth % (180 / kept) != 0) {
+            tree.write(&key(nth, bytes), at(200 + nth), None);
+        }
+        tree.sweep(&[], 999, usize::MAX, &mut Vec::new());
+        let Shape { leaves, inner } = Shape::of(&tree);
+        assert!(leaves.iter().chain(&inner).all(|size| *size <= 4), "{leaves:?} {inner:?}");
+        assert!(kept == 0 || !leaves.contains(&0), "{leaves:?}");
+        assert!(inner.first().is_none_or(|root| *root > 1), "{kept} keys: {inner:?}");
+    }
+}
+
+#[test]
+fn a_new_tree_has_room_in_each_node_and_finds_each_key() {
+    for (keys, bytes, most) in (1..90).map(|keys| (keys, 1, 4)).chain([(9, 8 << 10, 2)]) {
+        let tree = built(keys, bytes);
+        let Shape { leaves, inner } = Shape::of(&tree);
+        assert_eq!(leaves.iter().max(), Some(&most.min(keys)), "{keys} keys");
+        assert!(inner.iter().all(|children| (2..=4).contains(children)), "{keys}: {inner:?}");
+        assert!((0..keys).all(|nth| tree.at(&key(nth, bytes), NOW).is_some()), "{keys} keys");
+    }
+}
+
+#[test]
+fn the_root_knows_how_many_keys_have_something_to_prune() {
+    let (mut tree, mut main) = (built(20, 1), 20);
+    assert_eq!(tree.root.sums.dirty, 0);
+    // Each key has a change before its latest one from the first round on. The last round seals them.
+    for round in 0..4 {
+        for (before, nth) in (0..20).map(|nth| nth * 7 % 20).enumerate() {
+            main += 1;
+            tree.write(&key(nth, 1), at(main), Some(1));
+            assert_eq!(tree.root.sums.dirty, if round == 0 { before + 1 } else { 20 });
+        }
+    }
+    tree.write(b"new", at(200), Some(1));
+    assert_eq!(tree.root.sums.dirty, 20);
+    tree.write(b"only a tombstone", at(201), None);
+    assert_eq!(tree.root.sums.dirty, 21);
+}
+
+#[test]
+fn a_step_of_a_sweep_drops_at_most_one_chunk_of_a_key_with_many_changes() {
+    let (mut written, mut builder) = (Tree::default(), Builder::default());
+    for nth in 0..100 {
+        written.write(b"key", at(nth), Some(1));
+        builder.push(b"key", put(nth), 0);
+    }
+    for mut tree in [written, Builder::finish([builder]).tree] {
+        let (mut from, mut steps) = (Some(Vec::new()), Vec::new());
+        while let Some(key) = from {
+            let mut dropped = Vec::new();
+            from = tree.sweep(&key, 999, 1, &mut dropped);
+            steps.push(dropped.len());
+        }
+        assert_eq!((steps.iter().max(), steps.iter().sum()), (Some(&6), 99), "{steps:?}");
+    }
+}
+
+#[test]
+fn a_node_and_its_copy_remember_the_counts_of_the_last_revisions() {
+    let counts = OldCounts::default();
+    assert_eq!(counts.at(0), None);
+    for main in [5, 6, 7, 7] {
+        counts.note(main, 10 * main as usize);
+    }
+    assert_eq!([5, 6, 7].map(|main| counts.clone().at(main)), [None, Some(60), Some(70)]);
+}
+
+#[test]
+fn a_full_list_grows_by_an_eighth() {
+    for (len, capacity) in [(79, 80), (80, 90)] {
+        let mut list = Vec::with_capacity(80);
+        list.resize(len, 0_u8);
+        grow(&mut list, 1);
+        assert_eq!(list.capacity(), capacity);
+    }
+}

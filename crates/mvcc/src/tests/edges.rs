@@ -1,0 +1,116 @@
+//! Requests that only the log of another program has, and what the store tells about itself.
+
+use std::sync::Arc;
+
+use etched_proto::etcdserverpb::request_op::Request;
+use etched_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+
+use super::fake::Rig;
+use super::specs::{everything, put, txn};
+use crate::{CompactState, Error, IndexLoader, Record, ReplyMode, Revision, Store};
+
+fn delete(key: &'static str) -> Request {
+    Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })
+}
+
+fn apply(rig: &mut Rig, txn: &TxnRequest) -> Result<(), Error> {
+    rig.store.txn(txn, &mut rig.leases, ReplyMode::Full).map(drop)
+}
+
+#[test]
+fn a_transaction_at_which_etcd_would_panic_changes_nothing() {
+    let mut rig = Rig::new();
+    let unknown = RangeRequest { sort_target: 9, ..everything() };
+    assert_eq!(rig.store.reader().range(&unknown).unwrap_err(), Error::UnknownSortTarget);
+    let mut wrong = txn(vec![Request::RequestPut(put("a", "")), Request::RequestRange(unknown)]);
+    assert_eq!(apply(&mut rig, &wrong), Err(Error::UnknownSortTarget));
+    wrong.success[1] = RequestOp::default();
+    assert_eq!(apply(&mut rig, &wrong), Err(Error::EmptyOperation));
+    assert_eq!(rig.store.current_revision(), 1);
+}
+
+#[test]
+fn a_deleted_key_that_is_put_again_has_a_value_to_keep() {
+    let mut rig = Rig::new();
+    rig.put("a", "old");
+    let keep = Request::RequestPut(PutRequest { ignore_value: true, ..put("a", "") });
+    let (deleted, put) = (delete("a"), Request::RequestPut(put("a", "new")));
+    let refused = apply(&mut rig, &txn(vec![deleted.clone(), keep.clone()]));
+    assert_eq!(refused, Err(Error::KeptKeyDeleted));
+    assert_eq!(apply(&mut rig, &txn(vec![deleted, put, keep])), Ok(()));
+}
+
+#[test]
+fn a_reader_answers_nested_transactions_that_only_read() {
+    let nested = txn(vec![Request::RequestTxn(txn(vec![Request::RequestRange(everything())]))]);
+    let (reply, _) = Rig::new().store.reader().txn_read_only(&nested).unwrap();
+    assert_eq!(reply.responses.len(), 1);
+}
+
+#[test]
+fn for_a_hash_a_key_does_not_exist_in_the_revision_that_deletes_it_and_puts_it_again() {
+    let has_key = |rig: &Rig| rig.store.reader().hash_now(&|| true).unwrap().unwrap().1;
+    let mut rig = Rig::new();
+    rig.put("a", "");
+    rig.delete("a");
+    rig.put("a", "");
+    assert!(has_key(&rig));
+    apply(&mut rig, &txn(vec![delete("a"), Request::RequestPut(put("a", ""))])).unwrap();
+    assert!(!has_key(&rig));
+    rig.put("b", "");
+    rig.delete("b");
+    assert!(has_key(&rig));
+}
+
+#[test]
+fn the_hash_of_a_compaction_is_known_without_reading_storage() {
+    let mut rig = Rig::new();
+    ["a", "b", "a"].into_iter().for_each(|key| rig.put(key, ""));
+    let hash = rig.store.compact(3).unwrap().run(&|| true).unwrap().unwrap();
+    rig.flush(8);
+    *rig.records.broken.lock() = true;
+    let reader = rig.store.reader();
+    assert_eq!((reader.kept_hash(3), reader.kept_hash(4)), (Some((hash, 4)), None));
+}
+
+#[test]
+fn a_reader_counts_and_lists_the_keys_of_a_range() {
+    let mut rig = Rig::new();
+    ["a", "b", "c", "d", "e"].into_iter().for_each(|key| rig.put(key, ""));
+    rig.delete("c");
+    let (reader, mut keys) = (rig.store.reader(), Vec::new());
+    reader.visit_keys(b"b", b"e", |key| keys.extend_from_slice(key));
+    assert_eq!((reader.count(b"b", b"e"), &keys[..]), (2, &b"bd"[..]));
+}
+
+#[test]
+fn the_memory_of_records_and_of_an_index_is_estimated_from_their_bytes() {
+    let memory = |key: &'static str| {
+        let mut rig = Rig::new();
+        rig.put(key, "");
+        let in_table = rig.store.reader().memory_bytes();
+        rig.flush(8);
+        let mut loader = IndexLoader::default();
+        for (revision, record) in &*rig.records.rows.lock() {
+            loader.add(*revision, record.raw()).unwrap();
+        }
+        assert_eq!(loader.records(), 1);
+        (in_table, loader.bytes())
+    };
+    let (short, long) = (memory("k"), memory("0123456789k"));
+    assert_eq!((long.0 - short.0, long.1 - short.1), (10, 10));
+    assert_eq!(short.1, 1 + size_of::<crate::index::Entry>() + 4, "key, change and end of the key");
+}
+
+#[test]
+fn a_record_and_a_compact_revision_are_checked_before_a_store_is_opened() {
+    let record = Record { tombstone: false, bytes: "no record".into() };
+    assert!(record.check(Revision::start_of(2)).is_err());
+    let opens = |revision| {
+        let compact = CompactState { scheduled: Some(revision), finished: Some(revision) };
+        Store::open(Arc::clone(&Rig::new().records) as _, compact).is_ok()
+    };
+    assert!(opens(Revision::MAIN_MAX) && !opens(Revision::MAIN_MAX + 1));
+}

@@ -1,0 +1,229 @@
+//! How much one step reads: quick answers, windows of a large answer, chunks of a stream, and hashes.
+
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_proto::etcdserverpb::range_request::SortOrder;
+use etched_proto::etcdserverpb::request_op::Request;
+use etched_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse, ResponseHeader};
+use parking_lot::Mutex;
+use prost::Message as _;
+
+use super::fake::{FakeRecords, Rig};
+use super::replay::ROOM;
+use super::specs::{everything, range, txn};
+use crate::{
+    CompactState, LargeRange, Leases, RangeAnswer, Reader, Record, Records, RecordsError,
+    ReplyMode, Revision, Store,
+};
+
+/// A store with the keys from `000` on.
+fn with_keys(count: usize) -> Rig {
+    let mut rig = Rig::new();
+    (0..count).for_each(|nth| rig.put(format!("{nth:03}"), "value"));
+    rig
+}
+
+fn first(limit: i64) -> RangeRequest {
+    RangeRequest { limit, ..everything() }
+}
+
+/// Bytes of the keys in an answer.
+fn bytes_of(reader: &Reader, request: &RangeRequest) -> usize {
+    RangeResponse { kvs: range(reader, request), ..RangeResponse::default() }.encoded_len()
+}
+
+fn large(reader: &Reader, request: &RangeRequest) -> LargeRange {
+    match reader.answer(request, 0).unwrap().0 {
+        RangeAnswer::Large(large) => large,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() {
+    // In tests, a page has three keys.
+    let reader = with_keys(10).store.reader();
+    let three = RangeRequest { key: "000".into(), range_end: "003".into(), ..everything() };
+    for (request, is_quick) in [
+        (RangeRequest { key: "000".into(), revision: 5, ..RangeRequest::default() }, true),
+        (RangeRequest { count_only: true, ..everything() }, true),
+        (first(2), true),
+        (three.clone(), true),
+        (first(3), false),
+        (everything(), false),
+        (RangeRequest { revision: 5, ..three }, false),
+    ] {
+        let answer = reader.range_at_once(&request, usize::MAX).unwrap();
+        assert_eq!(answer.is_some(), is_quick, "{request:?}");
+    }
+}
+
+#[test]
+fn an_answer_with_too_many_bytes_is_not_given_at_once() {
+    let reader = with_keys(2).store.reader();
+    let bytes = bytes_of(&reader, &everything());
+    let is_given = |bytes_max| reader.range_at_once(&everything(), bytes_max).unwrap().is_some();
+    assert_eq!([bytes - 1, bytes, bytes + 1].map(is_given), [false, true, true]);
+    let descending = RangeRequest { sort_order: SortOrder::Descend as i32, ..everything() };
+    let (answer, _) = reader.answer(&descending, bytes - 1).unwrap();
+    assert!(matches!(answer, RangeAnswer::LargeUnordered), "{answer:?}");
+}
+
+#[test]
+fn a_window_has_as_many_records_as_fit_and_at_least_one() {
+    let reader = with_keys(10).store.reader();
+    let one = bytes_of(&reader, &first(1));
+    for (bytes_max, expected) in
+        [(0, &[1; 5][..]), (2 * one, &[2, 2, 1]), (3 * one - 1, &[2, 2, 1]), (99 * one, &[5])]
+    {
+        let (mut large, mut keys, mut all) = (large(&reader, &first(5)), Vec::new(), Vec::new());
+        for _ in expected {
+            let window = large.window(bytes_max, true).unwrap().expect("it may be scattered");
+            let kvs = RangeResponse::decode(&*window.blocks.concat()).unwrap().kvs;
+            keys.push(kvs.len());
+            all.extend(kvs);
+            large.pass(&window);
+        }
+        assert!(large.is_done());
+        assert_eq!((&keys[..], all), (expected, range(&reader, &first(5))));
+    }
+}
+
+#[test]
+#[should_panic(
+    expected = "record 3/0 is named by the key index but neither in memory nor in storage"
+)]
+fn a_window_is_not_given_with_a_hole_where_storage_has_lost_its_last_record() {
+    let mut rig = with_keys(2);
+    rig.flush(8);
+    rig.records.rows.lock().pop_last();
+    let _ = large(&rig.store.reader(), &everything()).window(usize::MAX, true);
+}
+
+/// Storage that reads all records between those that it is asked for. It notes which ones these are.
+struct Sequential(Arc<FakeRecords>, Mutex<Vec<Revision>>);
+
+impl Records for Sequential {
+    fn get(&self, revision: Revision) -> Result<Option<Record>, RecordsError> {
+        self.1.lock().push(revision);
+        self.0.get(revision)
+    }
+
+    fn near(&self) -> i64 {
+        100
+    }
+
+    fn scan(
+        &self,
+        from: Revision,
+        until: Revision,
+        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+    ) -> Result<(), RecordsError> {
+        self.0.scan(from, until, visit)
+    }
+}
+
+#[test]
+fn a_window_is_read_in_the_order_of_storage_and_says_if_its_records_are_far_apart() {
+    assert!(FakeRecords::default().near() >= 1);
+    // For three records, a reader may pass twelve.
+    for (others, is_scattered) in [(4, false), (5, false), (6, true), (9, true)] {
+        let mut rig = Rig::new();
+        for (key, others) in [("c", 5), ("b", others), ("a", 0)] {
+            rig.put(key, "value");
+            (0..others).for_each(|_| rig.put("other", ""));
+        }
+        rig.flush(8);
+        let records = Arc::new(Sequential(rig.records, Mutex::default()));
+        let (store, _) = Store::open(Arc::clone(&records) as _, CompactState::default()).unwrap();
+        let large = large(&store.reader(), &first(3));
+        assert_eq!(large.window(usize::MAX, false).unwrap().is_none(), is_scattered, "{others}");
+        records.1.lock().clear();
+        assert!(large.window(usize::MAX, true).unwrap().is_some());
+        let read = records.1.lock();
+        assert!(read.len() == 3 && read.is_sorted(), "{read:?}");
+    }
+}
+
+#[test]
+fn the_size_of_a_whole_message_decides_how_many_keys_the_next_chunk_has() {
+    let mut rig = with_keys(200);
+    let keys = |reader: &Reader, target| {
+        let mut stream = reader.range_stream(&everything(), target).unwrap();
+        [(); 2].map(|()| stream.next_chunk(ROOM).unwrap().unwrap().keys)
+    };
+    // Once with an even size, and once with an odd one.
+    for value in ["value", "value!"] {
+        rig.put("009", value);
+        let reader = rig.store.reader();
+        let header = ResponseHeader { revision: reader.current_revision(), ..Default::default() };
+        let kvs = range(&reader, &first(10));
+        let size = RangeResponse { header: Some(header), kvs, more: true, count: 11 }.encoded_len();
+        assert_eq!(keys(&reader, 2 * size + 2), [10, 20]);
+        assert_eq!(keys(&reader, 2 * size), [10, 10]);
+        assert_eq!(keys(&reader, size.div_ceil(2)), [10, 10]);
+        assert_eq!(keys(&reader, size.div_ceil(2) - 1), [10, 5]);
+    }
+}
+
+#[test]
+fn a_chunk_ends_early_when_it_has_more_than_twice_the_wanted_size() {
+    let reader = with_keys(10).store.reader();
+    let mut stream = reader.range_stream(&everything(), bytes_of(&reader, &first(1))).unwrap();
+    // In tests, it can end after each second key.
+    assert_eq!(stream.next_chunk(ROOM).unwrap().unwrap().keys, 4);
+}
+
+#[test]
+fn a_hash_asks_once_for_1024_records_whether_it_is_still_wanted() {
+    let mut rig = Rig::new();
+    (0..2100).for_each(|_| rig.put("key", ""));
+    for (wanted, asked) in [(9, 3), (1, 2)] {
+        let calls = Cell::new(0);
+        let goes_on = || calls.replace(calls.get() + 1) < wanted;
+        let hash = rig.store.reader().hash_kv_while(0, &goes_on).unwrap();
+        assert_eq!((hash.is_some(), calls.get()), (wanted > 3, asked));
+    }
+}
+
+/// Reads the store on another thread when a write asks for a lease.
+struct Reading(Reader, Cell<Option<usize>>);
+
+impl Leases for Reading {
+    fn lease_of(&self, _: &[u8]) -> i64 {
+        if self.1.get().is_none() {
+            let (reader, (tell, told)) = (self.0.clone(), mpsc::channel());
+            std::thread::spawn(move || tell.send(reader.keys()));
+            self.1.set(Some(told.recv_timeout(Duration::from_secs(10)).expect("a reader waits")));
+        }
+        0
+    }
+
+    fn exists(&self, _: i64) -> bool {
+        false
+    }
+
+    fn attach(&mut self, _: &Bytes, _: i64) {}
+    fn detach(&mut self, _: &[u8], _: i64) {}
+}
+
+#[test]
+fn readers_do_not_wait_while_many_keys_are_deleted() {
+    let RangeRequest { key, range_end, .. } = everything();
+    let all = DeleteRangeRequest { key, range_end, prev_kv: false };
+    for is_txn in [false, true] {
+        let mut store = with_keys(10).store;
+        let mut leases = Reading(store.reader(), Cell::new(None));
+        if is_txn {
+            let txn = txn(vec![Request::RequestDeleteRange(all.clone())]);
+            store.txn(&txn, &mut leases, ReplyMode::Minimal).unwrap();
+        } else {
+            store.delete_range(&all, &mut leases, ReplyMode::Minimal).unwrap();
+        }
+        assert_eq!((leases.1.get(), store.reader().keys()), (Some(10), 0));
+    }
+}

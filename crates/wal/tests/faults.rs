@@ -1,0 +1,342 @@
+//! The log on a disk whose operations a test can refuse or delay.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, mpsc};
+
+use etched_proto::raftpb::ConfState;
+use etched_wal::disk::{Disk, DiskFile as _, OpenMode, RealDisk, RealFile, open_to_read};
+use etched_wal::{Entry, Error, HardState, Options, SnapshotMark, Wal};
+use tempfile::TempDir;
+
+const SEGMENT: u64 = 16 << 10;
+const FIRST: &str = "0000000000000000-0000000000000000.wal";
+
+/// An operation of a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Open(OpenMode),
+    Remove,
+    List,
+}
+
+type Fault = dyn Fn(Operation, &str) -> io::Result<()> + Send + Sync;
+
+/// Real files. Before an operation, the fault gets the operation and the name of the file.
+#[derive(Clone, Default)]
+struct Faulty {
+    fault: Arc<Mutex<Option<Arc<Fault>>>>,
+    free_bytes: Option<u64>,
+}
+
+impl Faulty {
+    fn set(&self, fault: impl Fn(Operation, &str) -> io::Result<()> + Send + Sync + 'static) {
+        *self.fault.lock().unwrap() = Some(Arc::new(fault));
+    }
+
+    /// Refuses one operation for the files whose name ends like this.
+    fn refuse(&self, refused: Operation, end: &'static str, kind: ErrorKind) {
+        self.set(move |operation, name| match operation == refused && name.ends_with(end) {
+            true => Err(kind.into()),
+            false => Ok(()),
+        });
+    }
+
+    /// Each such operation waits until the result is dropped.
+    fn delay(&self, delayed: Operation) -> mpsc::Sender<()> {
+        let (gate, wait) = mpsc::channel();
+        let wait = Mutex::new(wait);
+        self.set(move |operation, _| {
+            if operation == delayed {
+                let _ = wait.lock().unwrap().recv();
+            }
+            Ok(())
+        });
+        gate
+    }
+
+    fn before(&self, operation: Operation, path: &Path) -> io::Result<()> {
+        let fault = self.fault.lock().unwrap().clone();
+        fault.map_or(Ok(()), |fault| fault(operation, &path.file_name().unwrap().to_string_lossy()))
+    }
+}
+
+impl Disk for Faulty {
+    type File = RealFile;
+
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<RealFile> {
+        self.before(Operation::Open(mode), path).and_then(|()| RealDisk.open(path, mode))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.before(Operation::Remove, path).and_then(|()| RealDisk.remove(path))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.before(Operation::List, dir).and_then(|()| RealDisk.list(dir))
+    }
+
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+        self.free_bytes.map_or_else(|| RealDisk.free_bytes(dir), Ok)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.rename(from, to)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        RealDisk.link(from, to)
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.create_dir(dir)
+    }
+
+    fn create_new_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.create_new_dir(dir)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.remove_dir(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.sync_dir(dir)
+    }
+}
+
+/// A folder for a log.
+struct Place {
+    disk: Faulty,
+    options: Options,
+    dir: PathBuf,
+    _temp: TempDir,
+}
+
+impl Place {
+    fn new() -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        let options = Options { segment_bytes: SEGMENT, ..Options::default() };
+        Self { disk: Faulty::default(), options, dir: temp.path().join("wal"), _temp: temp }
+    }
+
+    fn with_threads() -> Self {
+        let place = Self::new();
+        Self { options: Options { background_threads: true, ..place.options }, ..place }
+    }
+
+    fn create(&self) -> Result<Wal<Faulty>, Error> {
+        Wal::create(self.disk.clone(), &self.dir, b"\x08\x01", &self.options)
+    }
+
+    fn segments(&self) -> usize {
+        RealDisk.list(&self.dir).unwrap().iter().filter(|name| name.ends_with(".wal")).count()
+    }
+}
+
+/// Appends one committed entry.
+fn append(wal: &mut Wal<Faulty>, bytes: u64) -> Result<(), Error> {
+    let index = wal.last_index() + 1;
+    let entry = Entry { term: 1, index, data: vec![7; bytes as usize].into(), ..Entry::default() };
+    wal.save(Some(&HardState { term: 1, vote: 1, commit: index }), &[entry], false)
+}
+
+/// Fills the segment, and marks a snapshot in the next one. Returns the index of the snapshot.
+fn outdate_a_segment(wal: &mut Wal<Faulty>) -> u64 {
+    append(wal, SEGMENT).unwrap();
+    append(wal, 1).unwrap();
+    let conf_state = Some(ConfState { voters: vec![1], ..ConfState::default() });
+    wal.save_snapshot(&SnapshotMark { index: wal.last_index(), term: 1, conf_state }).unwrap();
+    wal.last_index()
+}
+
+fn kind_of<T>(result: Result<T, Error>) -> ErrorKind {
+    match result {
+        Err(Error::Io { source, .. }) => source.kind(),
+        other => panic!("{:?}", other.map(drop)),
+    }
+}
+
+#[test]
+fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
+    let place = Place::new();
+    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+    let mut wal = place.create().unwrap();
+    assert!(!wal.next_is_reserved());
+    let error = loop {
+        assert_eq!(wal.last_bytes(), Some(SEGMENT - wal.appended_bytes()));
+        match wal.reserve_next(100) {
+            Ok(()) => append(&mut wal, 1).unwrap(),
+            Err(error) => break error,
+        }
+    };
+    assert!(error.is_disk_full());
+    assert!(error.to_string().ends_with("free space on that file system and start again"));
+    let beyond = wal.appended_bytes().checked_sub(SEGMENT / 4 * 3).unwrap();
+    assert!(beyond <= SEGMENT / 32 + 100, "{beyond}");
+    // A state that is not written yet counts too.
+    wal.save(Some(&HardState { term: 1, vote: 1, commit: wal.last_index() }), &[], false).unwrap();
+    assert_eq!(wal.last_bytes(), Some(SEGMENT - wal.appended_bytes()));
+}
+
+#[test]
+fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
+    let place = Place::new();
+    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+    let mut wal = place.create().unwrap();
+    let left = wal.last_bytes().unwrap();
+    assert_eq!(kind_of(wal.reserve_next(left)), ErrorKind::StorageFull);
+    wal.reserve_next(left - 1).unwrap();
+}
+
+#[test]
+fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
+    let full = || {
+        let place = Place::new();
+        place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+        let mut wal = place.create().unwrap();
+        append(&mut wal, 1000).unwrap();
+        wal.reserve_next(1).unwrap();
+        place.disk.set(|_, _| Ok(()));
+        (place, wal)
+    };
+    let (_place, mut wal) = full();
+    for (bytes, is_reserved) in [(SEGMENT / 64, false), (SEGMENT / 64, true)] {
+        append(&mut wal, bytes).unwrap();
+        wal.reserve_next(1).unwrap();
+        assert_eq!(wal.next_is_reserved(), is_reserved);
+    }
+    let (_place, mut wal) = full();
+    wal.finish_removal().unwrap();
+    wal.reserve_next(1).unwrap();
+    assert_eq!(wal.last_bytes(), None);
+}
+
+#[test]
+fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_its_last_byte() {
+    let place = Place::new();
+    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::PermissionDenied);
+    let mut wal = place.create().unwrap();
+    let error = wal.reserve_next(1).unwrap_err().to_string();
+    assert!(error.ends_with("the server must own the directory"), "{error}");
+    assert_eq!(kind_of(append(&mut wal, SEGMENT)), ErrorKind::PermissionDenied);
+    let Err(Error::Poisoned { path }) = append(&mut wal, 1) else { panic!("it goes on") };
+    assert_eq!(path, place.dir.join(FIRST));
+}
+
+#[test]
+fn a_segment_that_could_not_be_reserved_early_is_made_when_it_is_needed() {
+    let place = Place::new();
+    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+    let mut wal = place.create().unwrap();
+    place.disk.set(|_, _| Ok(()));
+    append(&mut wal, SEGMENT).unwrap();
+    assert_eq!(place.segments(), 2);
+}
+
+#[test]
+fn segments_are_shorter_on_a_small_volume() {
+    // A segment and the megabyte after it take at most an eighth of the free space.
+    let free_for = |segment: u64| 8 * (segment + (1 << 20));
+    for (free, expected) in [
+        (free_for(SEGMENT), SEGMENT),
+        (free_for(SEGMENT - 1), SEGMENT / 2),
+        (free_for(SEGMENT / 4), SEGMENT / 4),
+        (0, SEGMENT / 16),
+    ] {
+        let mut place = Place::new();
+        place.disk.free_bytes = Some(free);
+        assert_eq!(place.create().unwrap().free_bytes(), free);
+        assert_eq!(place.dir.join(FIRST).metadata().unwrap().len(), expected, "{free} bytes free");
+    }
+}
+
+#[test]
+fn no_write_waits_while_the_next_segment_is_reserved() {
+    let place = Place::with_threads();
+    let gate = place.disk.delay(Operation::Open(OpenMode::Create));
+    let mut wal = place.create().unwrap();
+    wal.reserve_next(1).unwrap();
+    append(&mut wal, 1).unwrap();
+    assert!(!wal.next_is_reserved());
+    drop(gate);
+}
+
+#[test]
+fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotten() {
+    let place = Place::with_threads();
+    let mut wal = place.create().unwrap();
+    let gate = place.disk.delay(Operation::Remove);
+    let first = outdate_a_segment(&mut wal);
+    assert_eq!(wal.release_to(first).unwrap().len(), 1);
+    let second = outdate_a_segment(&mut wal);
+    assert!(wal.release_to(second).unwrap().is_empty(), "the thread is busy");
+    assert_eq!(place.segments(), 3);
+    drop(gate);
+    wal.finish_removal().unwrap();
+    assert_eq!(place.segments(), 1);
+}
+
+#[test]
+fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
+    for (kind, is_reported) in [(ErrorKind::PermissionDenied, true), (ErrorKind::NotFound, false)] {
+        let place = Place::with_threads();
+        let mut wal = place.create().unwrap();
+        let index = outdate_a_segment(&mut wal);
+        place.disk.refuse(Operation::Remove, ".wal", kind);
+        wal.release_to(index).unwrap();
+        assert_eq!(wal.finish_removal().is_err(), is_reported, "{kind}");
+        drop(wal);
+        assert_eq!(etched_wal::remove(&place.disk, &place.dir).is_err(), is_reported, "{kind}");
+    }
+}
+
+#[test]
+fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
+    let place = Place::new();
+    for (operation, name) in [
+        (Operation::List, "wal"),
+        (Operation::List, "wal.tmp"),
+        (Operation::Open(OpenMode::CreateNew), "0.tmp"),
+    ] {
+        place.disk.refuse(operation, name, ErrorKind::PermissionDenied);
+        assert_eq!(kind_of(place.create()), ErrorKind::PermissionDenied, "{operation:?} {name}");
+    }
+    place.disk.set(|_, _| Ok(()));
+    std::fs::write(place.dir.join("0.tmp"), "half a head").unwrap();
+    place.create().unwrap();
+}
+
+#[test]
+fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
+    let place = Place::new();
+    drop(place.create().unwrap());
+    let read = |kind: ErrorKind, failures: u32| {
+        let left = Mutex::new(0..failures);
+        place.disk.set(move |operation, _| match operation {
+            Operation::Open(_) if left.lock().unwrap().next().is_some() => Err(kind.into()),
+            _ => Ok(()),
+        });
+        etched_wal::read(&place.disk, &place.dir, &SnapshotMark::default(), 0)
+    };
+    read(ErrorKind::NotFound, 7).unwrap();
+    assert_eq!(kind_of(read(ErrorKind::NotFound, 8)), ErrorKind::NotFound);
+    assert_eq!(kind_of(read(ErrorKind::Other, 1)), ErrorKind::Other);
+}
+
+#[test]
+fn a_file_that_cannot_be_written_is_still_read() {
+    let place = Place::new();
+    drop(place.create().unwrap());
+    for (kind, is_read) in [
+        (ErrorKind::ReadOnlyFilesystem, true),
+        (ErrorKind::PermissionDenied, true),
+        (ErrorKind::Other, false),
+    ] {
+        place.disk.refuse(Operation::Open(OpenMode::Write), ".wal", kind);
+        let size = open_to_read(&place.disk, &place.dir.join(FIRST)).and_then(|file| file.size());
+        assert_eq!(size.ok(), is_read.then_some(SEGMENT), "{kind}");
+    }
+}

@@ -1,0 +1,62 @@
+//! What the log expects of the operating system's files.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode, RealDisk};
+
+#[test]
+fn names_are_made_and_removed_and_their_errors_are_reported() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, file, link) = (temp.path().join("dir"), temp.path().join("a"), temp.path().join("b"));
+    RealDisk.create_new_dir(&dir).unwrap();
+    assert_eq!(RealDisk.create_new_dir(&dir).unwrap_err().kind(), ErrorKind::AlreadyExists);
+    RealDisk.remove_dir(&dir).unwrap();
+    RealDisk.remove_dir(&dir).expect("it may be gone");
+    assert_eq!(RealDisk.sync_dir(&dir).unwrap_err().kind(), ErrorKind::NotFound);
+    std::fs::write(&file, "bytes").unwrap();
+    RealDisk.link(&file, &link).unwrap();
+    assert_eq!(std::fs::read(&link).unwrap(), b"bytes");
+    assert_eq!(RealDisk.remove_dir(&file).unwrap_err().kind(), ErrorKind::NotADirectory);
+}
+
+#[test]
+fn a_link_to_itself_is_no_directory() {
+    let temp = tempfile::tempdir().unwrap();
+    let link = temp.path().join("loop");
+    std::os::unix::fs::symlink("loop", &link).unwrap();
+    assert_eq!(RealDisk.create_dir(&link).unwrap_err().kind(), ErrorKind::AlreadyExists);
+}
+
+#[test]
+fn a_file_is_cut_and_read_to_its_end() {
+    let temp = tempfile::tempdir().unwrap();
+    let file = RealDisk.open(&temp.path().join("a"), OpenMode::Create).unwrap();
+    file.write_at(0, b"0123456789").unwrap();
+    file.set_len(5).unwrap();
+    let mut bytes = [0; 10];
+    assert_eq!(file.read_at(0, &mut bytes).unwrap(), 5);
+    assert_eq!((file.next_data(3).unwrap(), file.next_data(9).unwrap()), (3, 5));
+}
+
+#[test]
+fn errors_of_a_read_and_of_a_sync_are_reported() {
+    let open = |path: &str| RealDisk.open(Path::new(path), OpenMode::Read).unwrap();
+    assert_eq!(open(".").read_at(0, &mut [0]).unwrap_err().kind(), ErrorKind::IsADirectory);
+    // This device cannot sync. So the error shows that the system was asked.
+    assert_eq!(open("/dev/null").sync_data().unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+#[test]
+fn a_lock_keeps_others_out_until_the_file_is_closed() {
+    let temp = tempfile::tempdir().unwrap();
+    let open = || RealDisk.open(&temp.path().join("a"), OpenMode::Create).unwrap();
+    let (first, second) = (open(), open());
+    first.lock().unwrap();
+    first.lock_segment().unwrap();
+    assert!(!second.try_lock().unwrap() && !second.try_lock_segment().unwrap());
+    drop(first);
+    assert!(second.try_lock().unwrap() && second.try_lock_segment().unwrap());
+}
