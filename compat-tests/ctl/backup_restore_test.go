@@ -87,6 +87,39 @@ func TestARestoredRevisionHasTheHashThatTheServerHad(t *testing.T) {
 	}
 }
 
+func TestARestoredMomentHasTheRolesOfThatTimeUntilItIsPruned(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b, auth := inFolder(t), pb.NewAuthClient(from.Conn)
+		_, err := auth.RoleAdd(t.Context(), &pb.AuthRoleAddRequest{Name: "app"})
+		require.NoError(t, err)
+		running := b.run(t, from.Server.URL())
+		running.says("stored a base", 1)
+		b.storesStates(t, 1)
+		stop(t, running)
+		before := time.Now().UTC().Format(time.RFC3339Nano)
+		// The revision stays the same.
+		_, err = auth.RoleDelete(t.Context(), &pb.AuthRoleDeleteRequest{Role: "app"})
+		require.NoError(t, err)
+		running = b.run(t, from.Server.URL())
+		running.says("stored a base", 1)
+		stop(t, running)
+		roles := func(moment string) []string {
+			data := filepath.Join(t.TempDir(), "data")
+			b.must(t, "restore", "--at", moment, "--data-dir", data,
+				"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
+			restored := pb.NewAuthClient(harness.Start(t, harness.Etched, "--data-dir", data).Dial(t))
+			answer, err := restored.RoleList(t.Context(), &pb.AuthRoleListRequest{})
+			require.NoError(t, err)
+			return answer.Roles
+		}
+		require.Equal(t, []string{"app"}, roles(before))
+		require.Empty(t, roles("now"))
+		b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+		require.Empty(t, roles("now"))
+		b.refuses(t, "the backup begins later", "restore", "--at", before, "--data-dir", filepath.Join(t.TempDir(), "data"))
+	})
+}
+
 // Times in a transcript, and the moments in its commands.
 var (
 	aTime    = regexp.MustCompile(`\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)
@@ -259,6 +292,10 @@ func TestABackupThatCannotBeRestoredIsRefusedInOneLineAndLeavesNothing(t *testin
 	restore(b, "the backup begins later: at ", "--at", "2020-01-01T00:00:00Z")
 	restore(b, "the backup ends earlier: at ", "--at", "2200-01-01T00:00:00Z")
 	restore(b, "revision 5 cannot be restored", "--revision", "5")
+	for _, moment := range []string{"now", "1s ago", "2026-12-24 10:42"} {
+		restore(b, "several members needs --revision, or --at with a date and a zone", "--at", moment,
+			"--initial-cluster", "default=http://localhost:2380,other=http://localhost:2381")
+	}
 	foreign := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(foreign, "notes.txt"), nil, 0o600))
 	restore(backups{place: foreign}, "contains other files, but no backup")

@@ -199,9 +199,11 @@ func TestABackupThatACompactionOvertakesReportsTheGapAndBeginsWithANewBase(t *te
 		}
 		_, err := from.KV.Compact(t.Context(), &pb.CompactionRequest{Revision: compacted, Physical: true})
 		require.NoError(t, err)
-		running = b.run(t, from.Server.URL())
+		metrics := harness.FreePort(t)
+		running = b.run(t, from.Server.URL(), "--metrics-addr", metrics)
 		running.says(fmt.Sprintf("revisions 3 to %d are missing", compacted-1), 1)
 		running.says("stored a base", 1)
+		require.Equal(t, 1.0, backupMetric(t, metrics, "gaps_total"))
 		for number := range 5 {
 			from.Put("seen", strconv.Itoa(number))
 		}

@@ -366,6 +366,13 @@ func TestARecoverySaysWhetherABackupIsNewer(t *testing.T) {
 		if _, err := os.Stat(dir); code != 1 || !strings.HasPrefix(stderr, "Error: the backup is newer: ") || err == nil {
 			t.Errorf("exit %d: %s", code, stderr)
 		}
+		// The cluster is replaced by one with a lower revision.
+		running = b.run(t, sourceOf(t, from.Server.Kind).Server.URL())
+		running.says("stored a base", 1)
+		stop(t, running)
+		if said, _, _ := execute(t, "etchedutl", "recover", data, "--from", b.place); !strings.Contains(said, "the backup may be newer: ") {
+			t.Errorf("beside a later timeline: %s", said)
+		}
 	})
 }
 

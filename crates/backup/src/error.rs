@@ -72,6 +72,11 @@ fn one_line(error: &object_store::Error) -> String {
 }
 
 impl Error {
+    /// Whether an object is damaged or missing. Another attempt would not help then.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self, Self::Damaged { .. } | Self::Missing { .. })
+    }
+
     pub(crate) fn damaged(name: &str, reason: impl ToString) -> Self {
         Self::Damaged { name: name.to_owned(), reason: reason.to_string() }
     }

@@ -14,6 +14,7 @@ use crate::backup::Backup;
 use crate::error::Error;
 use crate::names::{Base, Millis, Piece, StateName, now};
 use crate::place::{Object, Place};
+use crate::snapshot::check_snapshot;
 use crate::timeline::Timeline;
 
 const HOUR: Millis = 3_600_000;
@@ -44,12 +45,14 @@ struct Old {
     bases: Vec<Base>,
     pieces: Vec<Piece>,
     states: Vec<StateName>,
+    /// If there are old pieces: the base that later revisions depend on without them. It must be whole.
+    replaced_by: Option<Base>,
 }
 
 /// Removes what is too old. The newest state of each cluster always stays.
 ///
 /// # Errors
-/// Those of the storage. The rest of the backup can still be restored, and another call continues.
+/// Those of the storage, and damage of the base that would replace older data. The rest of the backup can still be restored, and another call continues.
 pub async fn prune(backup: &Backup, keep: Keep) -> Result<Pruned, Error> {
     prune_at(backup, keep, now()).await
 }
@@ -62,6 +65,9 @@ pub(crate) async fn prune_at(backup: &Backup, keep: Keep, now: Millis) -> Result
             |next: &Timeline| next.name.cluster == timeline.name.cluster && !next.bases.is_empty();
         let is_last = !backup.timelines[at + 1..].iter().any(replaces);
         let old = old(timeline, is_last, keep, now);
+        if let Some(base) = old.replaced_by {
+            check_snapshot(backup.place(), timeline.name, base).await?;
+        }
         remove(backup.place(), timeline, &old, now, &mut pruned).await?;
     }
     Ok(pruned)
@@ -91,14 +97,13 @@ fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
     };
     let described: BTreeSet<StateName> =
         kept.iter().chain(all_since).filter_map(described).collect();
+    let is_replaced =
+        |piece: &Piece| end.is_none_or(|end| piece.end <= end && !is_recent(piece.until));
+    let pieces: Vec<Piece> = timeline.pieces.iter().copied().filter(is_replaced).collect();
     Old {
         bases: timeline.bases.iter().copied().filter(is_old).collect(),
-        pieces: timeline
-            .pieces
-            .iter()
-            .copied()
-            .filter(|piece| end.is_none_or(|end| piece.end <= end && !is_recent(piece.until)))
-            .collect(),
+        replaced_by: all_since.copied().filter(|_| !pieces.is_empty()),
+        pieces,
         states: timeline
             .states
             .iter()

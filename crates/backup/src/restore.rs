@@ -150,7 +150,7 @@ async fn fetch_base(
                 let damaged_bases = damages.iter().map(Error::to_string).collect();
                 return Ok(Fetched { base, snapshot, old_users, damaged_bases });
             }
-            Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => damages.push(error),
+            Err(error) if error.is_damage() => damages.push(error),
             Err(error) => return Err(error),
         }
         timeline.bases.retain(|other| *other != base);
@@ -158,23 +158,29 @@ async fn fetch_base(
 }
 
 /// The base to begin with. If it has other users than the revision had, also returns its time. Passwords are only in
-/// snapshots, so the next base after the revision may be the better one.
+/// snapshots, so the next base after the revision or an older one may be the better one.
 async fn base_for(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
 ) -> Result<(Base, Option<Millis>), Error> {
     let newest = timeline.newest_base(revision)?;
-    let state = backup.state(timeline, revision).await?;
+    let state = match backup.state(timeline, revision).await {
+        // Then it is not known which users the revision had.
+        Err(error) if error.is_damage() => return Ok((newest, Some(newest.time))),
+        state => state?,
+    };
     let Some(auth) = state.and_then(|state| state.auth) else { return Ok((newest, None)) };
     let next = timeline.bases.iter().find(|base| base.revision > revision);
     let next = next.filter(|base| base.floor <= revision).copied();
-    for base in [Some(newest), next].into_iter().flatten() {
+    let is_older = |base: &&Base| **base < newest && timeline.reaches(base, revision);
+    let older = timeline.bases.iter().rev().filter(is_older).copied();
+    for base in [Some(newest), next].into_iter().flatten().chain(older) {
         match backup.users_of(timeline, base).await {
             Ok(users) if users != Some(auth) => {}
-            // The caller finds the same damage, and leaves this base out.
-            Ok(_) | Err(Error::Damaged { .. } | Error::Missing { .. }) => return Ok((base, None)),
-            Err(error) => return Err(error),
+            Err(error) if !error.is_damage() => return Err(error),
+            // The caller finds the same damage, and leaves such a base out.
+            _ => return Ok((base, None)),
         }
     }
     Ok((newest, Some(newest.time)))

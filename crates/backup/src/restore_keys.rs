@@ -43,6 +43,8 @@ pub struct KeysRestored {
     pub keys: usize,
     /// Whether the cluster or the backup has any of the keys.
     pub has_keys: bool,
+    /// Leases of these keys whose TTL the backup does not have. Those that have ended get [`UNKNOWN_TTL`].
+    pub unknown_leases: usize,
 }
 
 /// The reason why keys cannot be restored.
@@ -79,7 +81,8 @@ pub async fn restore_keys(
     let mut batch =
         Batch { session, view, changes: Vec::new(), bytes: 0, made: 0, granted: BTreeSet::new() };
     let revision = plan.shown.unwrap_or_default();
-    let mut restored = KeysRestored { revision, keys: 0, has_keys };
+    let mut restored = KeysRestored { revision, keys: 0, has_keys, unknown_leases: 0 };
+    let mut leases = BTreeSet::from([0]);
     let mut next = Some(view.keys().range_start());
     while let Some(first) = next {
         let page = batch.session.page(view.keys(), first, restored.revision).await?;
@@ -96,6 +99,9 @@ pub async fn restore_keys(
             let difference = difference?;
             tell(&difference);
             restored.keys += 1;
+            if let Some(kv) = difference.new.as_ref().filter(|kv| leases.insert(kv.lease)) {
+                restored.unknown_leases += usize::from(view.ttl(kv.lease)?.is_none());
+            }
             if plan.apply {
                 batch.add(difference, restored.revision).await?;
             }

@@ -126,6 +126,19 @@ fn part_name(timeline: TimelineName, id: u32, part: u32) -> String {
     format!("{timeline}/snapshots/{id:08x}/{part:06}.zst")
 }
 
+/// Checks that each part of a snapshot is there and has the right checksum.
+pub(crate) async fn check_snapshot(
+    place: &Place,
+    timeline: TimelineName,
+    base: Base,
+) -> Result<(), Error> {
+    let content: BaseContent = place.read(&format!("{timeline}/bases/{base}")).await?;
+    for part in 0..content.parts {
+        place.get(&part_name(timeline, base.id, part)).await?;
+    }
+    Ok(())
+}
+
 /// Puts the parts of a snapshot together, and checks the whole.
 pub(crate) async fn fetch_snapshot(
     place: &Place,

@@ -40,6 +40,13 @@ impl Timeline {
         Ok(timeline)
     }
 
+    /// Leaves out the states after a time, except the first one. A change of users does not raise the revision, so only
+    /// the time says which users a moment had.
+    pub fn forget_states_after(&mut self, time: Millis) {
+        let first = self.states.iter().map(|state| state.time).min().unwrap_or_default();
+        self.states.retain(|state| state.time <= time.max(first));
+    }
+
     /// The revisions that can be restored.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans = self.spans_of_bases();
@@ -150,7 +157,7 @@ impl Timeline {
         bases.min_by_key(|base| base.floor).copied().ok_or(Error::NoRevision(revision))
     }
 
-    fn reaches(&self, base: &Base, revision: i64) -> bool {
+    pub(crate) fn reaches(&self, base: &Base, revision: i64) -> bool {
         let chain = || self.chain(Revision::start_of(base.revision + 1));
         base.floor <= revision
             && (revision <= base.revision

@@ -65,6 +65,8 @@ pub async fn verify(
         Some(revision) => revision,
         None => timeline.last_span()?.last,
     };
+    // A restore needs it to choose the users.
+    backup.state(timeline, revision).await?;
     let mut theirs = None;
     if let Some(cluster) = &cluster {
         theirs = Some(cluster.hash(revision).await?);

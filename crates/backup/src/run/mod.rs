@@ -348,6 +348,12 @@ impl Running<'_> {
             }
             // The next connection begins with a new login, which a change of users makes necessary.
             Done::State(Err(error)) => return Err(error.into()),
+            Done::Merged(level, Err(error @ Error::Damaged { .. })) => {
+                self.figures.errors.add(1);
+                writing.small.end(level, Vec::new());
+                writing.note_damaged_piece();
+                (self.tell)(&format!("{error}. A new base follows"));
+            }
             Done::Merged(level, merged) => writing.small.end(level, merged.unwrap_or_default()),
             Done::Pruned(pruned) => self.note_pruned(pruned),
             Done::Base(Ok(stored)) => {

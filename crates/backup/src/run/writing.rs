@@ -61,14 +61,20 @@ impl Writing {
         if let (Some(backup), Some(timeline)) =
             (&backup, timelines.rfind(|timeline| timeline.name.cluster == name.cluster))
         {
-            let state = backup.state(timeline, i64::MAX).await?.unwrap_or_default();
+            let state = unless_damaged(backup.state(timeline, i64::MAX).await, tell)?;
+            let state = state.flatten().unwrap_or_default();
             // Pieces without a base count too: a later base must not adopt those of another history.
             let end = timeline.moments().map(|moment| moment.end).max().unwrap_or_default();
-            let last = last_piece(place, timeline).await?;
+            let last = unless_damaged(last_piece(place, timeline).await, tell)?;
             // Another writer may have stored later revisions than that of `now`.
-            let (change, later) = (last.last_change.as_ref(), session.now().await?);
+            let later = session.now().await?;
+            let change = last.as_ref().and_then(|last| last.last_change.as_ref());
             if is_continued(end, state.raft_term, change, session, &later).await? {
-                return Ok(Self::continued(place, timeline, state, last, now).await?);
+                let mut writing = Self::continued(place, timeline, state, now);
+                let bases = unless_damaged(Bases::of(place, timeline).await, tell)?;
+                writing.bases = bases.unwrap_or_default();
+                writing.continue_after(last);
+                return Ok(writing);
             }
             name.serial = timeline.name.serial + 1;
             tell("the cluster was restored from a snapshot or replaced; a new timeline begins");
@@ -79,24 +85,30 @@ impl Writing {
         Ok(Self::new(place, name, start, State::default(), now))
     }
 
-    async fn continued(
-        place: &Place,
-        timeline: &Timeline,
-        state: State,
-        last: PieceContent,
-        now: &Now,
-    ) -> Result<Self, Error> {
+    fn continued(place: &Place, timeline: &Timeline, state: State, now: &Now) -> Self {
         // Without a base, the changes until now are of no use.
         let start = timeline.end().unwrap_or(Revision::start_of(now.revision + 1));
         let mut writing = Self::new(place, timeline.name, start, state, now);
         if let Some(span) = timeline.spans().last() {
             writing.writer = Writer::new(place.clone(), timeline.name, start, span.until);
         }
-        writing.writer.stored_time = last.batches.last().map_or(0, |batch| batch.time);
-        writing.writer.last_change = last.last_change;
-        writing.bases = Bases::of(place, timeline).await?;
         writing.small = SmallPieces::of(timeline);
-        Ok(writing)
+        writing
+    }
+
+    /// Takes over what the last piece says. None is a damaged one.
+    fn continue_after(&mut self, last: Option<PieceContent>) {
+        if last.is_none() {
+            self.note_damaged_piece();
+        }
+        let last = last.unwrap_or_default();
+        self.writer.stored_time = last.batches.last().map_or(0, |batch| batch.time);
+        self.writer.last_change = last.last_change;
+    }
+
+    /// Later revisions cannot be restored across a damaged piece, so they need a new base.
+    pub(super) fn note_damaged_piece(&mut self) {
+        self.bases.note_gap(self.writer.end().main - 1);
     }
 
     fn new(place: &Place, timeline: TimelineName, start: Revision, state: State, at: &Now) -> Self {
@@ -220,9 +232,23 @@ async fn last_piece(place: &Place, timeline: &Timeline) -> Result<PieceContent, 
     let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
     let Some(piece) = last else { return Ok(PieceContent::default()) };
     match place.read(&format!("{}/changes/{piece}", timeline.name)).await {
-        // Another writer has just merged the piece, so it follows the cluster. A damaged piece must not end all backups.
-        Err(Error::Missing { .. } | Error::Damaged { .. }) => Ok(PieceContent::default()),
+        // Another writer has just merged the piece, so it follows the cluster.
+        Err(Error::Missing { .. }) => Ok(PieceContent::default()),
         content => content,
+    }
+}
+
+/// Reports damage, and returns None for it. A damaged object must not end all later backups.
+fn unless_damaged<T>(
+    read: Result<T, Error>,
+    tell: &mut dyn FnMut(&str),
+) -> Result<Option<T>, Error> {
+    match read {
+        Err(error) if error.is_damage() => {
+            tell(&format!("{error}; the backup continues without it"));
+            Ok(None)
+        }
+        read => read.map(Some),
     }
 }
 

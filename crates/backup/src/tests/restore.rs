@@ -14,8 +14,9 @@ use prost::Message as _;
 
 use super::cluster::Cluster;
 use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
+use crate::prune::prune_at;
 use crate::restore::UNKNOWN_TTL;
-use crate::{Error, RestoreError, Server, Writer, restore};
+use crate::{Error, Keep, RestoreError, Server, Writer, restore};
 
 fn plan(folder: &Path) -> Restore {
     let name = "default".to_owned();
@@ -132,6 +133,10 @@ fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
         assert_eq!(contents(&plan(out.path()).data_dir).0, cluster.keys(80));
         let [damage] = &restored.damaged_bases[..] else { panic!("{restored:?}") };
         assert!(damage.contains("is damaged"), "{damage}");
+
+        let nothing = Keep { hours: 0, days: 0 };
+        assert_eq!(prune_at(&backup, nothing, time(99)).await.unwrap_err().to_string(), *damage);
+        assert!(older.exists(), "it is still needed");
 
         std::fs::remove_dir_all(older).unwrap();
         let out = tempfile::tempdir().unwrap();

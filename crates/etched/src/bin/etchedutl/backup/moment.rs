@@ -77,7 +77,11 @@ impl Wanted {
                 "revision {revision} is that of timeline {name}; --timeline chooses another one"
             );
         }
-        Ok(Found { timeline: timeline.clone(), revision, end })
+        let mut timeline = timeline.clone();
+        if let Self::Time(at) = self {
+            timeline.forget_states_after(at);
+        }
+        Ok(Found { timeline, revision, end })
     }
 
     async fn locate(self, backup: &Backup) -> Result<(&Timeline, i64, Option<Millis>), Error> {

@@ -108,10 +108,12 @@ fn into_directory(
     };
     let bump = directory::bump(given)?;
     let plan = directory::plan(given, Path::new(""), bump, given.text(&directory::CLUSTER))?;
-    if plan.members.len() > 1 && wanted == Wanted::Last {
-        // The backup may have a later revision when the next member is restored.
+    // The last revision, "5m ago" and a local time may mean another revision when the next member is restored.
+    let is_fixed =
+        matches!(wanted, Wanted::Revision(_)) || given.text(&AT).parse::<jiff::Timestamp>().is_ok();
+    if plan.members.len() > 1 && !is_fixed {
         return Err(refused(
-            "a cluster with several members needs --revision or --at, the same for each member",
+            "a cluster with several members needs --revision, or --at with a date and a zone, the same for each member",
         ));
     }
     let (found, restored) = with_progress_bar(|progress| {
@@ -152,15 +154,19 @@ fn directory_text(plan: &Restore, found: &Found, restored: &Restored, is_json: b
         format!("users, roles and passwords are those of {time}: the backup has no later ones for this revision\n")
     });
     let end = end.map_or_else(String::new, |end| format!(", the last one, of {},", time(end)));
-    let leases = match restored.unknown_leases {
+    let leases = leases_text(restored.unknown_leases);
+    let damage = |reason| format!("another base was used, because {reason}\n");
+    let damages: String = restored.damaged_bases.iter().map(damage).collect();
+    format!("restored revision {revision}{end} to {dir}\n{damages}{users}{leases}")
+}
+
+fn leases_text(unknown_leases: usize) -> String {
+    match unknown_leases {
         0 => String::new(),
         count => format!(
             "leases that get a TTL of {UNKNOWN_TTL} s, because the backup does not have theirs: {count}\n"
         ),
-    };
-    let damage = |reason| format!("another base was used, because {reason}\n");
-    let damages: String = restored.damaged_bases.iter().map(damage).collect();
-    format!("restored revision {revision}{end} to {dir}\n{damages}{users}{leases}")
+    }
 }
 
 fn into_cluster(
@@ -204,11 +210,12 @@ fn into_cluster(
         let restored = restore_keys(&view, &access, KeysPlan { shown, apply }, &mut tell).await;
         Ok::<_, String>((found, restored.map_err(|error| error.to_string())?))
     })?;
+    eprint!("{}", leases_text(restored.unknown_leases));
     Ok(if is_json { String::new() } else { keys_text(&found, restored, apply) })
 }
 
 fn keys_text(found: &Found, restored: KeysRestored, apply: bool) -> String {
-    let (from, KeysRestored { revision, keys, has_keys }) = (found.revision, restored);
+    let (from, KeysRestored { revision, keys, has_keys, .. }) = (found.revision, restored);
     match keys {
         0 if !has_keys => {
             format!("neither the cluster nor revision {from} has a key with this prefix\n")

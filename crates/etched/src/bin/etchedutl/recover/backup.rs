@@ -30,6 +30,8 @@ pub(super) struct NewestBackup {
     time: String,
     /// Whether it has changes that the most advanced directory does not have.
     pub(super) is_newer: bool,
+    /// Whether the place has other timelines. Then the directory may be of another history, with other revisions.
+    has_other_timelines: bool,
     #[serde(skip)]
     directory: (PathBuf, i64),
 }
@@ -56,13 +58,16 @@ pub(super) fn compare(
         let ends = timelines.filter_map(|timeline| Some((timeline, timeline.spans().pop()?)));
         let Some((timeline, end)) = ends.max_by_key(|(_, end)| end.until) else { return Ok(None) };
         let sure = best.sure_revision(uncertain_entries);
-        let is_newer = end.last > best.revision
+        // Pieces after a missing one cannot be restored, but they show that there were later writes.
+        let stored =
+            timeline.pieces.iter().map(|piece| piece.end.main - 1).fold(end.last, i64::max);
+        let is_newer = stored > best.revision
             || (end.last > sure && !has_last_change(&backup, timeline, end, best).await?);
-        Ok::<_, Error>(Some((end, is_newer)))
+        Ok::<_, Error>(Some((Span { last: stored, ..end }, is_newer, backup.timelines.len() > 1)))
     };
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
     let found = block_on(work).map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-    let Some((end, is_newer)) = found else {
+    let Some((end, is_newer, has_other_timelines)) = found else {
         let cluster = best.cluster_id;
         return Err(failed(&format!("{place} has no backup of cluster {cluster:x}")));
     };
@@ -73,6 +78,7 @@ pub(super) fn compare(
         revision: end.last,
         time,
         is_newer,
+        has_other_timelines,
         directory,
     }))
 }
@@ -100,12 +106,17 @@ async fn has_last_change(
 
 impl NewestBackup {
     pub(super) fn text(&self) -> String {
-        let Self { place, revision, time, is_newer, directory: (dir, of_directory) } = self;
+        let Self { place, revision, time, is_newer, directory: (dir, of_directory), .. } = self;
         let dir = dir.display();
         match is_newer {
             true => format!(
                 "the backup is newer: {place} has revision {revision} of {time}, which is not in {dir}: restore it with \
                  \"etchedutl backup restore --from {place}\""
+            ),
+            false if self.has_other_timelines => format!(
+                "the backup may be newer: {place} ends with revision {revision} of {time}, and {dir} has revision \
+                 {of_directory}, but the cluster was restored or replaced at some time, and {dir} may be from before \
+                 that; \"etchedutl backup list --from {place}\" shows the timelines"
             ),
             false => format!(
                 "the backup is not newer: {place} ends with revision {revision} of {time}, and {dir} has revision {of_directory}"
