@@ -165,9 +165,9 @@ fn a_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_on_disk() {
 #[test]
 fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
     let mut group = Group::led_by(1, &[1, 2]);
-    let remove = etched_consensus::ConfChange {
+    let remove = ConfChange {
         id: 1,
-        kind: etched_consensus::ConfChangeKind::RemoveNode,
+        kind: ConfChangeKind::RemoveNode,
         node_id: 1,
         context: bytes::Bytes::new(),
     };

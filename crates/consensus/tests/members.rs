@@ -183,7 +183,7 @@ fn a_follower_keeps_its_leader_when_another_member_is_removed() {
 #[test]
 fn only_the_sole_voter_without_learners_writes_its_log_itself() {
     let inline = |id, voters: &[u64], learners: &[u64]| {
-        support::Member::new(id, voters, learners).node.syncs_inline()
+        Member::new(id, voters, learners).node.syncs_inline()
     };
     assert!(inline(1, &[1], &[]));
     assert!(!inline(1, &[1], &[2]) && !inline(1, &[1, 2], &[]) && !inline(2, &[1], &[]));

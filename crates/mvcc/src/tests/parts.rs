@@ -194,6 +194,7 @@ fn a_hash_asks_once_for_1024_records_whether_it_is_still_wanted() {
 struct Reading(Reader, Cell<Option<usize>>);
 
 impl Leases for Reading {
+    #[allow(clippy::disallowed_methods, reason = "a read on this thread could wait for ever")]
     fn lease_of(&self, _: &[u8]) -> i64 {
         if self.1.get().is_none() {
             let (reader, (tell, told)) = (self.0.clone(), mpsc::channel());
