@@ -6,6 +6,7 @@
 //! The crate `etched-backup` does the work. These files have the flags and the output.
 
 mod access;
+mod allocator;
 mod diff;
 mod history;
 mod last_changes;
