@@ -3,8 +3,9 @@
 //! ```text
 //! cargo xtask test     every test, or the stages named
 //! cargo xtask bench    etched beside etcd
-//! cargo xtask fuzz     decoders with damaged input, for longer than the tests do
+//! cargo xtask fuzz     decoders under libFuzzer
 //! cargo xtask sim      clusters under faults, for longer than the tests do
+//! cargo xtask mutants  whether the tests notice small changes of the code
 //! cargo xtask dist     archives, packages, an image and a wheel for a release
 //! cargo xtask compat   the tables of docs/COMPAT.md from docs/compat.tsv
 //! cargo xtask trace    docs/trace.svg from docs/trace.tsv
@@ -22,6 +23,7 @@ mod compat;
 mod dist;
 mod etcd_version;
 mod fuzz;
+mod mutants;
 mod sim;
 mod test;
 mod tidy;
@@ -43,12 +45,13 @@ pub fn main() -> ExitCode {
         "dist" => dist::run(arguments),
         "etcd-version" => etcd_version::run(),
         "fuzz" => fuzz::run(arguments),
+        "mutants" => mutants::run(arguments),
         "sim" => sim::run(arguments),
         "test" => test::run(arguments),
         "tidy" => tidy::run(),
         "trace" => trace::run(),
         _ => Err(format!(
-            "unknown command {command:?}; known: test, fuzz, sim, bench, dist, compat, trace, tidy, etcd-version, codegen (by `cargo codegen`)"
+            "unknown command {command:?}; known: test, fuzz, sim, mutants, bench, dist, compat, trace, tidy, etcd-version, codegen (by `cargo codegen`)"
         )),
     };
     match outcome {

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::heap;
 use crate::mutate::mutate;
 use crate::rng::Rng;
+use crate::{heap, libfuzzer};
 
 /// How long a target runs unless `ETCHED_FUZZ_SECONDS` says otherwise.
 const TIME: Duration = Duration::from_secs(1);
@@ -92,6 +92,12 @@ impl Target {
         check(&pool[0]);
         for input in &pool {
             self.one(input, &mut check, &watch);
+        }
+        if let Some(folder) = std::env::var_os("ETCHED_FUZZ_FOLDER") {
+            let arguments =
+                libfuzzer::prepare(folder.as_ref(), &pool, &self.words, self.bytes_max, time());
+            let mut check = |input: &[u8]| _ = self.one(input, &mut check, &watch);
+            return libfuzzer::run(arguments.expect("a folder for libFuzzer"), &mut check);
         }
         let kept = pool.len();
         let (mut known, mut inputs) = (HashSet::new(), pool.len());

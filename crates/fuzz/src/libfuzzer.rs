@@ -1,0 +1,80 @@
+//! Lets libFuzzer choose the inputs of a target. It sees which code each input reaches, and what the code compares.
+//!
+//! Only `cargo xtask fuzz` links libFuzzer. It runs each target in a process of its own, which libFuzzer ends.
+
+use std::fmt::Write as _;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+/// Writes the first inputs and the words into `folder`, and returns libFuzzer's arguments. Inputs that reach new code stay
+/// in this folder, so the next run continues with them.
+pub(crate) fn prepare(
+    folder: &Path,
+    inputs: &[Vec<u8>],
+    words: &[Vec<u8>],
+    bytes_max: usize,
+    time: Duration,
+) -> io::Result<Vec<String>> {
+    let (corpus, dictionary) = (folder.join("corpus"), folder.join("words"));
+    std::fs::create_dir_all(&corpus)?;
+    for (number, input) in inputs.iter().enumerate() {
+        std::fs::write(corpus.join(format!("seed-{number}")), input)?;
+    }
+    let mut text = "# One word in each line.\n".to_owned();
+    for word in words.iter().filter(|word| !word.is_empty()) {
+        text.push('"');
+        word.iter().for_each(|byte| write!(text, "\\x{byte:02x}").expect("a string grows"));
+        text.push_str("\"\n");
+    }
+    std::fs::write(&dictionary, text)?;
+    Ok(vec![
+        "fuzz".to_owned(),
+        format!("-dict={}", dictionary.display()),
+        format!("-max_len={bytes_max}"),
+        format!("-max_total_time={}", time.as_secs()),
+        format!("-artifact_prefix={}/", folder.display()),
+        // The target has its own limit for time. libFuzzer's would interrupt system calls with a signal.
+        "-timeout=0".to_owned(),
+        "-print_final_stats=1".to_owned(),
+        "-verbosity=0".to_owned(),
+        corpus.display().to_string(),
+    ])
+}
+
+#[cfg(not(libfuzzer))]
+pub(crate) fn run(_: Vec<String>, _: &mut dyn FnMut(&[u8])) {
+    panic!("this build has no libFuzzer: run `cargo xtask fuzz`");
+}
+
+/// Calls `check` until the time is over, and then ends the process.
+#[cfg(libfuzzer)]
+#[allow(unsafe_code, reason = "libFuzzer has an interface in C")]
+pub(crate) fn run(arguments: Vec<String>, mut check: &mut dyn FnMut(&[u8])) {
+    use std::cell::Cell;
+    use std::ffi::{CString, c_char, c_int};
+
+    type Callback = extern "C" fn(*const u8, usize) -> c_int;
+    unsafe extern "C" {
+        fn LLVMFuzzerRunDriver(count: &mut c_int, all: &mut *mut *mut c_char, _: Callback)
+        -> c_int;
+    }
+    thread_local!(static CHECK: Cell<*mut ()> = const { Cell::new(std::ptr::null_mut()) });
+    extern "C" fn callback(data: *const u8, length: usize) -> c_int {
+        // SAFETY: libFuzzer calls this on the thread of `run` while that runs, with so many bytes at a real address.
+        unsafe {
+            let check = &mut *CHECK.get().cast::<&mut dyn FnMut(&[u8])>();
+            check(std::slice::from_raw_parts(data, length));
+        }
+        0
+    }
+
+    CHECK.set((&raw mut check).cast());
+    let for_c = |argument| CString::new(argument).expect("no zero byte").into_raw();
+    let mut all: Vec<_> = arguments.into_iter().map(for_c).collect();
+    let mut count = all.len() as c_int;
+    all.push(std::ptr::null_mut());
+    // SAFETY: these are the arguments of a `main` in C, and they are never freed.
+    let status = unsafe { LLVMFuzzerRunDriver(&mut count, &mut all.as_mut_ptr(), callback) };
+    assert_eq!(status, 0, "libFuzzer has failed");
+}

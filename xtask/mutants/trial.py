@@ -1,0 +1,118 @@
+"""Runs tests with one mutant switched on.
+
+First each test runs once without a mutant. That shows how long it takes, and which mutants it reaches. A mutant is killed
+if one of these tests fails, or takes many times as long as before. Of a long test only the beginning runs: such a test
+tries many random cases, and the first ones kill most mutants.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from collections import defaultdict
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+from listing import SAME_INPUTS, WORK, Mutant, Outcome
+
+# A mutant that allocates without end fails at this size.
+MEMORY_KIB = 4 << 20
+# Processor time after which a long test is ended.
+SECONDS_MAX = 2
+
+
+@dataclass(frozen=True)
+class Test:
+    """One test."""
+
+    program: str
+    folder: str
+    name: str
+
+
+@dataclass(frozen=True)
+class Baseline:
+    """What a test does without a mutant."""
+
+    seconds: float
+    reached: list[str]
+    is_long: bool = False
+
+
+def run(test: Test, seconds: float, **environment: str) -> tuple[int, float]:
+    """Runs a test with at most this much processor time. Returns its wait status, and the time that it has used."""
+    limits = f'ulimit -v {MEMORY_KIB}; ulimit -c 0; ulimit -St {int(seconds)}; exec "$0" --exact "$1"'
+    with tempfile.TemporaryDirectory() as folder, subprocess.Popen(
+            ["sh", "-c", limits, test.program, test.name], cwd=test.folder, start_new_session=True,
+            env={**os.environ, **SAME_INPUTS, **environment, "TMPDIR": folder},
+            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        # For a test that waits for ever. Other programs may make a test slow, so this limit is much higher.
+        timer = threading.Timer(15 + 5 * seconds, os.killpg, (process.pid, signal.SIGKILL))
+        timer.start()
+        _, status, used = os.wait4(process.pid, 0)
+        timer.cancel()
+        process.returncode = status
+    return status, used.ru_utime + used.ru_stime
+
+
+def was_ended(status: int) -> bool:
+    """Whether a test was ended because its time was over."""
+    return os.WIFSIGNALED(status) and os.WTERMSIG(status) in (signal.SIGXCPU, signal.SIGKILL)
+
+
+def baseline(test: Test) -> Baseline:
+    """Runs a test without a mutant."""
+    with tempfile.NamedTemporaryFile("r") as reached:
+        status, seconds = run(test, SECONDS_MAX, MUTANTS_REACHED=reached.name)
+        if status != 0 and not was_ended(status):
+            sys.exit(f"mutants: {test.name} fails without a mutant")
+        return Baseline(seconds, reached.read().split(), is_long=status != 0)
+
+
+def baselines(program: str, folder: str, pool: ThreadPoolExecutor) -> dict[Test, Baseline]:
+    """Those of all tests of a program. They are remembered until the program changes."""
+    remembered = os.path.join(WORK, "baselines", f"{os.path.basename(program)}.json")
+    if not os.path.exists(remembered) or os.path.getmtime(remembered) < os.path.getmtime(program):
+        listed = subprocess.run([program, "--list"], check=True, stdout=subprocess.PIPE, text=True).stdout
+        names = [line.removesuffix(": test") for line in listed.splitlines() if line.endswith(": test")]
+        found = list(pool.map(baseline, (Test(program, folder, name) for name in names)))
+        os.makedirs(os.path.dirname(remembered), exist_ok=True)
+        with open(remembered, "w", encoding="utf-8") as file:
+            json.dump({name: vars(one) for name, one in zip(names, found, strict=True)}, file)
+    with open(remembered, encoding="utf-8") as file:
+        return {Test(program, folder, name): Baseline(**fields) for name, fields in json.load(file).items()}
+
+
+def try_one(mutant: Mutant, tests: list[tuple[Baseline, Test]], seconds: float) -> Outcome:
+    """Runs the tests that reach a mutant for so many seconds: those of its crate first, and of these the fastest."""
+    for usual, test in sorted(tests, key=lambda one: (os.path.basename(one[1].folder) != mutant.crate, one[0].seconds)):
+        seconds -= usual.seconds
+        if seconds < 0:
+            break
+        limit = SECONDS_MAX if usual.is_long else 2 + 4 * usual.seconds
+        status, _ = run(test, limit, MUTANT=f"{mutant.crate}:{mutant.number}")
+        if status != 0 and not (usual.is_long and was_ended(status)):
+            return "killed"
+    return "survived"
+
+
+def try_all(mutants: list[Mutant], programs: list[tuple[str, str]], seconds: float) -> Iterator[tuple[Mutant, Outcome]]:
+    """Tries mutants on all processors."""
+    pool = ThreadPoolExecutor(os.cpu_count())
+    try:
+        reaching: dict[str, list[tuple[Baseline, Test]]] = defaultdict(list)
+        for program, folder in programs:
+            for test, usual in baselines(program, folder, pool).items():
+                for name in set(usual.reached):
+                    reaching[name].append((usual, test))
+        outcomes = pool.map(lambda mutant: try_one(mutant, reaching[f"{mutant.crate}:{mutant.number}"], seconds), mutants)
+        for done, (mutant, outcome) in enumerate(zip(mutants, outcomes, strict=True), start=1):
+            if done % 100 == 0:
+                print(f"{done} of {len(mutants)} mutants", flush=True)
+            yield mutant, outcome
+    finally:
+        pool.shutdown(cancel_futures=True)

@@ -1,0 +1,191 @@
+//! `cargo xtask fuzz [--minutes N] [TARGET]`: libFuzzer gives input to the decoders, guided by the code that it reaches.
+//!
+//! ```text
+//! cargo xtask fuzz                        each target for a minute
+//! cargo xtask fuzz --minutes 30 segments  those whose name begins with `fuzzed_segments`, half an hour each
+//! ```
+//! A target is any test whose name begins with `fuzzed_`; `crates/fuzz` drives it. Overflows and debug assertions count as
+//! failures. A failing input is written below `target/fuzz`: correct the code, and move the input into the `corpus` of its
+//! crate. The number of inputs and the coverage of each target are added to `docs/fuzz.tsv`.
+
+mod coverage;
+mod record;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+
+use serde_json::Value;
+
+use crate::tools;
+use record::Row;
+
+/// How names of targets begin.
+const PREFIX: &str = "fuzzed_";
+
+/// One test.
+struct Target {
+    program: PathBuf,
+    /// The folder of its crate.
+    folder: PathBuf,
+    /// With its modules.
+    test: String,
+}
+
+/// Runs the targets.
+pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
+    let Plan { minutes, filter } = plan(arguments)?;
+    let llvm = llvm()?;
+    let mut targets = Vec::new();
+    for (program, folder) in build(&llvm)? {
+        let listed = output(Command::new(&program).args(["--list", &filter]))?;
+        let tests = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+        let target = |test: &str| Target {
+            program: program.clone(),
+            folder: folder.clone(),
+            test: test.to_owned(),
+        };
+        targets.extend(tests.map(target));
+    }
+    if targets.is_empty() {
+        return Err(format!("no target has {filter} in its name"));
+    }
+    let (waiting, failures) = (Mutex::new(targets), Mutex::new(Vec::new()));
+    let next = || waiting.lock().expect("no panic").pop();
+    std::thread::scope(|threads| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            threads.spawn(|| {
+                while let Some(target) = next() {
+                    let row = target.fuzz(minutes, &llvm);
+                    // Only one thread writes the record at a time.
+                    let mut failures = failures.lock().expect("no panic");
+                    failures.extend(row.and_then(record::add).err());
+                }
+            });
+        }
+    });
+    let failures = failures.into_inner().expect("no panic");
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
+}
+
+/// The folder of LLVM, in the version that the compiler uses: other versions cannot read its counters.
+fn llvm() -> Result<PathBuf, String> {
+    let told = output(&mut tools::command(".", "rustc", &["-vV"]))?;
+    let version = told.lines().find_map(|line| line.strip_prefix("LLVM version: "));
+    let version = version.and_then(|all| all.split('.').next()).ok_or("rustc names no LLVM")?;
+    let folder = std::env::var_os("LLVM");
+    let folder = folder.map_or_else(|| format!("/usr/lib/llvm-{version}").into(), PathBuf::from);
+    match ["lib/libFuzzer.a", "bin/llvm-cov"].iter().find(|file| !folder.join(file).exists()) {
+        None => Ok(folder),
+        Some(file) => Err(format!(
+            "{} is missing (Debian: llvm-{version}, libfuzzer-{version}-dev); the variable LLVM names another folder",
+            folder.join(file).display()
+        )),
+    }
+}
+
+/// Builds the tests of the crates that have targets. Returns each program, and the folder of its crate.
+fn build(llvm: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    let search = ["grep", "--untracked", "-l", &format!("fn {PREFIX}"), "crates"];
+    let files = output(&mut tools::command(".", "git", &search))?;
+    let crates: BTreeSet<&str> = files.lines().filter_map(|file| file.split('/').nth(1)).collect();
+    let mut cargo = tools::cargo(&["test", "--no-run", "--lib", "--test", "fuzz"]);
+    for name in crates {
+        cargo.args(["--package", &format!("etched-{name}").replace("etched-etched", "etched")]);
+    }
+    cargo.arg("--message-format=json-render-diagnostics");
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", crate::root().join("xtask/src/fuzz/rustc.sh"));
+    cargo.env("LLVM", llvm).env("CARGO_INCREMENTAL", "0");
+    let program = |line: &str| {
+        let built: Value = serde_json::from_str(line).ok()?;
+        let folder = Path::new(built["manifest_path"].as_str()?).parent()?;
+        let program = built["executable"].as_str().filter(|_| built["profile"]["test"] == true)?;
+        Some((program.into(), folder.into()))
+    };
+    Ok(output(&mut cargo)?.lines().filter_map(program).collect())
+}
+
+impl Target {
+    fn fuzz(&self, minutes: u64, llvm: &Path) -> Result<Row, String> {
+        let of_crate = self.folder.file_name().unwrap_or_default().to_string_lossy();
+        let name = format!("{of_crate}/{}", self.test.rsplit(PREFIX).next().unwrap_or_default());
+        let folder = tools::target().join("fuzz").join(&name);
+        let mut test = Command::new(&self.program);
+        test.args(["--exact", "--nocapture", &self.test]).current_dir(&self.folder);
+        test.env("ETCHED_FUZZ_FOLDER", &folder).env("LLVM_PROFILE_FILE", folder.join("counters"));
+        test.env("ETCHED_FUZZ_SECONDS", (minutes * 60).to_string());
+        let ended = test.output().map_err(|error| format!("{name}: {error}"))?;
+        let said = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
+        let inputs = inputs(&said).filter(|_| ended.status.success());
+        let inputs = inputs.ok_or_else(|| format!("{name} has failed:\n{said}"))?;
+        Ok(Row { name, inputs, coverage: coverage::of(&self.program, &folder, llvm)? })
+    }
+}
+
+/// The number of inputs, from libFuzzer's last lines.
+fn inputs(said: &str) -> Option<u64> {
+    let mut lines = said.lines();
+    lines.find_map(|line| line.strip_prefix("stat::number_of_executed_units:"))?.trim().parse().ok()
+}
+
+/// What a command prints.
+fn output(command: &mut Command) -> Result<String, String> {
+    // Otherwise each instrumented program leaves a file in its folder.
+    command.env("LLVM_PROFILE_FILE", tools::target().join("fuzz/unused-counters"));
+    let ended = command.stderr(Stdio::inherit()).output();
+    match ended.map_err(|error| format!("{command:?}: {error}"))? {
+        ended if ended.status.success() => Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
+        ended => Err(format!("{:?}: {}", command.get_program(), ended.status)),
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Plan {
+    minutes: u64,
+    /// What the test harness is to look for.
+    filter: String,
+}
+
+fn plan(arguments: &[String]) -> Result<Plan, String> {
+    let mut plan = Plan { minutes: 1, filter: PREFIX.to_owned() };
+    let mut words = arguments.iter();
+    while let Some(word) = words.next() {
+        if word == "--minutes" {
+            let number =
+                words.next().and_then(|text| text.parse().ok()).filter(|number| *number > 0);
+            plan.minutes = number.ok_or("--minutes takes a number from 1 on")?;
+        } else if word.starts_with('-') || plan.filter != PREFIX {
+            return Err("usage: cargo xtask fuzz [--minutes N] [TARGET]".to_owned());
+        } else {
+            plan.filter = format!("{PREFIX}{}", word.trim_start_matches(PREFIX));
+        }
+    }
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn planned(words: &[&str]) -> Result<(u64, String), String> {
+        let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
+        plan(&words).map(|plan| (plan.minutes, plan.filter))
+    }
+
+    #[test]
+    fn minutes_and_a_target_may_be_said_and_nothing_else() {
+        assert_eq!(planned(&[]), Ok((1, "fuzzed_".to_owned())));
+        assert_eq!(planned(&["json", "--minutes", "5"]), Ok((5, "fuzzed_json".to_owned())));
+        assert_eq!(planned(&["fuzzed_json"]), Ok((1, "fuzzed_json".to_owned())));
+        for bad in [&["--minutes"][..], &["--minutes", "0"], &["a", "b"], &["--hours", "1"]] {
+            assert!(planned(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_run_that_libfuzzer_has_not_ended_has_no_number_of_inputs() {
+        assert_eq!(inputs("running 1 test\nstat::number_of_executed_units: 512\n"), Some(512));
+        assert_eq!(inputs("running 1 test\ntest result: ok\n"), None);
+    }
+}
