@@ -249,8 +249,7 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
 
 /// Builds all that runs: etched, the floors for the small requests, etcd, benchmark, the load generator.
 fn build(options: &Options) -> Result<Programs, String> {
-    let floor =
-        GROUPS.iter().any(|group| !group.many_clients && !options.chosen(group, 0).is_empty());
+    let floor = !options.chosen(scenarios::WITH_FLOORS, 0).is_empty();
     let floors = ["--package=floor", "--example=floor", "--example=echo"];
     let mut packages = if floor { floors.to_vec() } else { Vec::new() };
     if std::env::var_os("ETCHED_BIN").is_none() {

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use super::server::Server;
 
+/// Room for tens of millions of keys: a server with its default stops at 2 GiB.
+const LARGE_QUOTA: &str = "ETCD_QUOTA_BACKEND_BYTES=68719476736";
+
 /// The programs that a run calls, built before.
 pub(super) struct Programs {
     /// The servers, in the order of the table's columns.
@@ -22,6 +25,7 @@ pub(super) struct Store {
     binary: PathBuf,
     folder: PathBuf,
     server: Option<Server>,
+    has_large_quota: bool,
 }
 
 impl Store {
@@ -29,7 +33,7 @@ impl Store {
     pub(super) fn new(binary: &Path, folder: PathBuf) -> Result<Self, String> {
         std::fs::create_dir_all(&folder)
             .map_err(|error| format!("{}: {error}", folder.display()))?;
-        Ok(Self { binary: binary.to_owned(), folder, server: None })
+        Ok(Self { binary: binary.to_owned(), folder, server: None, has_large_quota: false })
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {
@@ -39,6 +43,11 @@ impl Store {
     /// Where a scenario may put what it needs beside the data.
     pub(super) fn folder(&self) -> &Path {
         &self.folder
+    }
+
+    /// Each later start has room for tens of millions of keys.
+    pub(super) fn raise_quota(&mut self) {
+        self.has_large_quota = true;
     }
 
     pub(super) fn start(&mut self) -> Result<(), String> {
@@ -63,7 +72,9 @@ impl Store {
     }
 
     fn start_with(&mut self, wrapper: &[String], members: usize) -> Result<(), String> {
-        let server = Server::start_under(wrapper, &self.binary, &self.data_dir(), members)?;
+        let quota = ["env", LARGE_QUOTA].map(str::to_owned);
+        let wrapper = [if self.has_large_quota { &quota[..] } else { &[] }, wrapper].concat();
+        let server = Server::start_under(&wrapper, &self.binary, &self.data_dir(), members)?;
         self.server = Some(server);
         Ok(())
     }

@@ -27,6 +27,12 @@ pub(super) const GROUP: Group = Group {
             run.load_once(&command(run, &words)).map(drop)
         }),
         scenario("cold", "Txn comparing old values after a restart, cold cache", COLD, cold),
+        scenario("large-compact", "compaction beside 1,000 Puts/s", BESIDE, |run| {
+            beside_puts(run, "compact", "seconds to compact")
+        }),
+        scenario("large-defrag", "defragmentation beside 1,000 Puts/s", BESIDE, |run| {
+            beside_puts(run, "defrag", "seconds to defragment")
+        }),
         scenario("pages-created", "pages at one revision, as many keys made since", PAGES, |run| {
             pages_created(run)
         }),
@@ -55,6 +61,7 @@ const STREAM: &[Target] = &[target("memory growth", AtMost(32.0))];
 /// Five times cheaper, and a thousand times: processor time, not throughput.
 const KEYS_ONLY: &[Target] = &[target("server CPU per op", RatioAtMost(0.2))];
 const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.001))];
+const BESIDE: &[Target] = &[target("p99 during / before", AtMost(2.0))];
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
 /// Bytes of an answer for each of its keys: key, value, and the numbers and tags around them.
@@ -62,10 +69,17 @@ const ANSWER_BYTES_A_KEY: f64 = 306.0;
 /// A walk reads about so many pages, evenly spread, since etcd takes long for each.
 const PAGES_OF_A_WALK: u64 = 100;
 const PAGE_KEYS: u64 = 500;
+/// More keys do not fit into the default quota, and are written in transactions to save time.
+const SINGLE_PUTS_MAX: u64 = 2_000_000;
 
 fn prepare(run: &mut Run) -> Result<(), String> {
+    let mut fill = "fill -clients=1000 -conns=100";
+    if run.scale.keys > SINGLE_PUTS_MAX {
+        run.store.raise_quota();
+        fill = "fill -batch=100";
+    }
     run.store.start()?;
-    run.load(&command(run, "fill -clients=1000 -conns=100")).map(drop)
+    run.load(&command(run, fill)).map(drop)
 }
 
 /// A command of the load generator on the keys of this store.
@@ -165,4 +179,13 @@ fn cold(run: &mut Run) -> Result<(), String> {
     run.store.start()?;
     let seconds = run.scale.seconds;
     run.load_once(&command(run, &format!("compare -rate=2000 -seconds={seconds}"))).map(drop)
+}
+
+/// Lets the server do some work, whose time has this name in the report.
+fn beside_puts(run: &mut Run, work: &str, time: &str) -> Result<(), String> {
+    let words = format!("{work} -rate=1000 -seconds={}", run.scale.seconds);
+    let report = run.load(&command(run, &words))?;
+    run.add_before_and_during(&report)?;
+    run.add("until done", "s", report.value(time)?);
+    Ok(())
 }

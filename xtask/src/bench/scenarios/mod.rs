@@ -15,6 +15,7 @@ mod cluster;
 mod durability;
 mod history;
 mod large;
+mod low_rates;
 mod moving;
 mod progress;
 mod proxy;
@@ -70,10 +71,11 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 11] = [
+pub(super) const GROUPS: [Group; 12] = [
     start::GROUP,
     durability::GROUP,
     small::GROUP,
+    low_rates::GROUP,
     large::GROUP,
     history::GROUP,
     churn::GROUP,
@@ -83,6 +85,9 @@ pub(super) const GROUPS: [Group; 11] = [
     clients::ALONE,
     clients::CLUSTER,
 ];
+
+/// The group whose scenarios also run on servers that do no work.
+pub(super) const WITH_FLOORS: &Group = &small::GROUP;
 
 /// Whether a scenario is a load of many clients.
 pub(super) fn has_many_clients(scenario: &str) -> bool {

@@ -37,20 +37,14 @@ pub(super) const GROUP: Group = Group {
     }],
 };
 
-/// Room for tens of millions of keys: a server with its default stops at 2 GiB.
-const QUOTA: &str = "ETCD_QUOTA_BACKEND_BYTES=68719476736";
 /// How often a tool's memory is looked at; its peak is kept by the system.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
-
-/// A server starts with the quota by way of a program that becomes it.
-fn with_quota() -> [String; 2] {
-    ["env", QUOTA].map(str::to_owned)
-}
 
 /// The directory is etcd's for both servers.
 fn prepare(run: &mut Run) -> Result<(), String> {
     let mut etcd = Store::new(&run.programs.servers[ETCD], run.store.folder().join("etcd"))?;
-    etcd.start_under(&with_quota())?;
+    etcd.raise_quota();
+    etcd.start()?;
     let fill = format!("fill -batch=100 -clients=20 -conns=4 -keys={}", run.scale.moved_keys);
     run.load_at(&etcd.server()?.endpoint, &fill)?;
     etcd.stop()?;
@@ -65,7 +59,8 @@ fn moving(run: &mut Run) -> Result<(), String> {
         let look = own_tool(run, &["migrate", "--check"], &[("--data-dir", &data)]);
         watched(run, look, "look")?;
     }
-    run.store.start_under(&with_quota())?;
+    run.store.raise_quota();
+    run.store.start()?;
     let server = run.store.server()?;
     let (ready, peak) = (server.ready_after, server.memory(Memory::Peak)?);
     run.add("start to ready", "s", ready.as_secs_f64());
