@@ -52,7 +52,8 @@ struct Old {
 /// Removes what is too old. The newest state of each cluster always stays.
 ///
 /// # Errors
-/// Those of the storage, and damage of the base that would replace older data. The rest of the backup can still be restored, and another call continues.
+/// Those of the storage, and damage of the base that would replace older data. The rest of the backup can still be
+/// restored, and another call continues.
 pub async fn prune(backup: &Backup, keep: Keep) -> Result<Pruned, Error> {
     prune_at(backup, keep, now()).await
 }
