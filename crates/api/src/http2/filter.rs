@@ -4,6 +4,7 @@
 //! ```text
 //! socket ──> frames ──┬─ as they are ────────────────────────────────> library
 //!                     ├─ empty data ──> left out
+//!                     ├─ a ping that can wait ──> kept, see `bdp_ping`
 //!                     └─ headers ──> followed ──┬─ fine: as they are ─> library
 //!                                               └─ odd: rewritten ────> library
 //! ```
@@ -12,12 +13,13 @@
 //! From then on it writes all headers of that connection, because the library no longer knows the client's compression
 //! table. The authority becomes the field `host`.
 //!
-//! Invariants: bytes that need no change are not copied, unless they follow changed bytes. A frame is kept back only
-//! while its headers are incomplete, and at most [`CONTINUATIONS_MAX`] frames are. Frames that cannot be read pass
-//! unchanged, and so does everything after them, because the library ends the connection for them.
+//! Invariants: bytes that need no change are not copied, unless they follow changed bytes. Headers are kept back only
+//! while they are incomplete, and at most [`CONTINUATIONS_MAX`] frames are. Frames that cannot be read pass unchanged,
+//! and so does everything after them, because the library ends the connection for them.
 
 use std::borrow::Cow;
 
+use super::bdp_ping::{self, BdpPing};
 use super::hpack::{HEADERS_BYTES_MAX, Malformed, Table, Verdict};
 use super::spelling;
 
@@ -37,6 +39,7 @@ const GIVEN_BACK_MAX: usize = 1 << 10;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PUSH_PROMISE: u8 = 5;
+const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 
 const END_STREAM: u8 = 1;
@@ -55,6 +58,7 @@ const UNREADABLE: &[u8] = &[0x80];
 #[derive(Debug)]
 pub(super) struct Filter {
     table: Table,
+    pub(super) bdp_ping: BdpPing,
     /// Missing bytes of a frame that passes.
     passing: usize,
     /// Incomplete frames.
@@ -71,6 +75,7 @@ impl Default for Filter {
     fn default() -> Self {
         Self {
             table: Table::default(),
+            bdp_ping: BdpPing::default(),
             passing: PREFACE.len(),
             held: Vec::new(),
             wanted: 0,
@@ -178,8 +183,15 @@ impl Filter {
 
     fn next(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Next {
         let Some(head) = FrameHeader::of(bytes) else { return Next::Wait(HEAD) };
+        let is_ping = head.kind == PING && HEAD + head.length == bdp_ping::FRAME.len();
+        if self.bdp_ping.releases(is_ping) {
+            out.extend_from_slice(bdp_ping::FRAME);
+            return Next::Skip(0);
+        }
         match head.kind {
             HEADERS => self.headers(head, bytes, out),
+            PING if is_ping && bytes.len() < HEAD + head.length => Next::Wait(HEAD + head.length),
+            PING if self.bdp_ping.keeps(bytes) => Next::Skip(HEAD + head.length),
             DATA if head.length == 0 && !head.has(END_STREAM | PADDED) => Next::Skip(HEAD),
             // A client must not send these frames here.
             CONTINUATION | PUSH_PROMISE => self.open(head, out),

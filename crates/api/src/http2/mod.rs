@@ -11,6 +11,9 @@
 //! Invariants: a client is never dropped because it is busy. The client's window limits the data that waits for a
 //! service, and the server's window limits the data that waits for the client.
 
+mod bdp_ping;
+#[cfg(test)]
+mod bdp_ping_tests;
 pub mod body;
 mod exchange;
 mod filter;

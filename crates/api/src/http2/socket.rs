@@ -85,6 +85,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FilteredSocket<S> {
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
         let written = ready!(Pin::new(&mut this.socket).poll_write_vectored(cx, slices))?;
+        this.filter.bdp_ping.wrote(written);
         let mut left = written;
         for slice in slices {
             let part = &slice[..left.min(slice.len())];

@@ -1,0 +1,51 @@
+//! Delays the answer to the ping with which gRPC for Go measures the bandwidth-delay product (BDP) of a connection.
+//!
+//! Such a client sends this ping whenever it gets data, unless its last one has no answer yet. So at low rates, each
+//! request would wake the server once more (`docs/decisions/0088-what-a-write-costs-at-low-rates.md`). The client has
+//! no timeout for this ping. It uses the answer only to enlarge its window, when the window is nearly full.
+//!
+//! Invariants: all other pings are answered at once, and all pings in their order. At most one ping is kept.
+
+/// The whole frame.
+pub(super) const FRAME: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
+
+/// A ping is answered when the server has written so many bytes since the last answer. This is a quarter of the
+/// client's first window, so a client that needs a larger window gets its answers at once.
+pub(super) const WRITTEN_BYTES_MIN: usize = 16 << 10;
+
+/// The state of one connection.
+#[derive(Debug, Default)]
+pub(super) struct BdpPing {
+    is_kept: bool,
+    /// Bytes that were written since the last answer.
+    written: usize,
+}
+
+impl BdpPing {
+    /// Counts bytes that were written to the client.
+    pub(super) fn wrote(&mut self, bytes: usize) {
+        self.written = self.written.saturating_add(bytes);
+    }
+
+    /// Whether the kept ping has to be passed on now, before the next frame. `is_ping` describes that frame.
+    pub(super) fn releases(&mut self, is_ping: bool) -> bool {
+        let releases = self.is_kept && (is_ping || self.written >= WRITTEN_BYTES_MIN);
+        if releases {
+            *self = Self::default();
+        }
+        releases
+    }
+
+    /// Whether the ping at the beginning of `bytes` is kept.
+    pub(super) fn keeps(&mut self, bytes: &[u8]) -> bool {
+        if !bytes.starts_with(FRAME) {
+            return false;
+        }
+        if self.written >= WRITTEN_BYTES_MIN {
+            self.written = 0;
+        } else {
+            self.is_kept = true;
+        }
+        self.is_kept
+    }
+}
