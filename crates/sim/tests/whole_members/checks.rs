@@ -32,7 +32,19 @@ pub(crate) struct Outcome {
     /// Watches that a compaction ended.
     pub(crate) canceled: u64,
     pub(crate) compactions: u64,
+    /// Crashes of all kinds.
     pub(crate) crashes: u64,
+    /// Those that came in the middle of the disk's work.
+    pub(crate) interrupted: u64,
+    /// Those that lost all unsynced data.
+    pub(crate) power_losses: u64,
+    /// Those that lost a part of it.
+    pub(crate) torn: u64,
+    pub(crate) pauses: u64,
+    pub(crate) partitions: u64,
+    pub(crate) lost_messages: u64,
+    /// Snapshots that were sent with more data than their message says.
+    pub(crate) snapshots_ahead: u64,
     /// Snapshots that replaced the store of a member.
     pub(crate) snapshots: u64,
     pub(crate) defragmentations: u64,
@@ -56,6 +68,13 @@ impl Outcome {
         self.canceled += other.canceled;
         self.compactions += other.compactions;
         self.crashes += other.crashes;
+        self.interrupted += other.interrupted;
+        self.power_losses += other.power_losses;
+        self.torn += other.torn;
+        self.pauses += other.pauses;
+        self.partitions += other.partitions;
+        self.lost_messages += other.lost_messages;
+        self.snapshots_ahead += other.snapshots_ahead;
         self.snapshots += other.snapshots;
         self.defragmentations += other.defragmentations;
         self.changes += other.changes;

@@ -181,10 +181,14 @@ impl Cluster {
             }
             Kind::CrashSoon => host::crash_soon(&self.hosts[at].disk, &mut rng),
             Kind::Start => self.start_one(),
-            Kind::Sleep => self.hosts[at].sleeps_until = step + rng.below_u64(30),
+            Kind::Sleep => {
+                self.hosts[at].sleeps_until = step + rng.below_u64(30);
+                self.world.checks.outcome.pauses += 1;
+            }
             Kind::Part => {
                 let ids: Vec<u64> = self.hosts.iter().map(|host| host.id).collect();
                 self.world.network.part(&ids, &mut rng);
+                self.world.checks.outcome.partitions += 1;
             }
             Kind::Heal => self.world.network.heal(),
             Kind::ChangeMember => self.change_member(at, &mut rng),

@@ -75,8 +75,8 @@ pub(crate) struct RunningMember {
     pub(crate) asked: BTreeMap<u64, Question>,
     /// Questions that wait until an index is applied.
     confirmed: Vec<(u64, Question)>,
-    /// Views for members that need a snapshot.
-    views: BTreeMap<u64, Arc<View>>,
+    /// For members that need a snapshot: the index that its message will have, and its data.
+    views: BTreeMap<u64, (u64, Arc<View>)>,
     /// Snapshots under way: when the transport reports about them, to whom, and whether they arrive.
     sending: Vec<(u64, u64, bool)>,
 }
@@ -199,12 +199,17 @@ impl Host {
         self.up = None;
         self.received = ReceivedSnapshots::default();
         self.sleeps_until = 0;
-        world.checks.outcome.crashes += 1;
-        self.disk.restart(match seed % 4 {
+        let loss = match seed % 4 {
             0 => Loss::Process,
             1 => Loss::Unsynced,
             _ => Loss::Torn(seed),
-        });
+        };
+        let outcome = &mut world.checks.outcome;
+        outcome.crashes += 1;
+        outcome.interrupted += u64::from(self.disk.has_crashed());
+        outcome.power_losses += u64::from(matches!(loss, Loss::Unsynced));
+        outcome.torn += u64::from(matches!(loss, Loss::Torn(_)));
+        self.disk.restart(loss);
     }
 
     pub(crate) fn receive(&mut self, letter: Packet<Body>, world: &mut World) {
@@ -222,7 +227,11 @@ impl Host {
             return Ok(());
         };
         let mark = announced_mark(&message).expect("it comes with a snapshot");
-        snapshots::take(&self.disk, &self.received, &mark, &body)?;
+        match snapshots::take(&self.disk, &self.received, &mark, &body) {
+            // The leader sends another one.
+            Err(_) if body.index > mark.index && !self.disk.has_crashed() => return Ok(()),
+            taken => taken?,
+        }
         let installs = up.node.is_installing();
         let _ = up.node.step(message);
         if installs || !up.node.is_installing() {
@@ -306,9 +315,12 @@ impl RunningMember {
             return Ok(true);
         }
         for peer in output.snapshots_wanted {
+            let older = self.state.stored_mark();
             let (mark, view) = self.state.view()?;
+            // After a kill, an etcd leader may announce less than its database has.
+            let mark = if older.index > 0 && world.rng(id).chance(25) { older } else { mark };
             if self.node.offer_snapshot(peer, &mark) {
-                self.views.insert(peer, view);
+                self.views.insert(peer, (mark.index, view));
             }
         }
         for entry in &output.committed {
@@ -349,18 +361,21 @@ impl RunningMember {
         if message.r#type() != MessageType::MsgSnap {
             let letter = Packet { message, state: None };
             let arrives = world.network.send(letter, world.step, 0, &mut rng);
+            world.checks.outcome.lost_messages += u64::from(arrives.is_none());
             if arrives.is_none() && rng.chance(30) {
                 self.node.report_unreachable(to);
             }
             return Ok(());
         }
         let index = announced_mark(&message).map(|mark| mark.index);
-        let view = self.views.remove(&to).filter(|view| Some(view.applied().index) == index);
-        let Some(view) = view else {
+        let view = self.views.remove(&to).filter(|(announced, _)| Some(*announced) == index);
+        let Some((announced, view)) = view else {
             self.node.report_snapshot(to, false);
             return Ok(());
         };
-        let body = Body::new(&view, rng.chance(50))?;
+        let is_ahead = view.applied().index > announced;
+        world.checks.outcome.snapshots_ahead += u64::from(is_ahead);
+        let body = Body::new(&view, rng.chance(50) && !is_ahead)?;
         let takes = rng.below_u64(6);
         let letter = Packet { message, state: Some(body) };
         let arrives = world.network.send(letter, world.step, takes, &mut rng);

@@ -35,11 +35,12 @@ const FIXED_SEEDS: u64 = 25;
 /// Most seeds that find a known bug, if a change of the members makes its first seed find nothing.
 const BUG_SEEDS: u64 = 300;
 
-/// Runs a seed. If it fails, prints the fewest actions that lead to the same failure.
+/// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
 fn run(seed: u64) -> Outcome {
     let actions = plan::actions(seed);
     shrink::attempt(seed, &actions, None).unwrap_or_else(|failure| {
         println!("ETCHED_SEED={seed} fails, and that seed alone repeats it: {failure}");
+        assert_ne!(number("ETCHED_SHRINK"), Some(0), "ETCHED_SEED={seed}: {failure}");
         let (fewer, failure) = shrink::shrink(seed, actions, None, &failure);
         panic!("ETCHED_SEED={seed}: {failure}\nafter these actions:\n{fewer:#?}");
     })
@@ -106,6 +107,9 @@ fn check_enough_happens(all: &Outcome) {
         (all.canceled, 10),
         (all.compactions, 10),
         (all.crashes, 20),
+        (all.interrupted, 5),
+        (all.torn, 5),
+        (all.lost_messages, 100),
         (all.snapshots, 5),
         (all.defragmentations, 5),
         (all.changes, 10),

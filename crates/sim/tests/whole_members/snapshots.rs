@@ -16,6 +16,8 @@ use crate::host::{FOLDER, Failed};
 /// The contents of a snapshot: rows, or a database of etcd.
 #[derive(Debug, Clone)]
 pub(crate) struct Body {
+    /// The last entry whose changes it has.
+    pub(crate) index: u64,
     are_rows: bool,
     bytes: Bytes,
 }
@@ -35,7 +37,7 @@ impl Body {
             })?;
             bytes.truncate(length as usize);
         }
-        Ok(Self { are_rows, bytes: bytes.into() })
+        Ok(Self { index: view.applied().index, are_rows, bytes: bytes.into() })
     }
 }
 

@@ -287,6 +287,11 @@ impl State {
         }
     }
 
+    /// The last entry whose changes the file has.
+    pub(crate) fn stored_mark(&self) -> SnapshotMark {
+        mark(&self.storage.view())
+    }
+
     /// The state as it is now, for another member.
     pub(crate) fn view(&mut self) -> Result<(SnapshotMark, Arc<View>), Failed> {
         self.flush(usize::MAX, None)?;
