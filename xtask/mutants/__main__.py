@@ -26,7 +26,8 @@ def arguments() -> argparse.Namespace:
     """The arguments, checked."""
     parser = argparse.ArgumentParser(prog="cargo xtask mutants", description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("crates", nargs="*", metavar="CRATE", help=f"{', '.join(CRATES)}; all by default")
-    parser.add_argument("--survivors", action="store_true", help="continue the last run with new and unexplained mutants")
+    parser.add_argument("--survivors", action="store_true",
+                        help="continue the last run with new and unexplained mutants; right only if just tests have changed")
     parser.add_argument("--switched", action="store_true", help="try only the mutants that need no build of their own")
     parser.add_argument("--seconds", type=float, default=10, help="time of the tests for one mutant; 10 by default")
     options = parser.parse_args()

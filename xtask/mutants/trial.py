@@ -94,8 +94,9 @@ def try_one(mutant: Mutant, tests: list[tuple[Baseline, Test]], seconds: float) 
         if seconds < 0:
             break
         limit = SECONDS_MAX if usual.is_long else 2 + 4 * usual.seconds
-        status, _ = run(test, limit, MUTANT=f"{mutant.crate}:{mutant.number}")
-        if status != 0 and not (usual.is_long and was_ended(status)):
+        # A test that fails by chance, or on a busy machine, is unlikely to do so twice.
+        statuses = (run(test, limit, MUTANT=f"{mutant.crate}:{mutant.number}")[0] for _ in range(2))
+        if all(status != 0 and not (usual.is_long and was_ended(status)) for status in statuses):
             return "killed"
     return "survived"
 

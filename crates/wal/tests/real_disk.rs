@@ -151,10 +151,10 @@ fn a_log_that_is_only_read_stays_as_it_is_torn_end_included() {
     std::fs::write(&last, &torn).unwrap();
     let listed = names(&dir);
     let said = read(&RealDisk, &dir, &mark(20), 0).unwrap();
-    assert_eq!((names(&dir), std::fs::read(&last).unwrap()), (listed, torn));
+    assert_eq!((names(&dir), std::fs::read(&last).unwrap()), (listed, torn.clone()));
     assert_eq!(said.entries.first().map(|entry| entry.index), Some(21));
     let (_wal, opened) = open(&dir, &mark(20)).unwrap();
-    assert!(opened.repair.is_some());
+    assert_eq!(std::fs::read(&opened.repair.as_ref().unwrap().broken).unwrap(), torn);
     assert_eq!(said, etched_wal::Contents { repair: None, ..opened });
 }
 
@@ -178,6 +178,7 @@ fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_
         (48, 6999, 41),
         (40, 2000, 39),
         (48, usize::MAX, 1),
+        (48, Options::default().known_bytes, 1),
         (50, 0, 51),
     ] {
         let options = Options { known, known_bytes, ..options() };

@@ -304,3 +304,21 @@ fn common(one: &[u8], other: &[u8]) -> usize {
 fn place_of(chunk: usize, slot: usize) -> u32 {
     u32::try_from(chunk * CHUNK + slot).expect("a store has fewer than 2^31 changes")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::Revision;
+
+    #[test]
+    fn a_chunk_ends_by_the_number_of_its_keys_or_by_their_bytes() {
+        let chunks = |key_bytes: usize| {
+            let (mut builder, key) = (Builder::default(), vec![0; key_bytes]);
+            for main in 2..2 + CHUNK as i64 {
+                builder.push(&key, Entry::tombstone(Revision::start_of(main)), 0);
+            }
+            builder.chunks.len()
+        };
+        assert_eq!((chunks(1000), chunks(4 << 20)), (1, CHUNK));
+    }
+}

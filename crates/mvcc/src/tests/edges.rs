@@ -96,12 +96,14 @@ fn the_memory_of_records_and_of_an_index_is_estimated_from_their_bytes() {
         for (revision, record) in &*rig.records.rows.lock() {
             loader.add(*revision, record.raw()).unwrap();
         }
-        assert_eq!(loader.records(), 1);
+        assert_eq!((IndexLoader::default().records(), loader.records()), (0, 1));
         (in_table, loader.bytes())
     };
     let (short, long) = (memory("k"), memory("0123456789k"));
     assert_eq!((long.0 - short.0, long.1 - short.1), (10, 10));
     assert_eq!(short.1, 1 + size_of::<crate::index::Entry>() + 4, "key, change and end of the key");
+    let (record, place) = (9, size_of::<(Revision, Record)>());
+    assert_eq!(short.0, record + place + 32, "an allocation needs about 32 more bytes");
 }
 
 #[test]
