@@ -6,6 +6,7 @@ pub mod answer;
 pub mod applier;
 pub mod entry;
 pub mod error;
+pub mod expiry;
 pub mod fatal;
 pub mod quota;
 pub mod raft_request;

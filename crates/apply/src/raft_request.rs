@@ -252,6 +252,11 @@ pub fn revokes(mut data: &[u8]) -> bool {
     decode_key(&mut data).is_ok_and(|(tag, _)| tag == Field::LeaseRevoke as u32)
 }
 
+/// Whether an entry from [`encode`] grants a lease.
+pub(crate) fn grants(mut data: &[u8]) -> bool {
+    decode_key(&mut data).is_ok_and(|(tag, _)| tag == Field::LeaseGrant as u32)
+}
+
 /// [`encode`] for a message that is not encoded yet.
 pub fn encode_message(id: u64, field: Field, message: &impl Message) -> Bytes {
     encode(id, field, &message.encode_to_vec())

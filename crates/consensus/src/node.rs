@@ -632,6 +632,17 @@ impl Node {
         self.raw.raft.raft_log.last_index()
     }
 
+    /// The data of all requests in the log that are not applied yet, in order.
+    pub fn unapplied(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let log = &self.raw.raft.raft_log;
+        let entries = log.entries(log.applied() + 1, None, raft::GetEntriesContext::empty(false));
+        // They are missing only while a snapshot is being installed.
+        let entries = entries.unwrap_or_default().into_iter();
+        let requests =
+            entries.filter(|entry| entry.get_entry_type() == eraftpb::EntryType::EntryNormal);
+        requests.map(|entry| entry.data)
+    }
+
     /// Term of the entry at `index`, if the log still knows it.
     pub fn term_of(&self, index: u64) -> Option<u64> {
         // raft-rs returns 0 for an unknown term.

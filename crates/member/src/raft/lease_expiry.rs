@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use etched_apply::expiry;
 use etched_apply::raft_request::{self, Field};
 use etched_proto::etcdserverpb as pb;
 use etched_wal::disk::Disk;
@@ -63,9 +64,17 @@ impl<D: Disk> RaftThread<D> {
             // These leases are revoked when the disk has room for the tombstones of their keys.
             return false;
         }
+        if !self.forwarded.is_empty() {
+            // These proposals get into the log first. The next pass sees them there.
+            return false;
+        }
         let now = self.shared.now();
-        let expired = self.shared.lessor.lock().expired(now, etched_lease::EXPIRED_PER_PASS);
+        let mut expired = self.shared.lessor.lock().expired(now, etched_lease::EXPIRED_PER_PASS);
         let has_more = expired.len() == etched_lease::EXPIRED_PER_PASS;
+        if !expired.is_empty() {
+            let ready = self.ready.iter().map(|(_, data)| data.clone());
+            expiry::drop_replaced(&mut expired, self.node.unapplied().chain(ready));
+        }
         for id in expired {
             self.shared.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();

@@ -93,6 +93,31 @@ fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led
 }
 
 #[test]
+fn the_end_of_an_expired_lease_does_not_hit_a_new_one_with_its_id() {
+    let mut raft_thread = member();
+    let now = Instant::now();
+    for id in [7, 8] {
+        propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 2 });
+    }
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    write_until(&mut raft_thread, now, |raft_thread| {
+        raft_thread.shared.lessor.lock().leases().len() == 2 && !raft_thread.node.is_sole_leader()
+    });
+    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
+    raft_thread.advance(now).expect("a working disk");
+    // Both leases expire before these requests are on disk.
+    let later = raft_thread.shared.now() + Duration::from_millis(2500);
+    assert_eq!(raft_thread.shared.lessor.lock().expired(later, 0), [0; 0]);
+    raft_thread.propose_due_leases();
+    raft_thread.advance(now).expect("a working disk");
+    let last = raft_thread.node.last_index();
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied.index >= last);
+    assert_eq!(raft_thread.shared.lessor.lock().leases(), [7]);
+}
+
+#[test]
 fn the_time_that_a_member_was_alone_under_load_does_not_count_as_a_stall_of_its_disk() {
     let mut raft_thread = member();
     let began = Instant::now();

@@ -58,7 +58,7 @@ impl Bug {
         (Self::DuplicateEvent, 4),
         (Self::SlowWatchMissesEvents, 4),
         (Self::CompactionNotStored, 3),
-        (Self::DeletionAtCompactionMissed, 7),
+        (Self::DeletionAtCompactionMissed, 6),
         (Self::CompactedTxnWrites, 4),
         (Self::SnapshotLost, 1),
         (Self::StaleRead, 4),

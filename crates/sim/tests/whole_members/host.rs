@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etched_apply::expiry;
 use etched_apply::state::ReplicatedState;
 use etched_cluster::initial::ClusterState;
 use etched_cluster::member::Member;
@@ -41,6 +42,9 @@ const ELECTION_TICKS: usize = 5;
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Steps between two looks for expired leases.
 const EXPIRY_STEPS: u64 = 5;
+
+/// A member refuses a snapshot with these words if it has more than its message says.
+const IS_AHEAD: &str = "waiting for another snapshot";
 
 const LOG: &str = "/data/member/wal";
 pub(crate) const FOLDER: &str = "/data/member/snap";
@@ -229,7 +233,9 @@ impl Host {
         let mark = announced_mark(&message).expect("it comes with a snapshot");
         match snapshots::take(&self.disk, &self.received, &mark, &body) {
             // The leader sends another one.
-            Err(_) if body.index > mark.index && !self.disk.has_crashed() => return Ok(()),
+            Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
+                return Ok(());
+            }
             taken => taken?,
         }
         let installs = up.node.is_installing();
@@ -434,8 +440,9 @@ impl RunningMember {
         if !lessor.is_primary() || !leads && world.bug != Some(Bug::FormerLeaderRevokes) {
             return Ok(());
         }
-        let (expired, due) = (lessor.expired(now, 100), lessor.due_checkpoints(now, 100));
+        let (mut expired, due) = (lessor.expired(now, 100), lessor.due_checkpoints(now, 100));
         drop(lessor);
+        expiry::drop_replaced(&mut expired, self.node.unapplied());
         let users = &shared.users;
         let username = if users.is_enabled() { "root".to_owned() } else { String::new() };
         let auth_revision = if users.is_enabled() { users.revision() } else { 0 };

@@ -111,10 +111,19 @@ fn check_enough_happens(all: &Outcome) {
         (all.torn, 5),
         (all.lost_messages, 100),
         (all.snapshots, 5),
+        (all.snapshots_ahead, 1),
         (all.defragmentations, 5),
         (all.changes, 10),
     ] {
         assert!(count >= least, "too little happens: {all:?}");
+    }
+}
+
+/// In these runs, a leader once revoked a new lease that had the id of an expired one.
+#[test]
+fn seeds_that_have_failed_pass() {
+    for seed in [1_798_251_391_690_903_123, 1_798_251_451_814_371_639, 1_798_255_841_794_133_833] {
+        run(seed);
     }
 }
 

@@ -1,0 +1,50 @@
+//! Keeps the leader from revoking a new lease in place of an expired one with the same id.
+//!
+//! A client may choose the id of its lease. If its lease has expired, it may revoke it and ask for the same id again.
+//! Until the leader has applied both requests, it still sees the expired lease. A revocation that it proposed then
+//! would come after the grant, and delete the keys of the new lease. etcd does this.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::raft_request::{self, Request};
+
+/// Removes the ids from `expired` that `unapplied` revokes and then grants. `unapplied` are the entries between the
+/// applied index and the revocations that the leader is about to propose.
+///
+/// If apply refuses such a request, the lease stays, and the lessor offers it again later. A grant alone does not count,
+/// because a client that repeats its refused grant would keep the expired lease forever.
+pub fn drop_replaced(expired: &mut Vec<i64>, unapplied: impl Iterator<Item = Bytes>) {
+    let (mut revoked, mut replaced) = (BTreeSet::new(), BTreeSet::new());
+    for data in unapplied.filter(|data| raft_request::revokes(data) || raft_request::grants(data)) {
+        match raft_request::decode(data).ok().and_then(|decoded| decoded.request) {
+            Some(Request::LeaseRevoke(revoke)) => _ = revoked.insert(revoke.id),
+            Some(Request::LeaseGrant(grant)) if revoked.contains(&grant.id) => {
+                replaced.insert(grant.id);
+            }
+            _ => {}
+        }
+    }
+    expired.retain(|id| !replaced.contains(id));
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_proto::etcdserverpb as pb;
+
+    use super::*;
+    use crate::raft_request::{Field, encode_message};
+
+    #[test]
+    fn only_a_lease_that_is_revoked_and_then_granted_is_left_out() {
+        let revoke = |id| encode_message(1, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id });
+        let grant =
+            |id| encode_message(1, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 5 });
+        let unapplied =
+            [revoke(1), revoke(2), Bytes::new(), grant(3), grant(4), revoke(4), grant(1)];
+        let mut expired = vec![1, 2, 3, 4, 5];
+        drop_replaced(&mut expired, unapplied.into_iter());
+        assert_eq!(expired, [2, 3, 4, 5]);
+    }
+}
