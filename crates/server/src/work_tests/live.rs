@@ -1,9 +1,9 @@
 //! A member and its client for tests without an async runtime. There is one call at a time.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
 use etched_api::state::Api;
@@ -20,6 +20,23 @@ use crate::service::Service;
 /// them.
 const TURNS: usize = 60;
 
+thread_local! {
+    /// Whether something has panicked on this thread. tokio catches the panic of a task, but a release build ends.
+    static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
+}
+
+fn notice_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let usual = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            HAS_PANICKED.set(true);
+            usual(info);
+        }));
+    });
+    HAS_PANICKED.set(false);
+}
+
 pub(crate) struct Live {
     runtime: Runtime,
     local: LocalSet,
@@ -30,6 +47,7 @@ pub(crate) struct Live {
 
 impl Live {
     pub(crate) fn start() -> Self {
+        notice_panics();
         let member = Member::start();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a runtime");
@@ -57,10 +75,10 @@ impl Live {
     /// Sends `body`, framing included, to the method at `path`: how the call ended, or None if it did not.
     ///
     /// # Panics
-    /// When the server has closed the connection, as it does when a task of it panics.
+    /// If the server has closed the connection, or if one of its tasks has panicked.
     pub(crate) fn call(&mut self, path: &str, body: Bytes) -> Option<i32> {
         let (client, member) = (&mut self.client, &self.member);
-        self.local.block_on(&self.runtime, async {
+        let status = self.local.block_on(&self.runtime, async {
             let call = client.send(path, body).await;
             let answer = tokio::task::spawn_local(call.status());
             for _ in 0..TURNS {
@@ -72,6 +90,16 @@ impl Live {
             }
             answer.abort();
             None
-        })
+        });
+        assert!(!HAS_PANICKED.get(), "a task has panicked");
+        status
     }
+}
+
+#[test]
+#[should_panic(expected = "a task has panicked")]
+fn the_panic_of_a_task_fails_the_call() {
+    let mut live = Live::start();
+    live.local.spawn_local(async { panic!("as a handler of requests could") });
+    live.call("/etcdserverpb.Maintenance/Status", Bytes::from_static(&[0; 5]));
 }
