@@ -6,6 +6,7 @@
 //! cargo xtask fuzz     decoders under libFuzzer
 //! cargo xtask sim      clusters under faults, for longer than the tests do
 //! cargo xtask mutants  whether the tests notice small changes of the code
+//! cargo xtask bugs     whether the tests find known bugs
 //! cargo xtask dist     archives, packages, an image and a wheel for a release
 //! cargo xtask compat   the tables of docs/COMPAT.md from docs/compat.tsv
 //! cargo xtask trace    docs/trace.svg from docs/trace.tsv
@@ -17,6 +18,7 @@
 //! packages have programs.
 
 mod bench;
+mod bugs;
 #[cfg(feature = "codegen")]
 mod codegen;
 mod compat;
@@ -41,6 +43,7 @@ pub fn main() -> ExitCode {
         #[cfg(feature = "codegen")]
         "codegen" => codegen::run(),
         "bench" => bench::run(arguments),
+        "bugs" => bugs::run(arguments),
         "compat" => compat::run(),
         "dist" => dist::run(arguments),
         "etcd-version" => etcd_version::run(),
@@ -51,7 +54,7 @@ pub fn main() -> ExitCode {
         "tidy" => tidy::run(),
         "trace" => trace::run(),
         _ => Err(format!(
-            "unknown command {command:?}; known: test, fuzz, sim, mutants, bench, dist, compat, trace, tidy, etcd-version, codegen (by `cargo codegen`)"
+            "unknown command {command:?}; known: test, fuzz, sim, mutants, bugs, bench, dist, compat, trace, tidy, etcd-version, codegen (by `cargo codegen`)"
         )),
     };
     match outcome {

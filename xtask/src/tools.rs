@@ -41,6 +41,11 @@ pub(crate) const PYTHON: Tool = Tool {
     probe: &["python3", "-c", "import venv, ensurepip"],
     advice: "Python 3.10 or newer with venv runs the tests (Debian: python3-venv)",
 };
+/// A Python that reads TOML.
+pub(crate) const PYTHON_WITH_TOML: Tool = Tool {
+    probe: &["python3", "-c", "import tomllib"],
+    advice: "this command needs Python 3.11 or newer",
+};
 /// Namespaces, in which the tests have ports and mounts of their own.
 pub(crate) const UNSHARE: Tool = Tool {
     probe: &["unshare", "--map-root-user", "--net", "--pid", "--mount", "--fork", "true"],

@@ -1,0 +1,136 @@
+"""Switches known bugs on in the server's code, one at a time, and checks that the tests find each of them.
+
+    cargo xtask bugs [NAME...]
+
+The bugs of `bugs.toml` are written into a copy of the repository, which is built once. The variable KNOWN_BUG switches
+one of them on. A test that fails runs again without the bug, and must then pass.
+The output is a table for docs/RELIABILITY.md.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import time
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent.parent
+WORK = ROOT / "target" / "bugs"
+COPY = WORK / "copy"
+# Each simulation, and its test.
+SIMULATIONS = {
+    "raft": "simulated_clusters_of_new_seeds_lose_nothing",
+    "members": "simulated_members_stay_equal_whatever_breaks",
+}
+# A finder tries the seeds from 1 to this one.
+SEEDS_MAX = {"raft": 3000, "members": 300, "robust": 30}
+
+
+@dataclass
+class Programs:
+    """The result of the build."""
+
+    server: Path
+    # The program that has each test, the test's name with its modules, and the folder of its crate.
+    tests: dict[str, tuple[str, str, Path]]
+
+
+def with_bugs(bugs: list[dict[str, Any]]) -> dict[str, bytes]:
+    """The files that have bugs."""
+    texts: dict[str, str] = {}
+    for bug in bugs:
+        is_on = f'std::env::var_os("KNOWN_BUG").is_some_and(|name| name == "{bug["name"]}")'
+        for change in bug["change"]:
+            text = texts.get(change["file"]) or (ROOT / change["file"]).read_text(encoding="utf-8")
+            if text.count(change["old"]) != 1:
+                sys.exit(f"bug {bug['name']}: {change['file']} must have this text exactly once: {change['old']}")
+            texts[change["file"]] = text.replace(change["old"], change["new"].replace("BUG", is_on))
+    return {name: text.encode() for name, text in texts.items()}
+
+
+def write_copy(changed: dict[str, bytes]) -> None:
+    """Writes only files that differ, because cargo looks at their times."""
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.run(listing, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout.split("\0"):
+        if not (ROOT / name).is_file():
+            continue
+        content, path = changed.get(name) or (ROOT / name).read_bytes(), COPY / name
+        if not path.exists() or path.read_bytes() != content:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
+
+
+def build() -> Programs:
+    """Builds the copy as `cargo xtask test` builds its tests."""
+    command = ["cargo", "test", "--no-run", "--workspace", "--tests", "--features=xtask/codegen",
+               "--message-format=json-render-diagnostics"]
+    environment = {**os.environ, "CARGO_TARGET_DIR": str(WORK / "build"), "CARGO_INCREMENTAL": "0"}
+    built = subprocess.run(command, cwd=COPY, env=environment, check=False, stdout=subprocess.PIPE, text=True)
+    if built.returncode != 0:
+        sys.exit("the copy with bugs does not compile")
+    tests = {}
+    for message in map(json.loads, built.stdout.splitlines()):
+        if message.get("executable") and message["profile"]["test"]:
+            program, folder = message["executable"], Path(message["manifest_path"]).parent
+            listed = subprocess.run([program, "--list"], check=True, stdout=subprocess.PIPE, text=True).stdout
+            for test in (line.removesuffix(": test") for line in listed.splitlines() if line.endswith(": test")):
+                tests[test.rpartition("::")[2]] = (program, test, folder)
+    return Programs(WORK / "build" / "debug" / "etched", tests)
+
+
+def failure(programs: Programs, finder: str, bug: str, seed: int) -> str | None:
+    """Runs a finder once, and returns its output if it fails. The output of its last run also stays in a file."""
+    environment = {**os.environ, "KNOWN_BUG": bug, "ETCHED_SEED": str(seed), "ETCHED_SHRINK": "0"}
+    command, folder = [str(ROOT / "compat-tests" / "run"), f"--server={programs.server}"], ROOT
+    if finder == "robust":
+        command += [f"--seed={seed}", "--rounds=1", "robust"]
+    elif finder.startswith("Test"):
+        command += ["--only", *finder.split()]
+    else:
+        program, test, folder = programs.tests[SIMULATIONS.get(finder, finder)]
+        command = [program, "--exact", test]
+    path = WORK / f"{bug or 'none'}-{finder.split()[0]}.log"
+    with path.open("wb") as log:
+        ended = subprocess.run(command, cwd=folder, env=environment, stdout=log, stderr=log, check=False)
+    return path.read_text(encoding="utf-8", errors="replace") if ended.returncode != 0 else None
+
+
+def find(programs: Programs, finder: str, bug: dict[str, Any]) -> str | None:
+    """How a finder has found a bug. A seed that also fails without the bug ends the run."""
+    began = time.monotonic()
+    for seed in range(1, SEEDS_MAX.get(finder, 1) + 1):
+        output = failure(programs, finder, bug["name"], seed)
+        if output is None or (finder == "robust" and bug["says"] not in output):
+            continue
+        took = time.monotonic() - began
+        if failure(programs, finder, "", seed) is not None:
+            sys.exit(f"{finder} fails without a bug, with seed {seed}: see the logs in target/bugs")
+        return f"`{finder}`, seed {seed}, {took:.0f} s" if finder in SEEDS_MAX else f"`{finder.split()[0]}`"
+    return None
+
+
+def main() -> None:
+    """Looks for the named bugs, or for all."""
+    bugs = tomllib.loads((HERE / "bugs.toml").read_text(encoding="utf-8"))["bug"]
+    known = [bug["name"] for bug in bugs]
+    names = sys.argv[1:] or known
+    if not set(names) <= set(known):
+        sys.exit(f"usage: cargo xtask bugs [NAME...], with these names: {', '.join(known)}")
+    write_copy(with_bugs(bugs))
+    programs, results = build(), []
+    print("| name | bug | found by |\n| --- | --- | --- |")
+    for bug in (bug for bug in bugs if bug["name"] in names):
+        found = {finder: find(programs, finder, bug) for finder in bug["finders"]}
+        cells = "; ".join(how or f"NOT by `{finder}`" for finder, how in found.items())
+        print(f"| {bug['name']} | {bug['what']} | {cells} |", flush=True)
+        results.append(all(found.values()))
+    print(f"{results.count(True)} passed, {results.count(False)} failed")
+    sys.exit(0 if all(results) else 1)
+
+
+if __name__ == "__main__":
+    main()
