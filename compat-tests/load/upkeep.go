@@ -2,11 +2,13 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -23,7 +25,7 @@ type sample struct {
 
 // besideAction offers puts at a rate, first alone, then while something is done to the store.
 func (b *bench) besideAction(ctx context.Context, name string, action func() error) error {
-	puts := b.workload(b.puts())
+	puts := b.workload(untilAnswered(b.puts()))
 	puts.total, puts.seconds = 0, b.seconds
 	if err := b.measured(ctx, "before", puts); err != nil {
 		return err
@@ -34,6 +36,17 @@ func (b *bench) besideAction(ctx context.Context, name string, action func() err
 		b.report.Values[name] = time.Since(began).Seconds()
 		return err
 	})
+}
+
+// untilAnswered repeats a request that has timed out. So a server that blocks writes for long gets a latency, and no error.
+func untilAnswered(once request) request {
+	return func(ctx context.Context, worker int, n int64, due time.Time) error {
+		for {
+			if err := once(ctx, worker, n, due); !errors.Is(err, rpctypes.ErrTimeout) {
+				return err
+			}
+		}
+	}
 }
 
 func (b *bench) revisionNow(ctx context.Context) (int64, error) {

@@ -24,6 +24,7 @@ mod floor;
 mod load;
 mod options;
 mod page;
+mod peers;
 mod rates;
 mod scenarios;
 mod server;
@@ -91,9 +92,6 @@ struct Bench {
 impl Bench {
     fn rounds(&mut self) -> Result<(), String> {
         for round in 0..self.options.scale.rounds {
-            if round > 0 && self.options.page && self.began.elapsed() > page::LAST_ROUND {
-                break;
-            }
             // etcd is first at first, since its maximum sets the rates of both; then who goes first
             // changes, so that neither always finds the warmer machine
             let order = if round % 2 == 0 { [1, 0] } else { [0, 1] };
@@ -176,7 +174,7 @@ impl Bench {
     ) -> Run<'a> {
         Run {
             programs: &self.programs,
-            scale: &self.options.scale,
+            scale: self.options.scale.clone(),
             scenario,
             is_etcd: server == ETCD,
             rates: &mut self.rates,
@@ -249,14 +247,15 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
 
 /// Builds all that runs: etched, the floors for the small requests, etcd, benchmark, the load generator.
 fn build(options: &Options) -> Result<Programs, String> {
-    let floor = !options.chosen(scenarios::WITH_FLOORS, 0).is_empty();
-    let floors = ["--package=floor", "--example=floor", "--example=echo"];
-    let mut packages = if floor { floors.to_vec() } else { Vec::new() };
+    // In one build, etched would get the floors' features of libraries.
     if std::env::var_os("ETCHED_BIN").is_none() {
-        packages.extend(["--package=etched", "--bins"]);
+        tools::run(tools::cargo(&["build", "--release", "--package=etched", "--bins"]))?;
     }
-    if !packages.is_empty() {
-        tools::run(tools::cargo(&[&["build", "--release"], &packages[..]].concat()))?;
+    if !options.chosen(scenarios::WITH_FLOORS, 0).is_empty() {
+        let examples = ["--example=floor", "--example=echo"];
+        let mut build = tools::cargo(&["build", "--release", "--package=floor"]);
+        build.args(examples);
+        tools::run(build)?;
     }
     let load = tools::target().join("compat").join("load");
     let [etcd, benchmark, client, tool] =

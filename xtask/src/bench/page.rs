@@ -7,8 +7,8 @@
 //! A target that was missed gets a line with its reason from [`REASONS`].
 
 use std::process::Command;
-use std::time::Duration;
 
+use super::peers::PEERS;
 use super::scenarios::{Scale, Scenario};
 use super::store::Programs;
 use super::table::{SERVERS, Table, markdown, shown};
@@ -19,8 +19,6 @@ pub(super) const DOCUMENT: &str = "docs/PERFORMANCE.md";
 
 /// These groups take little time, so they run in each round. The others run only in the first one.
 const REPEATED: [&str; 2] = ["start", "small"];
-/// No further round begins after this time.
-pub(super) const LAST_ROUND: Duration = Duration::from_secs(16 * 60);
 
 /// One figure of one load.
 struct Line {
@@ -50,6 +48,8 @@ struct Grid {
 }
 
 const MILLION: &str = "a million keys";
+const TEN_MILLION: &str = "ten million keys";
+const TAKEOVER: &str = "five million large keys";
 const MOVING: &str = "300,000 keys";
 
 /// Tables with a line for each figure.
@@ -60,17 +60,27 @@ const LISTS: [(&str, &[Line]); 4] = [
             line("Put, 100 clients", "requests per second", "put-100", "throughput"),
             line("Put, 100 clients", "server CPU per request, us", "put-100", "server CPU per op"),
             line(
-                "the same at 70 % of etcd's maximum",
+                "Put, 1,000 a second",
                 "server CPU per request, us",
-                "put-100",
-                "server CPU per op at 70 %",
+                "rates",
+                "server CPU per op at 1,000/s",
             ),
             line("Put, 1 client", "median latency, ms", "put-1", "p50"),
             line("Get, 100 clients", "requests per second", "get", "throughput"),
-            line(MILLION, "memory, MiB", "keys", "memory when loaded"),
-            line(MILLION, "start until it serves, s", "keys", "SIGTERM, start to ready"),
-            line(MILLION, "a page of a long list, median, ms", "page", "p50"),
-            line("Put during a compaction", "99th percentile, ms", "compact", "p99 during"),
+            line(TEN_MILLION, "memory, MiB", "tenfold-keys", "memory when loaded"),
+            line(
+                TEN_MILLION,
+                "start until it serves, s",
+                "tenfold-keys",
+                "SIGTERM, start to ready",
+            ),
+            line(TEN_MILLION, "a page of a long list, median, ms", "tenfold-page", "p50"),
+            line(
+                TEN_MILLION,
+                "p99 of Puts during a defragmentation, ms",
+                "tenfold-defrag",
+                "p99 during",
+            ),
             line("Put to three members", "requests per second", "cluster-put-100", "throughput"),
         ],
     ),
@@ -85,6 +95,21 @@ const LISTS: [(&str, &[Line]); 4] = [
             line(MILLION, "memory after that start, MiB", "keys", "memory after SIGTERM and start"),
             line(MILLION, "start after `kill -9`, s", "keys", "kill -9, start to ready"),
             line(MILLION, "memory after that start, MiB", "keys", "memory after kill and start"),
+            line(TEN_MILLION, "memory, MiB", "tenfold-keys", "memory when loaded"),
+            line(TEN_MILLION, "on disk, MiB", "tenfold-keys", "on disk"),
+            line(TEN_MILLION, "start after SIGTERM, s", "tenfold-keys", "SIGTERM, start to ready"),
+            line(
+                TEN_MILLION,
+                "memory after that start, MiB",
+                "tenfold-keys",
+                "memory after SIGTERM and start",
+            ),
+            line(
+                TEN_MILLION,
+                "start after `kill -9`, s",
+                "tenfold-keys",
+                "kill -9, start to ready",
+            ),
         ],
     ),
     (
@@ -115,6 +140,9 @@ const LISTS: [(&str, &[Line]); 4] = [
             line(MOVING, "`snapshot restore`, s", "moving", "restore"),
             line(MOVING, "memory of the restore, MiB", "moving", "peak memory of the restore"),
             line(MOVING, "`migrate --to etcd`, s", "moving", "way back"),
+            line(TAKEOVER, "etcd's database, MiB", "takeover", "etcd's database"),
+            line(TAKEOVER, "first start on etcd's directory, s", "takeover", "start to ready"),
+            line(TAKEOVER, "memory of that start, MiB", "takeover", "peak memory"),
         ],
     ),
 ];
@@ -135,7 +163,47 @@ const CLIENTS: &[(&str, &str)] = &[
 ];
 
 /// Tables with a line for each load.
-const GRIDS: [Grid; 5] = [
+const GRIDS: [Grid; 8] = [
+    Grid {
+        name: "rates",
+        columns: &[
+            ("100 a second", "server CPU per op at 100/s"),
+            ("1,000 a second", "server CPU per op at 1,000/s"),
+            ("4,000 a second", "server CPU per op at 4,000/s"),
+        ],
+        rows: &[
+            ("low rates, a single member", "rates"),
+            ("low rates, three members", "cluster-rates"),
+        ],
+    },
+    Grid {
+        name: "floors",
+        columns: &[
+            ("echo, us", "echo CPU per op"),
+            ("bare gRPC service, us", "floor CPU per op"),
+            ("etched / echo", "server CPU per op / echo"),
+            ("etched / bare service", "server CPU per op / floor"),
+        ],
+        rows: &[
+            ("Put, 1 client", "put-1"),
+            ("Put, 100 clients", "put-100"),
+            ("Get, 100 clients", "get"),
+        ],
+    },
+    Grid {
+        name: "each",
+        columns: &[
+            ("memory of each, bytes", "memory of each"),
+            ("server CPU for each, us", "CPU of each"),
+            ("that CPU / the same with a tenth as many", "growth of CPU"),
+            ("lost", "lost"),
+        ],
+        rows: &[
+            ("100,000 watchers, and as many Puts to their keys", "each-watcher"),
+            ("100,000 leases, kept alive for 16 s", "each-lease"),
+            ("10,000 connections, with two Gets each", "each-connection"),
+        ],
+    },
     Grid {
         name: "small",
         columns: REQUESTS,
@@ -164,6 +232,8 @@ const GRIDS: [Grid; 5] = [
             ("all keys by RangeStream", "stream"),
             ("all keys without values", "keys-only"),
             ("only the count", "count-only"),
+            ("ten million keys: a page of 500 keys, with the count", "tenfold-page"),
+            ("ten million keys: only the count", "tenfold-count"),
         ],
     },
     Grid {
@@ -178,6 +248,8 @@ const GRIDS: [Grid; 5] = [
             ("100 watchers start at an old revision", "resume"),
             ("compaction", "compact"),
             ("defragmentation", "defrag"),
+            ("ten million keys: compaction", "tenfold-compact"),
+            ("ten million keys: defragmentation", "tenfold-defrag"),
         ],
     },
     Grid {
@@ -208,40 +280,57 @@ const GRIDS: [Grid; 5] = [
     },
 ];
 
+/// The scenario with other servers.
+const PEERS_SCENARIO: &str = "peers";
+/// The columns of its table: a title, and its figure.
+const PEERS_COLUMNS: [(&str, &str); 6] = [
+    ("Puts per second", "Puts"),
+    ("CPU per Put, us", "CPU per Put"),
+    ("one client: Puts per second", "Puts by one client"),
+    ("one client: CPU per Put, us", "CPU per Put by one client"),
+    ("Gets per second", "Gets"),
+    ("CPU per Get, us", "CPU per Get"),
+];
+
 /// Why a target is missed: a scenario, or several that begin so (`put-`), the beginning of the figure, and the reason.
 /// The first line that fits counts.
-const REASONS: [(&str, &str, &str); 13] = [
+const REASONS: &[(&str, &str, &str)] = &[
+    (
+        "put-",
+        "server CPU per op / echo",
+        "the echo has no HTTP/2 and no log. The bare gRPC service alone needs more than twice the echo's time ([decision 0060](decisions/0060-http2-without-hyper.md))",
+    ),
+    (
+        "get",
+        "server CPU per op / echo",
+        "the same as for Puts, and a Get reads from the store's file",
+    ),
     (
         "put-1",
         "server CPU",
-        "the fdatasync, two wake-ups between threads and two system calls remain. Syncing on the network thread would \
-         block all reads while a disk hangs",
+        "the sync and the wake-ups remain ([what was tried](decisions/0088-what-a-write-costs-at-low-rates.md))",
     ),
+    ("rates", "", "the same as for one client"),
     ("cluster-put-1", "server CPU", "as for a single member, and each member has to sync"),
+    (
+        "cluster-rates",
+        "",
+        "each member syncs, and passes each entry through three threads, so that a hanging disk stops no heartbeat. etcd answers later, so more of its writes share a sync",
+    ),
     (
         "put-",
         "server CPU per op at 70 %",
-        "etched answers sooner, so fewer requests share a sync, and a sync with its wake-ups costs about 100 us. Waiting \
-         for more requests would save a third of the CPU and double the median latency",
+        "etched answers sooner, so fewer requests share a sync and its wake-ups",
     ),
     ("txn", "server CPU per op at 70 %", "the same as for Puts"),
     ("put-", "p99", "one slow sync can determine this figure, so it differs from run to run"),
     ("watch-many", "server CPU", "the figure includes the Puts that cause the events"),
-    (
-        "expire",
-        "p99 during / before",
-        "etched's latency before is so low that a few milliseconds are a large ratio",
-    ),
-    (
-        "resume",
-        "p99 during / before",
-        "etched's latency before is so low that a few milliseconds are a large ratio",
-    ),
-    (
-        "keys",
-        "SIGTERM",
-        "two threads read and check the whole file, which takes 0.9 s of processor time",
-    ),
+    ("expire", "p99 during / before", FAST_BEFORE),
+    ("resume", "p99 during / before", FAST_BEFORE),
+    ("tenfold-", "p99 during / before", FAST_BEFORE),
+    ("keys", "SIGTERM", READS_ALL),
+    ("tenfold-keys", "SIGTERM", READS_ALL),
+    ("tenfold-keys", "kill", READS_ALL),
     (
         "page",
         "server CPU",
@@ -250,16 +339,23 @@ const REASONS: [(&str, &str, &str); 13] = [
     (
         "catch-up",
         "",
-        "the member checks the rows of the snapshot and writes them into a new store \
-         ([decision 0047](decisions/0047-a-new-store-is-not-read-back.md)); etcd renames a file",
+        "the member checks the rows of the snapshot and writes them into a new store ([decision 0047](decisions/0047-a-new-store-is-not-read-back.md)); etcd renames a file",
     ),
     (
         "moving",
         "restore",
         "etched writes each record into a store of another format; etcd copies the file",
     ),
+    (
+        "takeover",
+        "",
+        "a single thread compresses the records and writes them into redb, and the start then reads them again",
+    ),
     ("failover", "", "the time depends on the election timeout, which each member draws by lot"),
 ];
+const FAST_BEFORE: &str =
+    "etched's latency before is so low that a few milliseconds are a large ratio";
+const READS_ALL: &str = "two threads read and check the whole file ([decision 0011](decisions/0011-the-index-is-built-at-each-start.md))";
 
 /// Whether the page shows something of this scenario, and the scenario is to run in this round.
 pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
@@ -271,7 +367,8 @@ pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
 fn load(scenario: &str) -> Option<&'static str> {
     let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(load, name)| (*name, *load));
     let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| (line.scenario, line.load));
-    grids.chain(lists).find(|(name, _)| *name == scenario).map(|(_, load)| load)
+    let others = [(PEERS_SCENARIO, "beside other servers")];
+    grids.chain(lists).chain(others).find(|(name, _)| *name == scenario).map(|(_, load)| load)
 }
 
 /// What ran, in words for the page.
@@ -301,7 +398,8 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
 pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
     let lists = LISTS.iter().map(|(name, lines)| (*name, list(table, lines)));
     let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));
-    let others = [("run", format!("{}\n", table.about)), ("missed", missed(table))];
+    let others =
+        [("run", format!("{}\n", table.about)), ("peers", peers(table)), ("missed", missed(table))];
     let mut text = page.to_owned();
     for (name, table) in lists.chain(grids).chain(others) {
         text = crate::compat::replaced(&text, name, &table)
@@ -324,12 +422,31 @@ fn list(table: &Table, lines: &[Line]) -> String {
 
 fn grid(table: &Table, grid: &Grid) -> String {
     let [ours, theirs] = SERVERS;
-    let mut head = vec![format!("{ours} / {theirs} = ratio")];
+    let compares = grid.rows.iter().any(|(_, scenario)| {
+        grid.columns.iter().any(|(_, figure)| !numbers(table, scenario, figure)[1].is_nan())
+    });
+    let mut head =
+        vec![if compares { format!("{ours} / {theirs} = ratio") } else { "load".to_owned() }];
     head.extend(grid.columns.iter().map(|(title, _)| (*title).to_owned()));
     let rows = grid.rows.iter().map(|(load, scenario)| {
         let cells = grid.columns.iter().map(|(_, figure)| cell(numbers(table, scenario, figure)));
         std::iter::once((*load).to_owned()).chain(cells).collect()
     });
+    markdown(&head, rows)
+}
+
+/// A line for each server.
+fn peers(table: &Table) -> String {
+    let own = SERVERS.iter().enumerate().map(|(server, name)| (*name, server, String::new()));
+    let others = PEERS.iter().map(|peer| (peer.name, 0, format!(", {}", peer.name)));
+    let rows = own.chain(others).map(|(name, server, suffix)| {
+        let cells = PEERS_COLUMNS.iter().map(|(_, figure)| {
+            readable(numbers(table, PEERS_SCENARIO, &format!("{figure}{suffix}"))[server])
+        });
+        std::iter::once(name.to_owned()).chain(cells).collect()
+    });
+    let head: Vec<&str> =
+        std::iter::once("server").chain(PEERS_COLUMNS.map(|(title, _)| title)).collect();
     markdown(&head, rows)
 }
 
@@ -339,6 +456,7 @@ fn cell([ours, theirs, ratio]: [f64; 3]) -> String {
         (false, true) => {
             format!("{} / {} = {}", readable(ours), readable(theirs), readable(ratio))
         }
+        (false, false) if theirs.is_nan() => readable(ours),
         (false, false) => format!("{} / {}", readable(ours), readable(theirs)),
     }
 }

@@ -246,7 +246,7 @@ fn read(path: &str) -> Result<String, String> {
 
 /// A port that nobody listens on, below those that Linux gives to outgoing connections: a member that
 /// was killed comes again on it. Another process could still take it first; the start then says so.
-fn free_port() -> Result<u16, String> {
+pub(super) fn free_port() -> Result<u16, String> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let own = (std::process::id() as u16).wrapping_mul(97);
     let mut tried = PORTS.map(|_| {

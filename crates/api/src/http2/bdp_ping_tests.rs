@@ -38,7 +38,7 @@ fn a_ping_for_the_window_does_not_wait_during_a_large_answer() {
         filter.bdp_ping.wrote(WRITTEN_BYTES_MIN);
         assert_eq!(passed(&mut filter, FRAME), FRAME);
     }
-    assert_eq!(passed(&mut filter, FRAME), [], "the answer has ended");
+    assert!(passed(&mut filter, FRAME).is_empty(), "the answer has ended");
 }
 
 #[test]

@@ -181,7 +181,7 @@ fn followers(run: &mut Run, words: Words) -> Result<(), String> {
 }
 
 fn measured(run: &mut Run, words: Words, members: &str) -> Result<(), String> {
-    let report = run.load(&format!("{} -losses {members}", words(run.scale)))?;
+    let report = run.load(&format!("{} -losses {members}", words(&run.scale)))?;
     for part in report.parts() {
         let several = report.parts().len() > 1;
         add(run, part, &if several { format!(" of {}", part.name) } else { String::new() });

@@ -33,9 +33,11 @@ const fn at_most(ratio: f64) -> [Target; 3] {
 
 fn puts(run: &mut Run, members: usize) -> Result<(), String> {
     run.store.start_anew(&[], members)?;
-    let (keys, seconds) = (run.scale.few_keys, run.scale.seconds);
+    let keys = run.scale.few_keys;
     run.load(&format!("fill -batch=100 -keys={keys}"))?;
     for (rate, figure) in RATES {
+        // The system counts processor time in hundredths of a second, so few requests give no exact figure.
+        let seconds = run.scale.seconds * if rate < 1000 { 5 } else { 2 };
         let words =
             format!("put -clients=100 -conns=10 -keys={keys} -rate={rate} -seconds={seconds}");
         let report = run.load(&words)?;

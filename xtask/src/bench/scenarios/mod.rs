@@ -2,8 +2,8 @@
 //! of the other server or of the table.
 //!
 //! ```text
-//! group: what its scenarios find in the store, loaded once      start, small, large, history, churn, cluster, moving,
-//!   │                                                             clients
+//! group: what its scenarios find in the store, loaded once; a file of this folder each
+//!   │
 //!   └─ scenario: a function and its targets, run in this order; the next finds what it leaves
 //! ```
 //! A new one is a function and an entry in its group. A scenario that fails ends the server and its
@@ -13,14 +13,17 @@ mod churn;
 mod clients;
 mod cluster;
 mod durability;
+mod each;
 mod history;
 mod large;
 mod low_rates;
 mod moving;
+mod peers;
 mod progress;
 mod proxy;
 mod small;
 mod start;
+mod tenfold;
 
 use super::load::{self, Part, Report};
 use super::rates::Rates;
@@ -71,11 +74,12 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 12] = [
+pub(super) const GROUPS: [Group; 16] = [
     start::GROUP,
     durability::GROUP,
     small::GROUP,
     low_rates::GROUP,
+    peers::GROUP,
     large::GROUP,
     history::GROUP,
     churn::GROUP,
@@ -84,6 +88,9 @@ pub(super) const GROUPS: [Group; 12] = [
     proxy::GROUP,
     clients::ALONE,
     clients::CLUSTER,
+    each::GROUP,
+    tenfold::GROUP,
+    tenfold::TAKEOVER,
 ];
 
 /// The group whose scenarios also run on servers that do no work.
@@ -148,7 +155,7 @@ impl Scale {
         overwrites: 50,
         clients: 5000,
     };
-    /// All that the documents show, within 18 minutes.
+    /// For all that the documents show.
     pub(super) const PAGE: Self = Self {
         requests: 30_000,
         moved_keys: 300_000,
@@ -159,7 +166,7 @@ impl Scale {
         clients: 500,
         ..Self::FULL
     };
-    /// Ends within three minutes if nothing else runs; shows that all works, and where to look.
+    /// Ends within four minutes if nothing else runs; shows that all works, and where to look.
     pub(super) const SHORT: Self = Self {
         rounds: 1,
         requests: 10_000,
@@ -182,7 +189,7 @@ impl Scale {
 /// The surroundings of one scenario on one server, and what it has found so far.
 pub(super) struct Run<'a> {
     pub(super) programs: &'a Programs,
-    pub(super) scale: &'a Scale,
+    pub(super) scale: Scale,
     pub(super) scenario: &'static str,
     pub(super) is_etcd: bool,
     pub(super) rates: &'a mut Rates,

@@ -61,6 +61,7 @@ const PUT: &[Target] = &[
     target("p99", RatioAtMost(0.5)),
     target("server CPU per op at 70 %", RatioAtMost(THIRD)),
     target("p99 at 70 %", RatioAtMost(0.5)),
+    target("server CPU per op / echo", AtMost(3.0)),
 ];
 const PUT_ALONE: &[Target] = &[
     target("server CPU per op", RatioAtMost(0.25)),
@@ -70,6 +71,7 @@ const PUT_ALONE: &[Target] = &[
 ];
 const GET: &[Target] = &[
     target("throughput", RatioAtLeast(1.3)),
+    target("server CPU per op / echo", AtMost(2.0)),
     target("server CPU per op", RatioAtMost(0.5)),
     target("server CPU per op at 70 %", RatioAtMost(0.5)),
 ];

@@ -1,0 +1,66 @@
+//! What each watcher, lease and connection costs, and whether that grows with their number.
+
+use super::super::load::Part;
+use super::super::server::Memory;
+use super::super::target::Target;
+use super::super::target::Want::AtMost;
+use super::{Group, Run, Scenario, scenario, target};
+
+pub(super) const GROUP: Group = Group {
+    name: "each",
+    many_clients: false,
+    prepare: |run| run.store.start(),
+    scenarios: &[
+        each("each-watcher", "100,000 watchers, and as many Puts to their keys", |run| {
+            let words =
+                |count| format!("watch -distinct -watchers={count} -total={count} -streams=200");
+            // Later, the memory also has the values that were written.
+            costs(run, run.scale.keys / 10, words, |part| part.memory_before)
+        }),
+        each("each-lease", "100,000 leases are granted, and kept alive for a while", |run| {
+            // etcd needs this time to renew so many.
+            let ttl = 3 + run.scale.keys / 80_000;
+            let words = |count| format!("hold -total={count} -ttl={ttl}");
+            costs(run, run.scale.keys / 10, words, |part| part.memory_peak)
+        }),
+        each("each-connection", "10,000 connections are opened, and used twice", |run| {
+            let words = |count| format!("connect -conns={count}");
+            costs(run, run.scale.keys / 100, words, |part| part.memory_peak)
+        }),
+    ],
+};
+
+/// The cost of each one may be somewhat higher with ten times as many, because fewer fit into the processor's cache.
+const TARGETS: &[Target] = &[target("growth of CPU", AtMost(1.5)), target("lost", AtMost(0.0))];
+
+const fn each(
+    name: &'static str,
+    what: &'static str,
+    run: fn(&mut Run) -> Result<(), String>,
+) -> Scenario {
+    Scenario { rounds: 1, ..scenario(name, what, TARGETS, run) }
+}
+
+/// Runs a load with a tenth of `count`, and then with `count`, each on a new server.
+fn costs(
+    run: &mut Run,
+    count: u64,
+    words: impl Fn(u64) -> String,
+    memory: fn(&Part) -> f64,
+) -> Result<(), String> {
+    let mut measure = |count: u64| {
+        run.store.start_anew(&[], 1)?;
+        let server = run.store.server()?;
+        let (cpu, empty) = (server.cpu_seconds()?, server.memory(Memory::Now)?);
+        let part = run.load(&format!("{} -losses", words(count)))?.last()?.clone();
+        let each = [server.cpu_seconds()? - cpu, memory(&part) - empty];
+        Ok::<_, String>((each.map(|all| all / count as f64), part.lost))
+    };
+    let ([cpu_of_few, _], _) = measure((count / 10).max(1))?;
+    let ([cpu, memory], lost) = measure(count.max(1))?;
+    run.add("CPU of each", "us", cpu * 1e6);
+    run.add("memory of each", "bytes", memory);
+    run.add("growth of CPU", "", cpu / cpu_of_few);
+    run.add("lost", "", lost);
+    Ok(())
+}
