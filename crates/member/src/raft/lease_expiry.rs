@@ -6,13 +6,19 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use etched_apply::expiry;
-use etched_apply::raft_request::{self, Field};
+use etched_apply::raft_request::{self, Decoded, Field, Request};
+use etched_auth_store::Action;
 use etched_proto::etcdserverpb as pb;
 use etched_wal::disk::Disk;
 use prost::Message as _;
 
 use super::RaftThread;
+
+/// Each pass over expired leases reads all entries that are not applied. For each so many of them, the pause before the
+/// next pass grows by its usual time.
+const UNAPPLIED_PER_PAUSE: u64 = 2000;
 
 impl<D: Disk> RaftThread<D> {
     /// Called when the first entry of this leader's term is applied. Leases expire on this member from now on. All
@@ -35,7 +41,12 @@ impl<D: Disk> RaftThread<D> {
             return etched_lease::EXPIRY_PASS_INTERVAL;
         }
         let has_more = [self.revoke_expired(), self.checkpoint_leases()].contains(&true);
-        if has_more { etched_lease::FULL_PASS_INTERVAL } else { etched_lease::EXPIRY_PASS_INTERVAL }
+        if !has_more {
+            return etched_lease::EXPIRY_PASS_INTERVAL;
+        }
+        let unapplied = self.node.last_index().saturating_sub(self.applied.index);
+        let pauses = u32::try_from(1 + unapplied / UNAPPLIED_PER_PAUSE).unwrap_or(u32::MAX);
+        (etched_lease::FULL_PASS_INTERVAL * pauses).min(etched_lease::EXPIRY_PASS_INTERVAL)
     }
 
     /// While this leader's disk does not answer, renewals wait. The other members would still commit a revocation. So
@@ -73,7 +84,8 @@ impl<D: Disk> RaftThread<D> {
         let has_more = expired.len() == etched_lease::EXPIRED_PER_PASS;
         if !expired.is_empty() {
             let ready = self.ready.iter().map(|(_, data)| data.clone());
-            expiry::drop_replaced(&mut expired, self.node.unapplied().chain(ready));
+            let unapplied = self.node.unapplied().chain(ready);
+            expiry::drop_replaced(&mut expired, unapplied.filter(|data| !self.is_forbidden(data)));
         }
         for id in expired {
             self.shared.metrics.lease_expired.inc();
@@ -83,6 +95,19 @@ impl<D: Disk> RaftThread<D> {
                 .push((id, raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke)));
         }
         has_more
+    }
+
+    /// Whether an entry is a revocation that its user may not make. With these, any user could keep an expired lease.
+    fn is_forbidden(&self, data: &Bytes) -> bool {
+        if !raft_request::revokes(data) || !self.shared.auth.is_enabled() {
+            return false;
+        }
+        let Ok(Decoded { caller, request: Some(Request::LeaseRevoke(revoke)), .. }) =
+            raft_request::decode(data.clone())
+        else {
+            return false;
+        };
+        self.shared.auth.authorize(&caller, Action::WriteLease(revoke.id), &*self.shared).is_err()
     }
 
     /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.

@@ -3,6 +3,7 @@
 use etched_cluster::initial::InitialMember;
 use etched_cluster::member::Member;
 use etched_consensus::ConfChangeKind;
+use etched_proto::authpb::UserAddOptions;
 use etched_proto::{etcdserverpb as pb, raftpb};
 use etched_sim::SimDisk;
 use prost::Message as _;
@@ -92,18 +93,20 @@ fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led
     assert_eq!(lessor.expired(now + Duration::from_secs(6), 10), [7]);
 }
 
-#[test]
-fn the_end_of_an_expired_lease_does_not_hit_a_new_one_with_its_id() {
+/// Leases 7 and 8 expire while a client without a name revokes lease 7 and asks for it again. Returns the leases that
+/// are left. `prepare` proposes entries before that.
+fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     let mut raft_thread = member();
     let now = Instant::now();
     for id in [7, 8] {
         propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 2 });
     }
+    raft_thread.advance(now).expect("a working disk");
+    prepare(&mut raft_thread);
+    raft_thread.advance(now).expect("a working disk");
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
-    write_until(&mut raft_thread, now, |raft_thread| {
-        raft_thread.shared.lessor.lock().leases().len() == 2 && !raft_thread.node.is_sole_leader()
-    });
+    assert!(!raft_thread.node.is_sole_leader(), "the log has a thread from now on");
     propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
     propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
     raft_thread.advance(now).expect("a working disk");
@@ -114,7 +117,28 @@ fn the_end_of_an_expired_lease_does_not_hit_a_new_one_with_its_id() {
     raft_thread.advance(now).expect("a working disk");
     let last = raft_thread.node.last_index();
     write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied.index >= last);
-    assert_eq!(raft_thread.shared.lessor.lock().leases(), [7]);
+    raft_thread.shared.lessor.lock().leases()
+}
+
+#[test]
+fn the_end_of_an_expired_lease_does_not_hit_a_new_one_with_its_id() {
+    assert_eq!(leases_after_expiry(|_| {}), [7]);
+}
+
+#[test]
+fn a_user_who_may_not_revoke_an_expired_lease_cannot_keep_it_alive() {
+    let left = leases_after_expiry(|raft_thread| {
+        let (name, options) = ("root".to_owned(), Some(UserAddOptions { no_password: true }));
+        let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
+        let user = pb::AuthUserAddRequest { name, options, ..Default::default() };
+        let put = pb::PutRequest { key: "k".into(), lease: 7, ..Default::default() };
+        propose(raft_thread, Field::Put, &put);
+        raft_thread.advance(raft_thread.next_tick).expect("a working disk");
+        propose(raft_thread, Field::AuthUserAdd, &user);
+        propose(raft_thread, Field::AuthUserGrantRole, &role);
+        propose(raft_thread, Field::AuthEnable, &pb::AuthEnableRequest {});
+    });
+    assert_eq!(left, [0; 0]);
 }
 
 #[test]
