@@ -26,6 +26,7 @@ mod options;
 mod page;
 mod peers;
 mod rates;
+mod reasons;
 mod scenarios;
 mod server;
 mod store;

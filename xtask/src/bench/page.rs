@@ -4,11 +4,12 @@
 //! LISTS, GRIDS ──> which scenarios run ──> Table ──> text between the marks `<!-- table NAME -->` of the page
 //! ```
 //! To show another figure, add it here; the run then measures it. The page itself has no figures outside of its marks.
-//! A target that was missed gets a line with its reason from [`REASONS`].
+//! A target that was missed gets a line with its [`reason`].
 
 use std::process::Command;
 
 use super::peers::PEERS;
+use super::reasons::reason;
 use super::scenarios::{Scale, Scenario};
 use super::store::Programs;
 use super::table::{SERVERS, Table, markdown, shown};
@@ -292,71 +293,6 @@ const PEERS_COLUMNS: [(&str, &str); 6] = [
     ("CPU per Get, us", "CPU per Get"),
 ];
 
-/// Why a target is missed: a scenario, or several that begin so (`put-`), the beginning of the figure, and the reason.
-/// The first line that fits counts.
-const REASONS: &[(&str, &str, &str)] = &[
-    (
-        "put-",
-        "server CPU per op / echo",
-        "the echo has no HTTP/2 and no log. The bare gRPC service alone needs more than twice the echo's time ([decision 0060](decisions/0060-http2-without-hyper.md))",
-    ),
-    (
-        "get",
-        "server CPU per op / echo",
-        "the same as for Puts, and a Get reads from the store's file",
-    ),
-    (
-        "put-1",
-        "server CPU",
-        "the sync and the wake-ups remain ([what was tried](decisions/0088-what-a-write-costs-at-low-rates.md))",
-    ),
-    ("rates", "", "the same as for one client"),
-    ("cluster-put-1", "server CPU", "as for a single member, and each member has to sync"),
-    (
-        "cluster-rates",
-        "",
-        "each member syncs, and passes each entry through three threads, so that a hanging disk stops no heartbeat. etcd answers later, so more of its writes share a sync",
-    ),
-    (
-        "put-",
-        "server CPU per op at 70 %",
-        "etched answers sooner, so fewer requests share a sync and its wake-ups",
-    ),
-    ("txn", "server CPU per op at 70 %", "the same as for Puts"),
-    ("put-", "p99", "one slow sync can determine this figure, so it differs from run to run"),
-    ("watch-many", "server CPU", "the figure includes the Puts that cause the events"),
-    ("expire", "p99 during / before", FAST_BEFORE),
-    ("resume", "p99 during / before", FAST_BEFORE),
-    ("tenfold-", "p99 during / before", FAST_BEFORE),
-    ("keys", "SIGTERM", READS_ALL),
-    ("tenfold-keys", "SIGTERM", READS_ALL),
-    ("tenfold-keys", "kill", READS_ALL),
-    (
-        "page",
-        "server CPU",
-        "about 40 % of it is spent on reading the file of the store and on its checksums",
-    ),
-    (
-        "catch-up",
-        "",
-        "the member checks the rows of the snapshot and writes them into a new store ([decision 0047](decisions/0047-a-new-store-is-not-read-back.md)); etcd renames a file",
-    ),
-    (
-        "moving",
-        "restore",
-        "etched writes each record into a store of another format; etcd copies the file",
-    ),
-    (
-        "takeover",
-        "",
-        "a single thread compresses the records and writes them into redb, and the start then reads them again",
-    ),
-    ("failover", "", "the time depends on the election timeout, which each member draws by lot"),
-];
-const FAST_BEFORE: &str =
-    "etched's latency before is so low that a few milliseconds are a large ratio";
-const READS_ALL: &str = "two threads read and check the whole file ([decision 0011](decisions/0011-the-index-is-built-at-each-start.md))";
-
 /// Whether the page shows something of this scenario, and the scenario is to run in this round.
 pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
     let runs = round == 0 || (REPEATED.contains(&group) && round < scenario.rounds);
@@ -496,7 +432,7 @@ fn missed(table: &Table) -> String {
         let medians = row.medians();
         let target = row.target?.want.text();
         let reason = reason(row.scenario, &row.figure).unwrap_or_else(|| {
-            eprintln!("{} has no reason for {} of {}", file!(), row.figure, row.scenario);
+            eprintln!("reasons.rs has no reason for {} of {}", row.figure, row.scenario);
             "not known"
         });
         let numbers = cell([medians[0], medians[1], row.ratio()]);
@@ -505,14 +441,6 @@ fn missed(table: &Table) -> String {
     let [ours, theirs] = SERVERS;
     let both = format!("{ours} / {theirs} = ratio");
     markdown(&["load", "figure", &both, "target", "reason"], rows)
-}
-
-fn reason(scenario: &str, figure: &str) -> Option<&'static str> {
-    let fits = |(load, what, _): &&(&str, &str, &str)| {
-        let of_several = load.ends_with('-') && scenario.starts_with(load);
-        (of_several || scenario == *load) && figure.starts_with(what)
-    };
-    REASONS.iter().find(fits).map(|(_, _, reason)| *reason)
 }
 
 #[cfg(test)]
