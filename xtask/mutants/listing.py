@@ -70,9 +70,11 @@ def one_by_one(mutants: list[Mutant]) -> dict[str, Outcome]:
     if not mutants:
         return {}
     packages = sorted({f"--package=etched-{mutant.crate}" for mutant in mutants})
+    # The option `--re` does not leave out mutants that delete a field, so most of those are left out by their files.
+    files_of = sorted({f"--file={mutant.file}" for mutant in mutants})
     names = [f"--re=^{re.sub(r'([][(){}.*+?^$|])', lambda found: chr(92) + found[1], mutant.name)}$" for mutant in mutants]
     command = cargo_mutants("--output", WORK, "--gitignore=true", "--cargo-test-arg=--tests", "--timeout=120", *packages,
-                            *names)
+                            *files_of, *names)
     subprocess.run(command, cwd=ROOT, env={**os.environ, **SAME_INPUTS}, check=False, stdout=subprocess.DEVNULL)
     files: dict[str, Outcome] = {"caught": "killed", "timeout": "killed", "missed": "survived", "unviable": "unviable"}
     by_name: dict[str, Outcome] = {}
