@@ -225,3 +225,15 @@ fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_s
         assert_eq!(probe.map(Message::index), asked.or(Some(1 + entries as u64)));
     }
 }
+
+#[test]
+fn a_leader_knows_the_requests_that_it_has_not_applied() {
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    assert!(group.propose(1, "applied"));
+    group.run();
+    group.cut.insert(1);
+    assert!(group.propose(1, "in the log"));
+    group.run();
+    assert!(group.at(1).node.propose(["new".into()]).unwrap());
+    assert_eq!(group.at(1).node.unapplied().collect::<Vec<_>>(), ["in the log", "new"]);
+}
