@@ -2,7 +2,7 @@
 //!
 //! A client may choose the id of its lease. If its lease has expired, it may revoke it and ask for the same id again.
 //! Until the leader has applied both requests, it still sees the expired lease. A revocation that it proposed then
-//! would come after the grant, and delete the keys of the new lease. etcd does this.
+//! would come after the grant, and delete the keys of the new lease. etcd has no such check.
 
 use std::collections::BTreeSet;
 
