@@ -133,7 +133,17 @@ impl<D: Disk> Log<D> {
         self.batch_bytes_max() > 0 || self.shared_log.waiting_bytes.load(Ordering::Relaxed) == 0
     }
 
-    /// Sets the bytes that there is room for, and the bytes that wait.
+    /// Returns a function that runs a test while the log thread can neither write nor change the room.
+    #[cfg(test)]
+    pub(super) fn pause(&self) -> impl FnOnce(&mut dyn FnMut()) + use<D> {
+        let shared_log = Arc::clone(&self.shared_log);
+        move |test| {
+            let _locked = shared_log.writer.lock();
+            test();
+        }
+    }
+
+    /// Sets the bytes that there is room for, and the bytes that wait. They stay so only during [`Self::pause`].
     #[cfg(test)]
     pub(super) fn set_room(&self, batch_bytes_max: usize, waiting_bytes: usize) {
         self.shared_log.batch_bytes_max.store(batch_bytes_max, Ordering::Relaxed);

@@ -288,15 +288,18 @@ fn held_proposals_wait_until_the_last_file_of_the_log_has_room() {
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     raft_thread.wait_for_log_thread().expect("a working disk");
-    raft_thread.log.set_room(0, 1);
-    put(&mut raft_thread);
-    put(&mut raft_thread);
-    raft_thread.advance(now).expect("a working disk");
-    assert_eq!(raft_thread.waiting.len(), 2);
-    assert!(raft_thread.next_deadline().is_none_or(|at| at > now), "it waits for the log's thread");
-    raft_thread.log.set_room(0, 0);
-    raft_thread.advance(now).expect("a working disk");
-    assert_eq!(raft_thread.waiting.len(), 1, "the largest one fits alone");
+    raft_thread.log.pause()(&mut || {
+        raft_thread.log.set_room(0, 1);
+        put(&mut raft_thread);
+        put(&mut raft_thread);
+        raft_thread.advance(now).expect("a working disk");
+        assert_eq!(raft_thread.waiting.len(), 2);
+        let deadline = raft_thread.next_deadline();
+        assert!(deadline.is_none_or(|at| at > now), "it waits for the log's thread");
+        raft_thread.log.set_room(0, 0);
+        raft_thread.advance(now).expect("a working disk");
+        assert_eq!(raft_thread.waiting.len(), 1, "the largest one fits alone");
+    });
 }
 
 #[test]
