@@ -2,7 +2,8 @@
 //!
 //! A client may choose the id of its lease. If its lease has expired, it may revoke it and ask for the same id again.
 //! Until the leader has applied both requests, it still sees the expired lease. A revocation that it proposed then
-//! would come after the grant, and delete the keys of the new lease. etcd has no such check.
+//! would come after the grant, and delete the keys of the new lease. In the same way, a checkpoint would give the new
+//! lease the remaining time of the old one. etcd has no such check.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +11,12 @@ use bytes::Bytes;
 
 use crate::raft_request::{self, Request};
 
-/// Removes the ids from `expired` that `unapplied` revokes and then grants. `unapplied` are the entries between the
-/// applied index and the revocations that the leader is about to propose.
+/// The ids of the leases that `unapplied` revokes and then grants. `unapplied` are the entries between the applied index
+/// and the revocations or checkpoints that the leader is about to propose. It must propose none for these ids.
 ///
 /// If apply refuses such a request, the lease stays, and the lessor offers it again later. A grant alone does not count,
 /// because a client that repeats its refused grant would keep the expired lease forever.
-pub fn drop_replaced(expired: &mut Vec<i64>, unapplied: impl Iterator<Item = Bytes>) {
+pub fn replaced(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
     let (mut revoked, mut replaced) = (BTreeSet::new(), BTreeSet::new());
     for data in unapplied.filter(|data| raft_request::revokes(data) || raft_request::grants(data)) {
         match raft_request::decode(data).ok().and_then(|decoded| decoded.request) {
@@ -26,7 +27,7 @@ pub fn drop_replaced(expired: &mut Vec<i64>, unapplied: impl Iterator<Item = Byt
             _ => {}
         }
     }
-    expired.retain(|id| !replaced.contains(id));
+    replaced
 }
 
 #[cfg(test)]
@@ -37,14 +38,12 @@ mod tests {
     use crate::raft_request::{Field, encode_message};
 
     #[test]
-    fn only_a_lease_that_is_revoked_and_then_granted_is_left_out() {
+    fn only_a_lease_that_is_revoked_and_then_granted_is_replaced() {
         let revoke = |id| encode_message(1, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id });
         let grant =
             |id| encode_message(1, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 5 });
         let unapplied =
             [revoke(1), revoke(2), Bytes::new(), grant(3), grant(4), revoke(4), grant(1)];
-        let mut expired = vec![1, 2, 3, 4, 5];
-        drop_replaced(&mut expired, unapplied.into_iter());
-        assert_eq!(expired, [2, 3, 4, 5]);
+        assert_eq!(replaced(unapplied.into_iter()), [1].into());
     }
 }

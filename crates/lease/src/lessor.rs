@@ -375,8 +375,8 @@ impl Lessor {
     /// At most `max` checkpoints that are due. The leader proposes them.
     ///
     /// Each lease that is longer than the interval gets one checkpoint per interval, but no further one before the last
-    /// is applied. So the caller must propose all of them, or call [`Self::demote`]. A lease that was just renewed is
-    /// skipped until the next interval; etcd never makes a checkpoint of it again.
+    /// is applied. So the caller must propose each one, or call [`Self::skip_checkpoint`] or [`Self::demote`]. A lease
+    /// that was just renewed is skipped until the next interval; etcd never makes a checkpoint of it again.
     pub fn due_checkpoints(&mut self, now: Duration, max: usize) -> Vec<Checkpoint> {
         let now = nanos(now);
         let mut due = Vec::new();
@@ -394,6 +394,15 @@ impl Lessor {
             }
         }
         due
+    }
+
+    /// Called for a due checkpoint that is not proposed. The next one of lease `id` is due after the interval.
+    pub fn skip_checkpoint(&mut self, id: i64, now: Duration) {
+        let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.checkpointing) else {
+            return;
+        };
+        lease.checkpointing = false;
+        self.schedule_checkpoint(id, nanos(now));
     }
 
     /// Whether lease `id` exists. It may have expired and wait for its revoke.

@@ -512,6 +512,20 @@ fn long_leases_come_up_for_a_checkpoint_every_five_minutes() {
 }
 
 #[test]
+fn a_skipped_checkpoint_needs_no_clearing_and_comes_again_after_the_interval() {
+    let mut lessor = leader(WITH_CHECKPOINTS);
+    lessor.grant(1, 1000, START).unwrap();
+    let due = START + CHECKPOINT_INTERVAL;
+    lessor.skip_checkpoint(1, due);
+    lessor.skip_checkpoint(2, due);
+    assert_eq!(lessor.due_checkpoints(due, 10).len(), 1, "none was due before");
+    lessor.skip_checkpoint(1, due);
+    assert!(!lessor.renew(1, due).unwrap().clear_checkpoint);
+    let next = due + CHECKPOINT_INTERVAL;
+    assert_eq!(lessor.due_checkpoints(next, 10), [Checkpoint { id: 1, remaining_ttl: 700 }]);
+}
+
+#[test]
 fn a_lease_renewed_just_now_waits_for_its_next_checkpoint() {
     let mut lessor = leader(WITH_CHECKPOINTS);
     lessor.grant(1, 1000, START).unwrap();

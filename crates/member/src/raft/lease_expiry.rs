@@ -40,6 +40,10 @@ impl<D: Disk> RaftThread<D> {
             // leader.
             return etched_lease::EXPIRY_PASS_INTERVAL;
         }
+        if !self.forwarded.is_empty() {
+            // These proposals get into the log first. The next pass sees them there.
+            return etched_lease::EXPIRY_PASS_INTERVAL;
+        }
         let has_more = [self.revoke_expired(), self.checkpoint_leases()].contains(&true);
         if !has_more {
             return etched_lease::EXPIRY_PASS_INTERVAL;
@@ -75,17 +79,13 @@ impl<D: Disk> RaftThread<D> {
             // These leases are revoked when the disk has room for the tombstones of their keys.
             return false;
         }
-        if !self.forwarded.is_empty() {
-            // These proposals get into the log first. The next pass sees them there.
-            return false;
-        }
         let now = self.shared.now();
         let mut expired = self.shared.lessor.lock().expired(now, etched_lease::EXPIRED_PER_PASS);
         let has_more = expired.len() == etched_lease::EXPIRED_PER_PASS;
         if !expired.is_empty() {
-            let ready = self.ready.iter().map(|(_, data)| data.clone());
-            let unapplied = self.node.unapplied().chain(ready);
-            expiry::drop_replaced(&mut expired, unapplied.filter(|data| !self.is_forbidden(data)));
+            let replaced =
+                expiry::replaced(self.unapplied().filter(|data| !self.is_forbidden(data)));
+            expired.retain(|id| !replaced.contains(id));
         }
         for id in expired {
             self.shared.metrics.lease_expired.inc();
@@ -95,6 +95,11 @@ impl<D: Disk> RaftThread<D> {
                 .push((id, raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke)));
         }
         has_more
+    }
+
+    /// The entries that will be applied before the next proposal.
+    fn unapplied(&self) -> impl Iterator<Item = Bytes> {
+        self.node.unapplied().chain(self.ready.iter().map(|(_, data)| data.clone()))
     }
 
     /// Whether an entry is a revocation that its user may not make. With these, any user could keep an expired lease.
@@ -113,12 +118,19 @@ impl<D: Disk> RaftThread<D> {
     /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.
     fn checkpoint_leases(&mut self) -> bool {
         let now = self.shared.now();
-        let due =
+        let mut due =
             self.shared.lessor.lock().due_checkpoints(now, etched_lease::CHECKPOINTS_PER_PROPOSAL);
         if due.is_empty() {
             return false;
         }
         let has_more = due.len() == etched_lease::CHECKPOINTS_PER_PROPOSAL;
+        let replaced = expiry::replaced(self.unapplied());
+        for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
+            self.shared.lessor.lock().skip_checkpoint(skipped.id, now);
+        }
+        if due.is_empty() {
+            return has_more;
+        }
         let checkpoints = due
             .into_iter()
             .map(|due| pb::LeaseCheckpoint { id: due.id, remaining_ttl: due.remaining_ttl });

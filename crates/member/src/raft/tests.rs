@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use super::*;
 use crate::bootstrap::MemberParts;
-use crate::config::Config;
+use crate::config::{Config, Feature};
 use crate::testing;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -123,6 +123,37 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
 #[test]
 fn the_end_of_an_expired_lease_does_not_hit_a_new_one_with_its_id() {
     assert_eq!(leases_after_expiry(|_| {}), [7]);
+}
+
+#[test]
+fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
+    let config = Config {
+        lease_checkpoint_interval: Duration::from_nanos(1),
+        features: vec![Feature { name: "LeaseCheckpoint", beta: false, enabled: true }],
+        ..testing::config()
+    };
+    let parts = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
+    let (mut raft_thread, now) = (parts.raft_thread, Instant::now());
+    let shared = Arc::clone(&raft_thread.shared);
+    let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
+    propose(&mut raft_thread, Field::LeaseGrant, &grant);
+    raft_thread.advance(now).expect("a working disk");
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    propose(&mut raft_thread, Field::LeaseGrant, &grant);
+    raft_thread.advance(now).expect("a working disk");
+    // The old lease has 100 seconds left, and is due for a checkpoint before these requests are on disk.
+    shared.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
+    shared.lessor.lock().promote(Duration::ZERO, Duration::ZERO);
+    raft_thread.propose_due_leases();
+    raft_thread.advance(now).expect("a working disk");
+    let last = raft_thread.node.last_index();
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied.index >= last);
+    let mut lessor = shared.lessor.lock();
+    lessor.promote(Duration::ZERO, Duration::ZERO);
+    let lease = lessor.time_to_live(7, Duration::ZERO, false).expect("the new lease");
+    assert!(lease.remaining > Some(500), "{:?}", lease.remaining);
 }
 
 #[test]

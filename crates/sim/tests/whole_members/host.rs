@@ -440,9 +440,15 @@ impl RunningMember {
         if !lessor.is_primary() || !leads && world.bug != Some(Bug::FormerLeaderRevokes) {
             return Ok(());
         }
-        let (mut expired, due) = (lessor.expired(now, 100), lessor.due_checkpoints(now, 100));
+        let (mut expired, mut due) = (lessor.expired(now, 100), lessor.due_checkpoints(now, 100));
+        if !expired.is_empty() || !due.is_empty() {
+            let replaced = expiry::replaced(self.node.unapplied());
+            expired.retain(|id| !replaced.contains(id));
+            for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
+                lessor.skip_checkpoint(skipped.id, now);
+            }
+        }
         drop(lessor);
-        expiry::drop_replaced(&mut expired, self.node.unapplied());
         let users = &shared.users;
         let username = if users.is_enabled() { "root".to_owned() } else { String::new() };
         let auth_revision = if users.is_enabled() { users.revision() } else { 0 };
