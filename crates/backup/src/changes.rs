@@ -9,7 +9,7 @@ use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
 
 use crate::error::Error;
-use crate::format::PieceContent;
+use crate::format::{Batch, PieceContent};
 use crate::names::{Millis, Piece, TimelineName};
 use crate::place::Place;
 use crate::timeline::Timeline;
@@ -155,21 +155,29 @@ pub(crate) async fn read(
     piece: Piece,
 ) -> Result<(Vec<Change>, Vec<Lease>), Error> {
     let name = format!("{timeline}/changes/{piece}");
-    let content: PieceContent = place.read(&name).await?;
+    let PieceContent { batches, leases, .. } = place.read(&name).await?;
+    Ok((numbered(piece, batches).map_err(|reason| Error::damaged(&name, reason))?, leases))
+}
+
+/// Gives each event of a piece its place.
+///
+/// # Errors
+/// The reason why the events do not fit the name of the piece.
+pub(crate) fn numbered(piece: Piece, batches: Vec<Batch>) -> Result<Vec<Change>, String> {
     let (mut changes, mut next) = (Vec::new(), piece.start);
-    for batch in content.batches {
+    for batch in batches {
         for event in batch.events {
             let main = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            let revision = follow(next, main)
-                .ok_or_else(|| Error::damaged(&name, format!("revision {main} does not follow")))?;
+            let revision =
+                follow(next, main).ok_or_else(|| format!("revision {main} does not follow"))?;
             next = Revision { sub: revision.sub + 1, ..revision };
             changes.push(Change { revision, time: batch.time, event });
         }
     }
     if next != piece.end && Revision::start_of(next.main + 1) != piece.end {
-        return Err(Error::damaged(&name, format!("it ends at revision {}", next.main)));
+        return Err(format!("it ends at revision {}", next.main));
     }
-    Ok((changes, content.leases))
+    Ok(changes)
 }
 
 /// The place of a change in revision `main`, if it can be the next one after the changes before `next`. A revision that

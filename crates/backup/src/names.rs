@@ -89,6 +89,10 @@ fn parts<const N: usize>(name: &str) -> Option<[&str; N]> {
     parts.try_into().ok()
 }
 
+fn main_revision(text: &str) -> Option<i64> {
+    text.parse().ok().filter(|main| Revision::start_of(*main).is_possible())
+}
+
 fn revision(text: &str) -> Option<Revision> {
     let (main, sub) = text.split_once('.')?;
     let revision = Revision { main: main.parse().ok()?, sub: sub.parse().ok()? };
@@ -132,8 +136,8 @@ impl FromStr for Base {
         exact(name, || {
             let [revision, floor, time, id] = parts(name)?;
             Some(Self {
-                revision: revision.parse().ok()?,
-                floor: floor.parse().ok()?,
+                revision: main_revision(revision)?,
+                floor: main_revision(floor)?,
                 time: time.parse().ok()?,
                 id: u32::from_str_radix(id, 16).ok()?,
             })
@@ -147,7 +151,7 @@ impl FromStr for StateName {
     fn from_str(name: &str) -> Result<Self, ()> {
         exact(name, || {
             let [revision, time] = parts(name)?;
-            Some(Self { revision: revision.parse().ok()?, time: time.parse().ok()? })
+            Some(Self { revision: main_revision(revision)?, time: time.parse().ok()? })
         })
     }
 }
@@ -172,6 +176,7 @@ mod tests {
             assert_eq!(wrong.parse::<Base>(), Err(()), "{wrong}");
             assert_eq!(wrong.parse::<TimelineName>(), Err(()), "{wrong}");
         }
+        assert_eq!(Base { revision: i64::MAX, ..base }.to_string().parse::<Base>(), Err(()));
         let backwards = Piece { start: end, end: start, since: 1, until: 2 };
         assert_eq!(backwards.to_string().parse::<Piece>(), Err(()));
     }

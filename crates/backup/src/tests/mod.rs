@@ -2,6 +2,7 @@
 
 mod cluster;
 mod fault;
+mod fuzz;
 mod moments;
 mod restore;
 

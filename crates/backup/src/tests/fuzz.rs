@@ -1,0 +1,106 @@
+//! Fuzz tests of objects, their names and their messages. `etched-bolt` tests the snapshot in a base.
+
+use std::str::FromStr;
+
+use etched_fuzz::{Target, outcome, shape};
+use etched_mvcc::Revision;
+use etched_proto::leasepb::Lease;
+use prost::Message;
+
+use super::NAME;
+use super::cluster::Cluster;
+use crate::changes::numbered;
+use crate::format::{BaseContent, Batch, EncodedPiece, PieceContent, pack, unpack};
+use crate::{Auth, Base, Piece, State, StateName, Timeline, TimelineName};
+
+fn target(name: &'static str) -> Target {
+    Target::new(env!("CARGO_MANIFEST_DIR"), name)
+}
+
+fn piece(start: i64, end: i64) -> Piece {
+    let (since, until) = (start * 10, end * 10);
+    Piece { start: Revision::start_of(start), end: Revision::start_of(end), since, until }
+}
+
+/// Tests each input as it is, and with a correct checksum. Without a correct one, nothing is decompressed.
+#[test]
+fn fuzzed_objects_have_the_length_that_they_name_or_are_refused() {
+    let contents = [&b""[..], b"abc", &b"a value, ".repeat(50)];
+    let seeds = contents.map(|content| pack(content).unwrap());
+    // Four bytes of zstd can stand for 128 KiB, and a growing vector takes up to three times its contents.
+    target("objects").seeds(seeds).bytes_max(512).memory(256 << 10, 96 << 10).run(|input| {
+        let plain = unpack(input).map_or_else(|reason| outcome(&reason), |_| 1);
+        let Some(covered) = input.get(16..).filter(|covered| covered.len() >= 4) else {
+            return plain;
+        };
+        let crc = crc32c::crc32c(covered).to_le_bytes();
+        match unpack(&[&input[..12], &crc, covered].concat()) {
+            Ok(content) => {
+                assert_eq!((content.len() as u32).to_le_bytes(), covered[..4]);
+                shape(&[content.len()])
+            }
+            Err(reason) => outcome(&reason),
+        }
+    });
+}
+
+#[test]
+fn fuzzed_pieces_have_changes_without_a_gap_or_are_refused() {
+    let (cluster, name) = (Cluster::new(12), piece(7, 10));
+    let batches = (7..10).map(|main| Batch { time: main, events: cluster.events(main) }).collect();
+    let leases = vec![Lease { id: 7, ttl: 60, ..Lease::default() }];
+    let seeds = [
+        PieceContent { batches, leases, last_change: None }.encode_to_vec(),
+        BaseContent { bytes: 4096, parts: 1, auth: Some(Auth::default()) }.encode_to_vec(),
+        State { revision: 9, members: vec![Default::default()], ..State::default() }
+            .encode_to_vec(),
+    ];
+    // Two bytes can stand for an event.
+    target("pieces").seeds(seeds).memory(64 << 10, 1024).run(|input| {
+        let others = [BaseContent::decode(input).is_ok(), State::decode(input).is_ok()];
+        let memory = EncodedPiece::decode(input).and_then(|piece| piece.memory());
+        let Ok(content) = PieceContent::decode(input) else {
+            return shape(&others.map(usize::from));
+        };
+        assert!(memory.is_ok(), "a merge takes each piece that a restore takes");
+        let changes = match numbered(name, content.batches) {
+            Ok(changes) => changes,
+            Err(reason) => return outcome(&reason),
+        };
+        let mut mains: Vec<_> = changes.iter().map(|change| change.revision.main).collect();
+        mains.dedup();
+        assert_eq!(mains, [7, 8, 9]);
+        assert!(changes.is_sorted_by(|one, next| one.revision < next.revision));
+        shape(&[changes.len(), content.leases.len(), 2])
+    });
+}
+
+/// The names of one kind in a text, which has a name in each line.
+fn names<T: FromStr + Ord>(text: &str) -> Vec<T> {
+    let mut names: Vec<T> = text.lines().filter_map(|line| line.parse().ok()).collect();
+    names.sort_unstable();
+    names
+}
+
+#[test]
+fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
+    let base = |revision| Base { revision, floor: 3, time: revision * 10, id: 0xab }.to_string();
+    let pieces = [piece(7, 10), piece(8, 12), piece(14, 20)].map(|piece| piece.to_string());
+    let others = [NAME.to_string(), StateName { revision: 9, time: 90 }.to_string()];
+    let seed = [&[base(6), base(15)][..], &pieces, &others].concat().join("\n");
+    target("names").seeds([seed]).words(&[".zst\n", "-"]).bytes_max(1024).run(|input| {
+        let text = &String::from_utf8_lossy(input);
+        let name = names::<TimelineName>(text).pop().unwrap_or(NAME);
+        let timeline =
+            Timeline { name, bases: names(text), pieces: names(text), states: names(text) };
+        let spans = timeline.spans();
+        for span in spans.iter().filter(|span| span.first <= span.last) {
+            for revision in [span.first, span.first.midpoint(span.last), span.last] {
+                assert!(timeline.newest_base(revision).is_ok(), "{revision} of {span:?}");
+                assert!(timeline.oldest_base(revision).is_ok(), "{revision} of {span:?}");
+            }
+        }
+        let is_whole = usize::from(timeline.last_span().is_ok());
+        shape(&[spans.len(), timeline.pieces.len(), timeline.pauses().len(), is_whole])
+    });
+}
