@@ -90,7 +90,8 @@ fn build(llvm: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
     let search = ["grep", "--untracked", "-l", &format!("fn {PREFIX}"), "crates"];
     let files = output(&mut tools::command(".", "git", &search))?;
     let crates: BTreeSet<&str> = files.lines().filter_map(|file| file.split('/').nth(1)).collect();
-    let mut cargo = tools::cargo(&["test", "--no-run", "--lib", "--test", "fuzz"]);
+    let mut cargo = tools::cargo(&["test", "--profile", "sim", "--no-run"]);
+    cargo.args(["--lib", "--test", "fuzz"]);
     for name in crates {
         cargo.args(["--package", &format!("etched-{name}").replace("etched-etched", "etched")]);
     }
