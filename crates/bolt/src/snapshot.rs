@@ -7,11 +7,11 @@
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use etched_proto::mvccpb::KeyValue;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use crate::database::Database;
 use crate::error::{Error, Result};
@@ -46,21 +46,26 @@ pub const fn has_hash(length: u64) -> bool {
 }
 
 /// Passes bytes on and hashes them.
-#[derive(Debug)]
 pub struct Hashed<W> {
     out: W,
-    hash: Sha256,
+    hash: Context,
+}
+
+impl<W> std::fmt::Debug for Hashed<W> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Hashed").finish_non_exhaustive()
+    }
 }
 
 impl<W> Hashed<W> {
     /// A hash of nothing yet.
     pub fn new(out: W) -> Self {
-        Self { out, hash: Sha256::new() }
+        Self { out, hash: Context::new(&SHA256) }
     }
 
     /// The hash of all bytes that went through, to be written behind them.
     pub fn finish(self) -> (W, [u8; HASH_BYTES]) {
-        (self.out, self.hash.finalize().into())
+        (self.out, self.hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 }
 
@@ -89,7 +94,8 @@ pub fn verify(file: &impl Source) -> Result<u64> {
     let mut expected = [0; HASH_BYTES];
     file.read_at(&mut expected, database)?;
     let mut hashed = Hashed::new(io::sink());
-    io::copy(&mut Reader { file, offset: 0, end: database }, &mut hashed)?;
+    let reader = Reader { file, offset: 0, end: database };
+    io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, reader), &mut hashed)?;
     let (_, found) = hashed.finish();
     if found != expected {
         return Err(Error::OtherHash { expected, found });
