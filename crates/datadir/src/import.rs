@@ -26,7 +26,7 @@ const COMMIT_BYTES: usize = limit(2 << 20, 4 << 10);
 const SYNC_BYTES: usize = limit(16 << 20, 32 << 10);
 /// A commit has at most this many records and rows, because each needs some hundred bytes beside its own.
 const COMMIT_ROWS: usize = limit(50_000, 100);
-/// An index that is built during the import is dropped above this size. The sender of a snapshot decides how large it
+/// An index that is built during the import is usually dropped above this size. The sender of a snapshot decides how large it
 /// gets, and a member that still serves requests has another index in memory.
 const INDEXING_BYTES_MAX: usize = limit(256 << 20, 16 << 10);
 /// The highest revision that a restore accepts: half of the highest one that a start accepts. So a member can start
@@ -110,6 +110,7 @@ pub fn fill(
             latest: 0,
             said: Applied::default(),
             indexing,
+            indexing_bytes_max: INDEXING_BYTES_MAX,
             progress,
         };
         give(&mut filling)?;
@@ -138,6 +139,8 @@ pub struct Import<'scope, 'env> {
     /// The position in the log that the database names in its rows.
     pub said: Applied,
     indexing: &'scope mut Option<IndexLoader>,
+    /// Above this size, the index is dropped.
+    pub indexing_bytes_max: usize,
     /// Called after each commit with the number of bytes that were read so far.
     progress: &'scope mut dyn FnMut(u64),
 }
@@ -260,7 +263,7 @@ impl Import<'_, '_> {
             Some(indexing) => indexing.add(at, record.raw()),
             None => record.check(at),
         }?;
-        self.indexing.take_if(|indexing| indexing.bytes() > INDEXING_BYTES_MAX);
+        self.indexing.take_if(|indexing| indexing.bytes() > self.indexing_bytes_max);
         self.commit.records.push((at, record));
         Ok(())
     }
@@ -354,13 +357,17 @@ mod tests {
 
     #[test]
     fn an_index_that_becomes_too_large_is_dropped_but_the_import_continues() {
-        for (records, stays) in [(3, true), (1000, false)] {
+        let usual = INDEXING_BYTES_MAX;
+        for (records, most, stays) in
+            [(3, usual, true), (1000, usual, false), (1000, 1 << 20, true)]
+        {
             let folder = tempfile::tempdir().expect("a folder");
             let opened = Storage::open(&folder.path().join("db"), options());
             let (storage, _) = opened.expect("a new file");
             let mut indexing = Some(IndexLoader::default());
             let filled =
                 fill(Some(&storage), Members::Others, &mut indexing, &mut |_| (), |filling| {
+                    filling.indexing_bytes_max = most;
                     for main in 2..2 + records as i64 {
                         let at = etched_mvcc::Revision::start_of(main);
                         let record = Record { tombstone: false, bytes: Bytes::new() };

@@ -12,6 +12,7 @@ pub mod known_versions;
 pub mod load;
 pub mod offline;
 pub mod paths;
+pub mod prepared;
 pub mod progress;
 pub mod restore;
 pub mod rows;

@@ -258,6 +258,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let members = members_of(plan);
         let mut indexing = Some(IndexLoader::default());
         import::fill(Some(&storage), Members::Others, &mut indexing, &mut read, |filling| {
+            // The check at the end needs this memory anyway.
+            filling.indexing_bytes_max = usize::MAX;
             contents.import_into(filling)?;
             if let Some(bump) = plan.bump_revision {
                 filling.bump(bump)?;

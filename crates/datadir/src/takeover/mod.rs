@@ -24,12 +24,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etched_bolt::{Database, Source as _};
-use etched_storage::{Durability, Error as StorageError, OpenedState, Storage};
+use etched_mvcc::IndexLoader;
+use etched_storage::{BlockChecksums, Durability, Options, Storage};
 use etched_wal::disk::{Disk, DiskFile, OpenMode, open_to_read};
 
 use crate::error::StartError;
 use crate::import::{self, ImportError, Members};
+use crate::load::OpenStore;
 use crate::paths::Paths;
+use crate::prepared::PreparedIndex;
 use crate::progress::Progress;
 use crate::takeover::error::{TakeOverError, io_error};
 use crate::takeover::rows::check_rows;
@@ -58,6 +61,9 @@ const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 #[derive(Debug)]
 pub struct LockedDatabase<F>(#[allow(dead_code, reason = "held for its lock")] DiskSource<F>);
 
+/// etcd's database, and the index of the store that has replaced it.
+pub type TakenOver<F> = (LockedDatabase<F>, Option<PreparedIndex>);
+
 /// Converts the directory if it is etcd's; None if it is not. `learners_max` is the value of `--max-learners`, and
 /// `open` creates a store's file.
 ///
@@ -68,8 +74,8 @@ pub fn take_over<D: Disk>(
     disk: &D,
     paths: &Paths,
     learners_max: usize,
-    open: impl FnOnce(&Path) -> Result<(Storage, OpenedState), StorageError>,
-) -> Result<Option<LockedDatabase<D::File>>, StartError> {
+    open: &OpenStore<'_>,
+) -> Result<Option<TakenOver<D::File>>, StartError> {
     let progress = &Progress::default();
     let conversion = Conversion { disk, paths, learners_max, progress, began: Instant::now() };
     let dir = paths.member.parent().unwrap_or(&paths.member).to_owned();
@@ -97,7 +103,7 @@ pub fn check(
     let Some(file) = conversion.lock(open_to_read)? else { return Ok(None) };
     let database = Database::open(&file)?;
     let found = examine(conversion.disk, &paths, &database, conversion.learners_max)?;
-    conversion.transfer(&database, &found, None)?;
+    conversion.transfer(&database, &found, None, &mut None)?;
     Ok(Some(found))
 }
 
@@ -118,10 +124,7 @@ struct Conversion<'s, D> {
 }
 
 impl<D: Disk> Conversion<'_, D> {
-    fn run(
-        &self,
-        open: impl FnOnce(&Path) -> Result<(Storage, OpenedState), StorageError>,
-    ) -> Result<Option<LockedDatabase<D::File>>, TakeOverError> {
+    fn run(&self, open: &OpenStore<'_>) -> Result<Option<TakenOver<D::File>>, TakeOverError> {
         let to_write = |disk: &D, path: &Path| disk.open(path, OpenMode::Write);
         let Some(file) = self.lock(to_write)? else { return Ok(None) };
         let database = Database::open(&file)?;
@@ -136,16 +139,16 @@ impl<D: Disk> Conversion<'_, D> {
             "this is a data directory of etcd's; taking it over"
         );
         self.remove_unfinished()?;
-        let filled = self.fill(&database, &found, open).and_then(|()| self.put_in_place(&found));
-        match filled {
-            Ok(kept) => {
+        let filled = self.fill(&database, &found, open);
+        match filled.and_then(|prepared| Ok((prepared, self.put_in_place(&found)?))) {
+            Ok((prepared, kept)) => {
                 tracing::info!(
                     "kept-as" = %kept.display(),
                     took = ?self.began.elapsed(),
                     "took the data directory over; etcd's database is kept and can be removed when it is not needed any \
                      more"
                 );
-                Ok(Some(LockedDatabase(file)))
+                Ok(Some((LockedDatabase(file), prepared)))
             }
             Err(error) => {
                 // The first error is the one to report.
@@ -192,11 +195,14 @@ impl<D: Disk> Conversion<'_, D> {
         &self,
         database: &Database<&DiskSource<D::File>>,
         found: &EtcdDirectory,
-        open: impl FnOnce(&Path) -> Result<(Storage, OpenedState), StorageError>,
-    ) -> Result<(), TakeOverError> {
-        let (storage, _) = open(&self.beside(UNFINISHED)).map_err(ImportError::from)?;
-        self.transfer(database, found, Some(&storage))?;
-        check_rows(|table| storage.rows(table))
+        open: &OpenStore<'_>,
+    ) -> Result<Option<PreparedIndex>, TakeOverError> {
+        let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
+        let options = Options { sums: Some(sums.clone()), ..import::options() };
+        let (storage, _) = open(&self.beside(UNFINISHED), options).map_err(ImportError::from)?;
+        self.transfer(database, found, Some(&storage), &mut indexing)?;
+        check_rows(|table| storage.rows(table))?;
+        Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: found.index }))
     }
 
     /// Reads the whole database, and imports it if there is a store.
@@ -205,6 +211,7 @@ impl<D: Disk> Conversion<'_, D> {
         database: &Database<&DiskSource<D::File>>,
         found: &EtcdDirectory,
         storage: Option<&Storage>,
+        indexing: &mut Option<IndexLoader>,
     ) -> Result<(), TakeOverError> {
         let total = database.size();
         let mut report = Report { total, next: self.began + REPORT_INTERVAL };
@@ -213,9 +220,11 @@ impl<D: Disk> Conversion<'_, D> {
             self.progress.set(read, total);
             report.show(read);
         };
-        import::fill(storage, Members::Kept, &mut None, &mut progress, |filling| {
+        import::fill(storage, Members::Kept, indexing, &mut progress, |filling| {
             // Only a cluster of one member can have a higher version here.
             filling.lowers_version = true;
+            // The start needs this memory next anyway.
+            filling.indexing_bytes_max = usize::MAX;
             filling.take(database)?;
             (filling.commit.applied, filling.commit.conf_state) =
                 (found.applied(), found.conf_state.clone());

@@ -8,6 +8,7 @@ use etched_datadir::data_below;
 use etched_datadir::error::StartError;
 use etched_datadir::load::{OpenStore, OpenedFile};
 use etched_datadir::paths::Paths;
+use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::takeover::{self, LockedDatabase, two_logs};
 use etched_mvcc::IndexLoader;
 use etched_storage::{OpenedState, Storage};
@@ -15,7 +16,7 @@ use etched_wal::disk::Disk;
 
 use crate::config::Config;
 use crate::peers::receive_snapshot;
-use crate::peers::received_snapshots::{PreparedIndex, ReceivedSnapshots};
+use crate::peers::received_snapshots::ReceivedSnapshots;
 
 /// The store's file, opened.
 pub struct OpenedStorage {
@@ -51,9 +52,7 @@ pub fn open_storage<D: Disk>(
     };
     disk.create_dir(folder).map_err(io_error("mkdir"))?;
     let cache_bytes = config.cache_bytes;
-    let etcds = takeover::take_over(disk, &paths, config.max_learners, |path| {
-        open(path, etched_datadir::import::options())
-    })?;
+    let (etcds, converted) = takeover::take_over(disk, &paths, config.max_learners, open)?.unzip();
     let names = disk.list(folder).map_err(io_error("open"))?;
     let is_there = names.iter().any(|name| paths.store.ends_with(name));
     // A snapshot mark above 0 means that there was a store, and that the log may not have all of its data. Then a
@@ -64,22 +63,16 @@ pub fn open_storage<D: Disk>(
             !marks.is_empty() && marks.iter().all(|mark| mark.index == 0)
         });
     let options = etched_storage::Options { cache_bytes, create, ..Default::default() };
-    let mut opened = wait_for_storage(&paths, &options, open)?;
+    let open_with = |prepared: Option<PreparedIndex>| match prepared
+        .and_then(|prepared| prepared.open(&paths.store, &options, open))
+    {
+        Some((opened, indexing)) => Ok((opened, Some(indexing))),
+        None => wait_for_storage(&paths, &options, open).map(|opened| (opened, None)),
+    };
+    let (mut opened, mut indexing) = open_with(converted.flatten())?;
     two_logs::refuse(disk, &paths, opened.1.applied.index)?;
-    let mut indexing = None;
     if let Some(index) = receive_snapshot::install(disk, &paths, opened.1.applied)? {
-        let prepared =
-            received.take_prepared(index).and_then(|PreparedIndex { indexing, sums }| {
-                let options = etched_storage::Options { sums: Some(sums), ..options.clone() };
-                let opened = open(&paths.store, options).ok()?;
-                let holds = (opened.1.applied.index, opened.1.counts.records);
-                (holds == (index, indexing.records())).then_some((opened, indexing))
-            });
-        // Another server that waited for the store may have changed it. Then the index from memory is not valid.
-        (opened, indexing) = match prepared {
-            Some((opened, indexing)) => (opened, Some(indexing)),
-            None => (wait_for_storage(&paths, &options, open)?, None),
-        };
+        (opened, indexing) = open_with(received.take_prepared(index))?;
     }
     let (storage, boot) = opened;
     Ok((OpenedStorage { storage, boot, indexing }, etcds))

@@ -25,6 +25,7 @@ use etched_datadir::error::StartError;
 use etched_datadir::import::{self, Import, ImportError, Members};
 use etched_datadir::load::OpenStore;
 use etched_datadir::paths::Paths;
+use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::rows;
 use etched_datadir::takeover::DiskSource;
 use etched_datadir::takeover::error::TakeOverError;
@@ -39,7 +40,7 @@ use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::member_state::MemberState;
-use crate::peers::received_snapshots::{PreparedIndex, ReceivedSnapshots, SUFFIX, file_of};
+use crate::peers::received_snapshots::{ReceivedSnapshots, SUFFIX, file_of};
 
 /// The names of incomplete files begin with this.
 const UNFINISHED: &str = "tmp";
@@ -216,7 +217,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
             reason => reason.to_string(),
         })?;
         tracing::info!(took = ?began.elapsed(), "made the store of a received snapshot");
-        Ok(indexing.map(|indexing| PreparedIndex { indexing, sums }))
+        Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: mark.index }))
     }
 }
 

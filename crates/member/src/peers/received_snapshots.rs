@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use etched_mvcc::IndexLoader;
-use etched_storage::BlockChecksums;
+use etched_datadir::prepared::PreparedIndex;
 use etched_wal::disk::Disk;
 use parking_lot::Mutex;
 
@@ -23,15 +22,6 @@ pub(super) struct Announcement {
     messages: usize,
     /// For the file that has the name now.
     prepared: Option<PreparedIndex>,
-}
-
-/// The index and the checksums of a new store, from when it was made. With them, a start in the same process need not
-/// read the whole file.
-#[derive(Debug)]
-pub struct PreparedIndex {
-    /// The index of all records.
-    pub indexing: IndexLoader,
-    pub(crate) sums: BlockChecksums,
 }
 
 impl ReceivedSnapshots {

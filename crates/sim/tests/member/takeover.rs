@@ -9,6 +9,7 @@ use etched_authentication::NoCredentials;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_datadir::takeover::*;
 use etched_member::bootstrap::MemberParts;
+use etched_member::bootstrap::open_storage::open_storage;
 use etched_member::config::Config;
 use etched_member::member_state::MemberState;
 use etched_member::testing::{config, propose, with_member};
@@ -192,6 +193,18 @@ fn a_directory_is_taken_over_with_what_its_log_has_behind_the_database() {
 }
 
 #[test]
+fn only_the_start_that_takes_a_directory_over_has_its_index_without_reading_the_store() {
+    let disk = Etcds::new().lay();
+    let open = |path: &Path, options| disk.open_store(path, options);
+    for is_first in [true, false] {
+        let opened = open_storage(&config(), &disk, &open, &Default::default());
+        let (opened, _) = opened.expect("a whole directory");
+        let indexed = opened.indexing.map(|indexing| indexing.records());
+        assert_eq!(indexed, is_first.then_some(opened.boot.counts.records));
+    }
+}
+
+#[test]
 fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
     let etcds = Etcds::new();
     let mut unsure = 0;
@@ -329,13 +342,13 @@ fn a_switch_that_fails_leaves_no_second_name() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     let paths = config().paths();
-    let taken = take_over(&NoRename(disk.clone()), &paths, 1, |path| open(&disk, path));
+    let taken = take_over(&NoRename(disk.clone()), &paths, 1, &|path, _| open(&disk, path));
     let error = taken.expect_err("no rename").to_string();
     assert!(error.contains("cannot take over") && error.contains("rename"), "{error}");
     assert_eq!(names(&disk), ["db"]);
     // A name of another time stays.
     disk.put(Path::new(KEPT), &etcds.database).expect("a working disk");
-    let taken = take_over(&NoRename(disk.clone()), &paths, 1, |path| open(&disk, path));
+    let taken = take_over(&NoRename(disk.clone()), &paths, 1, &|path, _| open(&disk, path));
     assert!(taken.is_err());
     assert_eq!(names(&disk), ["db", "db.etcd-3.7"]);
     start(&disk).expect("a whole directory");
