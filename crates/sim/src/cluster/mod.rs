@@ -36,6 +36,10 @@ use etched_fuzz::Rng;
 const ROUGH_STEPS: u64 = 900;
 /// Steps that a mended cluster may take until all is well.
 const CALM_STEPS: u64 = 4000;
+/// In one of so many runs, removals of voters overlap.
+const RUNS_PER_REMOVING_RUN: u64 = 4;
+/// Steps for which they overlap.
+const REMOVING_STEPS: u64 = 300;
 /// Most voters and learners.
 const MEMBERS_MAX: usize = 7;
 
@@ -50,6 +54,8 @@ pub struct Cluster {
     rough: Rough,
     /// When all members but one are lost for good.
     force_at: Option<u64>,
+    /// Until this step, clients at all members ask to remove voters.
+    removes_until: u64,
 }
 
 /// Chances of things, in 1,000 a step.
@@ -148,7 +154,16 @@ impl Cluster {
         let mut hosts: Vec<Host> = founders.iter().map(|id| Host::new(*id, &founders)).collect();
         hosts.iter_mut().for_each(|host| host.start(&mut world));
         let force_at = world.rng.chance(25).then(|| world.rng.below_u64(ROUGH_STEPS));
-        Self { hosts, world, next_id: size + 1, founders, writes: 0, rough, force_at }
+        Self {
+            hosts,
+            world,
+            next_id: size + 1,
+            founders,
+            writes: 0,
+            rough,
+            force_at,
+            removes_until: 0,
+        }
     }
 
     fn rough(&mut self) {
@@ -355,6 +370,15 @@ impl Cluster {
         }
         if self.chance(rough.member) {
             self.change_member();
+            // A learner can still propose when the voters that it knows have left.
+            let mut running = self.hosts.iter().filter_map(|host| host.up.as_ref());
+            let has_learner = running.any(|up| !up.store.conf_state.learners.is_empty());
+            if self.world.seed % RUNS_PER_REMOVING_RUN == 2 && has_learner {
+                self.removes_until = self.world.step + REMOVING_STEPS;
+            }
+        }
+        if self.world.step < self.removes_until {
+            self.remove_voter();
         }
         if self.chance(rough.transfer) {
             let (at, to) = (self.any_host(), self.any_host());
@@ -393,6 +417,25 @@ impl Cluster {
         let Some(up) = &mut host.up else { return };
         if let Some(id) = up.node.read_index() {
             up.reads.insert(id, self.world.checks.seen);
+        }
+    }
+
+    /// A member proposes to remove one of the voters that it knows. It may not know yet that the others have left.
+    fn remove_voter(&mut self) {
+        let at = self.any_host();
+        let host = &mut self.hosts[at];
+        let Some(up) = host.up.as_mut().filter(|_| host.sleeps_until <= self.world.step) else {
+            return;
+        };
+        if up.store.conf_state.voters.is_empty() {
+            return;
+        }
+        self.writes += 1;
+        let node_id = self.world.rng.pick(&up.store.conf_state.voters);
+        let (id, kind) = (self.writes, ConfChangeKind::RemoveNode);
+        let change = ConfChange { id, kind, node_id, context: bytes::Bytes::from_static(b"{}") };
+        if up.node.propose_conf_change(&change).expect("raft takes it or not") {
+            up.changes.insert(id);
         }
     }
 
