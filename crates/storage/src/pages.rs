@@ -35,10 +35,14 @@ const HEADER_BLOCKS: u64 = 1;
 const UNKNOWN: u32 = 0;
 /// If a block is written while it is read, the read may find old bytes and the new sum. Then it is repeated.
 const ATTEMPTS: usize = 2;
+/// Inside [`in_short_syncs`], a piece is so many times smaller.
+const SHORT_PARTS: usize = 8;
 
 thread_local! {
     /// Whether this thread is inside [`as_writer`].
     static WRITES: Cell<bool> = const { Cell::new(false) };
+    /// How many times smaller than usual the pieces of this thread are.
+    static PARTS: Cell<usize> = const { Cell::new(1) };
 }
 
 /// Runs a write transaction, whose writes are synced in small pieces.
@@ -46,6 +50,14 @@ pub(crate) fn as_writer<T>(write: impl FnOnce() -> T) -> T {
     WRITES.set(true);
     let written = write();
     WRITES.set(false);
+    written
+}
+
+/// Syncs the write transactions of `write` in even smaller pieces. That takes longer, but a sync of the log waits less.
+pub(crate) fn in_short_syncs<T>(write: impl FnOnce() -> T) -> T {
+    PARTS.set(SHORT_PARTS);
+    let written = write();
+    PARTS.set(1);
     written
 }
 
@@ -190,7 +202,8 @@ impl StorageBackend for CheckedPages {
         self.inner.write(offset, data)?;
         self.note(offset, data);
         let before = self.unsynced.fetch_add(data.len(), Ordering::Relaxed);
-        let due = before.saturating_add(data.len()) >= self.unsynced_max && WRITES.get();
+        let most = self.unsynced_max / PARTS.get();
+        let due = before.saturating_add(data.len()) >= most && WRITES.get();
         if due { self.sync_data() } else { Ok(()) }
     }
 
@@ -305,6 +318,15 @@ mod tests {
         assert_eq!(syncs.load(Ordering::Relaxed), 3, "what a read wrote to make room");
         as_writer(|| pages.write(0, &[1; BLOCK])).unwrap();
         assert_eq!(syncs.load(Ordering::Relaxed), 4);
+    }
+
+    #[test]
+    fn short_syncs_are_more_frequent_only_while_they_are_asked_for() {
+        let (pages, syncs) = counting(usize::MAX);
+        in_short_syncs(|| as_writer(|| write_pieces(&pages, 1))).unwrap();
+        assert_eq!(syncs.load(Ordering::Relaxed), SHORT_PARTS);
+        as_writer(|| write_pieces(&pages, 1)).unwrap();
+        assert_eq!(syncs.load(Ordering::Relaxed), SHORT_PARTS + 1);
     }
 
     #[test]

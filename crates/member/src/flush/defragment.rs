@@ -109,12 +109,14 @@ fn copy_in_steps(shared: &MemberState) -> Result<Retired, Error> {
     let live_bytes = shared.storage.sizes()?.live_bytes;
     let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
     let mut pace = Pace::new(&shared.raft_status);
-    while copy.step(STEP_BYTES)? {
+    let mut is_busy = false;
+    while if is_busy { copy.step_beside_writes(STEP_BYTES)? } else { copy.step(STEP_BYTES)? } {
         if shared.flush.is_stopping() {
             return Err(Error::Stopped);
         }
         let rest = pace.rest(&shared.raft_status);
-        if !rest.is_zero() && rested > 0 {
+        is_busy = !rest.is_zero() && rested > 0;
+        if is_busy {
             rested -= 1;
             std::thread::sleep(rest);
         }

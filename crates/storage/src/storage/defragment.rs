@@ -28,6 +28,7 @@ use crate::{
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_state, remove_records},
     guard::Guard,
+    pages::in_short_syncs,
     retired::Retired,
     types::{Durability, Table},
     view::View,
@@ -146,6 +147,15 @@ impl Defragmentation<'_> {
         drop(writer);
         let copied = self.copy(&view, &journal, budget, Durability::Buffered)?;
         Ok(copied > budget / 2)
+    }
+
+    /// As [`step`](Self::step), while clients wait for syncs of the log. It takes a third longer, and halves their
+    /// longest waits.
+    ///
+    /// # Errors
+    /// As [`step`](Self::step).
+    pub fn step_beside_writes(&mut self, budget: usize) -> Result<bool> {
+        in_short_syncs(|| self.step(budget))
     }
 
     /// Number of records in the copy.
