@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! <data-dir>/member.restore/
-//!   snapshot ──check hash──> every bucket ──> store ──> read it like a start ──> new log ─┐
+//!   snapshot ──> every bucket ──> store ──check hash──> read it like a start ──> new log ─┐
 //! <data-dir>/member <──────────────────────── one rename, after all is synced ───────────┘
 //! ```
 //! Keys, leases, users and alarms stay; members, ids and the log are those of the new cluster.
@@ -35,6 +35,7 @@ use prost::Message as _;
 use rustix::io::Errno;
 
 use crate::buckets::contents::{EtchedStoreCopy, RestoreSource};
+use crate::buckets::hashed;
 use crate::error::{RestoreError, StartError};
 use crate::import::{self, ImportError, Members};
 use crate::load::{LoadedStore, OpenStore, UNSERVED};
@@ -107,14 +108,16 @@ pub fn restore(plan: &Restore, progress: &mut dyn FnMut(u64, u64)) -> Result<(),
     if length < snapshot::HASH_BYTES as u64 {
         return Err(RestoreError::TooShort { path: plan.snapshot.clone(), length });
     }
-    if !plan.skip_hash_check {
-        snapshot::verify(&file).map_err(ImportError::from)?;
-    }
-    let contents: Box<dyn RestoreSource> = match EtchedStoreCopy::open(&plan.snapshot, &file)? {
-        Some(copy) => Box::new(copy),
-        None => Box::new(Database::open(file).map_err(ImportError::from)?),
+    let open = || -> Result<Box<dyn RestoreSource>, RestoreError> {
+        Ok(match EtchedStoreCopy::open(&plan.snapshot, &file)? {
+            Some(copy) => Box::new(copy),
+            None => Box::new(Database::open(&file).map_err(ImportError::from)?),
+        })
     };
-    restore_contents(plan, &*contents, progress)
+    if plan.skip_hash_check {
+        return restore_contents(plan, &*open()?, progress);
+    }
+    hashed::while_hashing(&file, open, |contents| restore_contents(plan, contents, progress))
 }
 
 /// Makes the data directory from these contents, and not from [`Restore::snapshot`]. `plan` comes from

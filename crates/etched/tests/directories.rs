@@ -164,6 +164,19 @@ fn a_restore_that_fails_leaves_nothing_and_the_next_one_works() {
     assert_eq!(said(&folder, "hashkv data/member/snap/db"), HASH);
 }
 
+#[test]
+fn a_changed_value_that_only_the_hash_shows_is_not_restored() {
+    let mut damaged = SNAPSHOT.to_vec();
+    let at = damaged.windows(9).position(|bytes| bytes == [b'z'; 9]).unwrap();
+    damaged[at] = b'y';
+    let (_kept, folder) = folder_with("damaged", &damaged);
+    let line = "snapshot restore damaged --data-dir data --wal-dir log";
+    assert!(refused(&folder, line).starts_with("Error: expected sha256 ["));
+    assert_eq!(std::fs::read_dir(folder.join("data")).unwrap().count(), 0);
+    assert!(!folder.join("log").exists());
+    said(&folder, &format!("{line} --skip-hash-check"));
+}
+
 /// Prints what a command shows on a terminal; needs `script`, of util-linux.
 fn on_terminal(folder: &Path, line: &str) -> Option<String> {
     let tool = env!("CARGO_BIN_EXE_etchedutl");

@@ -4,6 +4,7 @@
 //! that name the position in the log.
 
 pub mod contents;
+pub(crate) mod hashed;
 
 use std::ops::ControlFlow;
 

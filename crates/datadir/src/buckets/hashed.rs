@@ -1,0 +1,66 @@
+//! Compares the hash of a snapshot on another thread, while a restore already imports it.
+//!
+//! Invariant: the import does not end before the hash is known to be right. So a damaged snapshot never becomes a store.
+
+use std::fs::File;
+use std::sync::LazyLock;
+use std::thread::Builder;
+
+use etched_bolt::{Error, snapshot};
+
+use super::contents::RestoreSource;
+use crate::error::RestoreError;
+use crate::import::{Import, ImportError};
+
+/// Calls `restore` with the contents of `file`, which `open` returns.
+///
+/// # Errors
+/// A wrong or missing hash comes before all other errors, because it may be their cause.
+pub(crate) fn while_hashing<'f>(
+    file: &File,
+    open: impl FnOnce() -> Result<Box<dyn RestoreSource + 'f>, RestoreError>,
+    restore: impl FnOnce(&dyn RestoreSource) -> Result<(), RestoreError>,
+) -> Result<(), RestoreError> {
+    let verified = LazyLock::new(|| snapshot::verify(file));
+    let wait = || verified.as_ref().map(drop).map_err(|error| ImportError::from(copy_of(error)));
+    if !file.metadata().is_ok_and(|about| snapshot::has_hash(about.len())) {
+        wait()?;
+    }
+    std::thread::scope(|scope| {
+        // If the system cannot start a thread, `wait` computes the hash.
+        let _ = Builder::new().name("hash".to_owned()).spawn_scoped(scope, || verified.is_ok());
+        let restored = open().and_then(|contents| restore(&Hashed { contents, wait: &wait }));
+        wait()?;
+        restored
+    })
+}
+
+/// The file is hashed only once: it may have other bytes later than those that were imported.
+fn copy_of(error: &Error) -> Error {
+    match error {
+        Error::MissingHash => Error::MissingHash,
+        &Error::OtherHash { expected, found } => Error::OtherHash { expected, found },
+        other => Error::Io(std::io::Error::other(other.to_string())),
+    }
+}
+
+/// Contents whose hash is being computed.
+struct Hashed<'h> {
+    contents: Box<dyn RestoreSource + 'h>,
+    wait: &'h dyn Fn() -> Result<(), ImportError>,
+}
+
+impl RestoreSource for Hashed<'_> {
+    fn check(&self) -> Result<(), RestoreError> {
+        self.contents.check()
+    }
+
+    fn size(&self) -> u64 {
+        self.contents.size()
+    }
+
+    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
+        self.contents.import_into(filling)?;
+        (self.wait)()
+    }
+}
