@@ -35,7 +35,11 @@ const REASONS: &[(&str, &str, &str)] = &[
     ("watch-many", "server CPU", "the figure includes the Puts that cause the events"),
     ("expire", "p99 during / before", FAST_BEFORE),
     ("resume", "p99 during / before", FAST_BEFORE),
-    ("tenfold-", "p99 during / before", FAST_BEFORE),
+    (
+        "tenfold-",
+        "p99 during / before",
+        "a sync of the log waits for a sync of the store's file, which takes a few milliseconds ([what was tried](decisions/0008-copies-and-removals-in-slices.md))",
+    ),
     ("keys", "SIGTERM", READS_ALL),
     ("tenfold-keys", "SIGTERM", READS_ALL),
     ("tenfold-keys", "kill", READS_ALL),
@@ -52,12 +56,17 @@ const REASONS: &[(&str, &str, &str)] = &[
     (
         "moving",
         "restore",
-        "etched writes each record into a store of another format; etcd copies the file",
+        "etched writes each record into a store of another format ([what was tried](decisions/0047-a-new-store-is-not-read-back.md)); etcd copies the file",
     ),
     (
         "takeover",
         "",
-        "a single thread compresses the records and writes them into redb, and the start then reads them again",
+        "a single thread compresses the records and writes them into redb ([what was tried](decisions/0047-a-new-store-is-not-read-back.md))",
+    ),
+    (
+        "moving",
+        "peak memory of the restore",
+        "the restore builds the key index to check the store, and has 48 MiB of buffers",
     ),
     ("failover", "", "the time depends on the election timeout, which each member draws by lot"),
 ];
