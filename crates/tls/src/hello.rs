@@ -94,6 +94,11 @@ fn message(connection: &[u8]) -> Option<Vec<u8>> {
 fn server_name(message: &[u8]) -> Option<(usize, String)> {
     let (_suites, extensions) = suites(message)?;
     let (at, content) = extension(message, extensions, SERVER_NAME)?;
+    let later = message.get(at + SERVER_NAME.len() + 2 + content.len()..)?;
+    if extension(message, later, SERVER_NAME).is_some() {
+        // TLS forbids a second one. If the first were hidden, rustls could not refuse the message.
+        return None;
+    }
     // A list of names, each with a byte for its kind.
     let name = vector(content, 2)?.0.get(1..)?;
     Some((at, String::from_utf8_lossy(vector(name, 2)?.0).into_owned()))
