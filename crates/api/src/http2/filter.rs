@@ -284,6 +284,10 @@ fn fields(head: FrameHeader, mut payload: &[u8]) -> Option<&[u8]> {
 /// Writes the fields of the last block in a form that the library accepts, and without references to the table.
 fn rewrite(table: &mut Table, block: &[u8]) -> Vec<u8> {
     let (mut out, mut host, mut has_host) = (Vec::new(), None, false);
+    if has_misplaced_authority(table, block) {
+        // As the field `host`, it would no longer be wrong.
+        return REFUSED.to_vec();
+    }
     table.again(block, |name, value, verdict| match (name, verdict) {
         // Above this size, the library only counts the bytes.
         _ if out.len() > HEADERS_BYTES_MAX as usize => {}
@@ -304,6 +308,16 @@ fn rewrite(table: &mut Table, block: &[u8]) -> Vec<u8> {
         write(b"host", &host, &mut out);
     }
     out
+}
+
+/// Whether an authority follows another one, or a field that is no pseudo-header. etcd refuses such a request.
+fn has_misplaced_authority(table: &mut Table, block: &[u8]) -> bool {
+    let (mut is_too_late, mut is_misplaced) = (false, false);
+    table.again(block, |name, _, _| {
+        is_misplaced |= is_too_late && name == b":authority";
+        is_too_late |= name == b":authority" || !name.starts_with(b":");
+    });
+    is_misplaced
 }
 
 /// Appends a field without references to the table.

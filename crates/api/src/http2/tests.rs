@@ -156,6 +156,16 @@ fn an_odd_authority_becomes_the_host_also_where_the_table_has_it() {
 }
 
 #[test]
+fn an_odd_authority_in_a_wrong_place_is_refused_and_the_connection_goes_on() {
+    for before in [&b"\0\x01x\x011"[..], b"\x01\x03a:1"] {
+        // POST, http and the path `/`.
+        let block = [b"\x83\x86\x84", before, b"\x01\x03a,b"].concat();
+        let bytes = [frame(1, 5, 1, &block), frame(1, 5, 3, &call("a:1"))].concat();
+        assert_eq!(hosts(&pass(&bytes, usize::MAX)), ["a:1"]);
+    }
+}
+
+#[test]
 fn an_odd_authority_is_found_in_frames_of_every_form() {
     let block = call("a,b");
     for at in 0..block.len() {
