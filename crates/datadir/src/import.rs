@@ -26,8 +26,8 @@ const COMMIT_BYTES: usize = limit(2 << 20, 4 << 10);
 const SYNC_BYTES: usize = limit(16 << 20, 32 << 10);
 /// A commit has at most this many records and rows, because each needs some hundred bytes beside its own.
 const COMMIT_ROWS: usize = limit(50_000, 100);
-/// An index that is built during the import is usually dropped above this size. The sender of a snapshot decides how large it
-/// gets, and a member that still serves requests has another index in memory.
+/// An index that is built during the import is usually dropped above this size. The sender of a snapshot decides how
+/// large it gets, and a member that still serves requests has another index in memory.
 const INDEXING_BYTES_MAX: usize = limit(256 << 20, 16 << 10);
 /// The highest revision that a restore accepts: half of the highest one that a start accepts. So a member can start
 /// again after any number of writes.
