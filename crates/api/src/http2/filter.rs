@@ -284,8 +284,8 @@ fn fields(head: FrameHeader, mut payload: &[u8]) -> Option<&[u8]> {
 /// Writes the fields of the last block in a form that the library accepts, and without references to the table.
 fn rewrite(table: &mut Table, block: &[u8]) -> Vec<u8> {
     let (mut out, mut host, mut has_host) = (Vec::new(), None, false);
-    if has_misplaced_authority(table, block) {
-        // As the field `host`, it would no longer be wrong.
+    if has_misplaced_pseudo_header(table, block) {
+        // With the authority as the field `host`, the order might no longer be wrong.
         return REFUSED.to_vec();
     }
     table.again(block, |name, value, verdict| match (name, verdict) {
@@ -310,12 +310,14 @@ fn rewrite(table: &mut Table, block: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Whether an authority follows another one, or a field that is no pseudo-header. etcd refuses such a request.
-fn has_misplaced_authority(table: &mut Table, block: &[u8]) -> bool {
-    let (mut is_too_late, mut is_misplaced) = (false, false);
+/// Whether a pseudo-header follows a regular field, or an authority follows another one. etcd refuses such a request.
+fn has_misplaced_pseudo_header(table: &mut Table, block: &[u8]) -> bool {
+    let (mut has_regular, mut has_authority, mut is_misplaced) = (false, false, false);
     table.again(block, |name, _, _| {
-        is_misplaced |= is_too_late && name == b":authority";
-        is_too_late |= name == b":authority" || !name.starts_with(b":");
+        let (is_pseudo, is_authority) = (name.starts_with(b":"), name == b":authority");
+        is_misplaced |= (is_pseudo && has_regular) || (is_authority && has_authority);
+        has_regular |= !is_pseudo;
+        has_authority |= is_authority;
     });
     is_misplaced
 }

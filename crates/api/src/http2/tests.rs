@@ -156,10 +156,11 @@ fn an_odd_authority_becomes_the_host_also_where_the_table_has_it() {
 }
 
 #[test]
-fn an_odd_authority_in_a_wrong_place_is_refused_and_the_connection_goes_on() {
-    for before in [&b"\0\x01x\x011"[..], b"\x01\x03a:1"] {
-        // POST, http and the path `/`.
-        let block = [b"\x83\x86\x84", before, b"\x01\x03a,b"].concat();
+fn a_wrong_order_with_an_odd_authority_is_refused_and_the_connection_goes_on() {
+    let (odd, path, host) = (&b"\x01\x03a,b"[..], &b"\x84"[..], &b"\0\x04host\x01x"[..]);
+    for fields in [[path, host, odd], [path, b"\x01\x03a:1", odd], [odd, host, path]] {
+        // POST and http come first.
+        let block = [&b"\x83\x86"[..], &fields.concat()].concat();
         let bytes = [frame(1, 5, 1, &block), frame(1, 5, 3, &call("a:1"))].concat();
         assert_eq!(hosts(&pass(&bytes, usize::MAX)), ["a:1"]);
     }
