@@ -23,6 +23,8 @@ const RECORD: u8 = 22;
 const RECORD_BYTES_MAX: usize = 1 << 14;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: [u8; 2] = [0, 0];
+/// The kind of an entry in the list of server names.
+const HOST_NAME: u8 = 0;
 const PROTOCOLS: [u8; 2] = [0, 16];
 const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
 /// TLS 1.2, 1.1 and 1.0: what a client may offer that has no list of versions.
@@ -99,9 +101,10 @@ fn server_name(message: &[u8]) -> Option<(usize, String)> {
         // TLS forbids a second one. If the first were hidden, rustls could not refuse the message.
         return None;
     }
-    // A list of names, each with a byte for its kind.
-    let name = vector(content, 2)?.0.get(1..)?;
-    Some((at, String::from_utf8_lossy(vector(name, 2)?.0).into_owned()))
+    // Only a list of exactly one host name is hidden. rustls judges any other list.
+    let ([HOST_NAME, entry @ ..], []) = vector(content, 2)? else { return None };
+    let (name @ [_, ..], []) = vector(entry, 2)? else { return None };
+    Some((at, String::from_utf8_lossy(name).into_owned()))
 }
 
 /// The cipher suites, and all extensions.

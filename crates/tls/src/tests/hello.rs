@@ -35,3 +35,21 @@ fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
         assert!(connection.peer_certificates().is_some());
     }
 }
+
+/// The record of a ClientHello whose only extension is server_name, with this content.
+fn with_server_names(content: &[u8]) -> Vec<u8> {
+    let vector = |bytes: &[u8]| [&(bytes.len() as u16).to_be_bytes()[..], bytes].concat();
+    let extensions = vector(&[&[0, 0][..], &vector(content)].concat());
+    // The version, random bytes, no session, one suite and no compression.
+    let body = [&[3, 3][..], &[7; 32], &[0, 0, 2, 0x13, 1, 1, 0], &extensions].concat();
+    [&[22, 3, 1][..], &vector(&[&[1, 0][..], &vector(&body)].concat())].concat()
+}
+
+#[test]
+fn only_a_list_of_exactly_one_name_is_hidden() {
+    let hidden = |content| Some(Hello::read(&with_server_names(content))?.server_name().to_owned());
+    assert_eq!(hidden(b"\0\x05\0\0\x02a-").as_deref(), Some("a-"));
+    assert_eq!(hidden(b"\0\x08\0\0\x01a\0\0\x01b"), None, "two names");
+    assert_eq!(hidden(b"\0\x04\0\0\x01ab"), None, "a byte after the list");
+    assert_eq!(hidden(b"\0\x03\0\0\0"), None, "an empty name");
+}
