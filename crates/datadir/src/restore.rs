@@ -200,7 +200,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
     /// Makes the data directory from `contents`.
     ///
     /// # Errors
-    /// [`RestoreError`]. Then nothing is left behind.
+    /// [`RestoreError`]. Then no file is left behind. If a killed restore has prevented a start, it still does.
     pub fn restore(
         &self,
         plan: &Restore,
@@ -209,6 +209,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
     ) -> Result<(), RestoreError> {
         contents.check()?;
         let unfinished = plan.unfinished();
+        let was_unfinished = is_there(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
         let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, members)| {
             self.publish(plan, &unfinished, &members, || Ok(()))?;
@@ -219,6 +220,10 @@ impl<D: Disk> RestoreDisk<'_, D> {
         if made.is_err() {
             // The first error is the one to report.
             let _ = self.disk.remove_dir(&unfinished.member);
+            if was_unfinished {
+                // Without this folder, a start would make an empty cluster.
+                let _ = self.disk.create_dir(&unfinished.member);
+            }
         }
         made
     }

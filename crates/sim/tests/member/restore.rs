@@ -247,6 +247,19 @@ fn refusal_of(file: &[u8], bump: Option<u64>) -> String {
 }
 
 #[test]
+fn after_a_killed_restore_and_a_refused_one_no_empty_cluster_starts() {
+    let disk = SimDisk::new();
+    disk.create_dir(&Path::new("/data").join(Restore::UNFINISHED)).expect("a working disk");
+    let damaged = database(&[(etcd::KEY, &revision(5, 0), b"\xff")]);
+    restore_on(&disk, &plan(None), &damaged).expect_err("it is refused");
+    disk.restart(Loss::Process);
+    let error = served(&disk, None).expect_err("nothing starts");
+    assert!(error.contains("has not ended"), "{error}");
+    restore_on(&disk, &plan(None), SNAPSHOT).expect("a whole snapshot");
+    assert_eq!(served(&disk, None), Ok(HASH));
+}
+
+#[test]
 fn records_that_no_member_starts_from_are_refused() {
     let unstartable = |key: &[u8], value: &[u8], what: &str| {
         let error = refusal(&[(etcd::KEY, key, value)], None);
