@@ -124,6 +124,7 @@ impl<D: Disk> RaftThread<D> {
             return false;
         }
         let has_more = due.len() == etched_lease::CHECKPOINTS_PER_PROPOSAL;
+        // Forbidden revocations count here too: a missing checkpoint can only make a lease longer.
         let replaced = expiry::replaced(self.unapplied());
         for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
             self.shared.lessor.lock().skip_checkpoint(skipped.id, now);
