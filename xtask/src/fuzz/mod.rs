@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz [--minutes N] [TARGET]`: libFuzzer gives input to the decoders, guided by the code that it reaches.
+//! `cargo xtask fuzz [--minutes N] [TARGET...]`: libFuzzer gives input to the decoders, guided by the code it reaches.
 //!
 //! ```text
 //! cargo xtask fuzz                        each target for a minute
@@ -6,7 +6,8 @@
 //! ```
 //! A target is any test whose name begins with `fuzzed_`; `crates/fuzz` drives it. Overflows and debug assertions count as
 //! failures. A failing input is written below `target/fuzz`: correct the code, and move the input into the `corpus` of its
-//! crate. The number of inputs and the coverage of each target are added to `docs/fuzz.tsv`.
+//! crate. The number of inputs and the coverage of each target are added to `docs/fuzz.tsv`. Only the crates of the named
+//! targets are built.
 
 mod coverage;
 mod record;
@@ -35,11 +36,12 @@ struct Target {
 
 /// Runs the targets.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
-    let Plan { minutes, filter } = plan(arguments)?;
+    let Plan { minutes, filters } = plan(arguments)?;
+    let packages = packages(&files(&filters)?);
     let llvm = llvm()?;
     let mut targets = Vec::new();
-    for (program, folder) in build(&llvm)? {
-        let listed = output(Command::new(&program).args(["--list", &filter]))?;
+    for (program, folder) in build(&packages, &llvm)? {
+        let listed = output(Command::new(&program).arg("--list").args(&filters))?;
         let tests = listed.lines().filter_map(|line| line.strip_suffix(": test"));
         let target = |test: &str| Target {
             program: program.clone(),
@@ -49,7 +51,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
         targets.extend(tests.map(target));
     }
     if targets.is_empty() {
-        return Err(format!("no target has {filter} in its name"));
+        return Err("the programs that were built have none of these targets".to_owned());
     }
     let (waiting, failures) = (Mutex::new(targets), Mutex::new(Vec::new()));
     let next = || waiting.lock().expect("no panic").pop();
@@ -85,17 +87,32 @@ fn llvm() -> Result<PathBuf, String> {
     }
 }
 
-/// Builds the tests of the crates that have targets. Returns each program, and the folder of its crate.
-fn build(llvm: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
-    let search = ["grep", "--untracked", "-l", &format!("fn {PREFIX}"), "crates"];
-    let files = output(&mut tools::command(".", "git", &search))?;
-    let crates: BTreeSet<&str> = files.lines().filter_map(|file| file.split('/').nth(1)).collect();
-    let mut cargo = tools::cargo(&["test", "--profile", "sim", "--no-run"]);
-    cargo.args(["--lib", "--test", "fuzz"]);
-    for name in crates {
-        cargo.args(["--package", &format!("etched-{name}").replace("etched-etched", "etched")]);
+/// The files that have the targets, one in each line.
+fn files(filters: &[String]) -> Result<String, String> {
+    let search = |filter: &String| {
+        let words = ["grep", "--untracked", "-lF", &format!("fn {filter}"), "crates"];
+        let found = output(&mut tools::command(".", "git", &words));
+        found.map_err(|error| format!("no target was found that begins with {filter} ({error})"))
+    };
+    filters.iter().map(search).collect()
+}
+
+/// The arguments with which cargo builds the tests in these files.
+fn packages(files: &str) -> BTreeSet<String> {
+    let mut arguments = BTreeSet::new();
+    for file in files.lines() {
+        let name = file.split('/').nth(1).unwrap_or_default();
+        arguments.insert(format!("--package=etched-{name}").replace("etched-etched", "etched"));
+        let tests = if file.ends_with("/tests/fuzz.rs") { "--test=fuzz" } else { "--lib" };
+        arguments.insert(tests.to_owned());
     }
-    cargo.arg("--message-format=json-render-diagnostics");
+    arguments
+}
+
+/// Builds the tests. Returns each program, and the folder of its crate.
+fn build(packages: &BTreeSet<String>, llvm: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    let mut cargo = tools::cargo(&["test", "--profile", "sim", "--no-run"]);
+    cargo.args(packages).arg("--message-format=json-render-diagnostics");
     cargo.env("RUSTC_WORKSPACE_WRAPPER", crate::root().join("xtask/src/fuzz/rustc.sh"));
     cargo.env("LLVM", llvm).env("CARGO_INCREMENTAL", "0");
     let program = |line: &str| {
@@ -145,22 +162,25 @@ fn output(command: &mut Command) -> Result<String, String> {
 struct Plan {
     minutes: u64,
     /// What the test harness is to look for.
-    filter: String,
+    filters: Vec<String>,
 }
 
 fn plan(arguments: &[String]) -> Result<Plan, String> {
-    let mut plan = Plan { minutes: 1, filter: PREFIX.to_owned() };
+    let mut plan = Plan { minutes: 1, filters: Vec::new() };
     let mut words = arguments.iter();
     while let Some(word) = words.next() {
         if word == "--minutes" {
             let number =
                 words.next().and_then(|text| text.parse().ok()).filter(|number| *number > 0);
             plan.minutes = number.ok_or("--minutes takes a number from 1 on")?;
-        } else if word.starts_with('-') || plan.filter != PREFIX {
-            return Err("usage: cargo xtask fuzz [--minutes N] [TARGET]".to_owned());
+        } else if word.starts_with('-') {
+            return Err("usage: cargo xtask fuzz [--minutes N] [TARGET...]".to_owned());
         } else {
-            plan.filter = format!("{PREFIX}{}", word.trim_start_matches(PREFIX));
+            plan.filters.push(format!("{PREFIX}{}", word.trim_start_matches(PREFIX)));
         }
+    }
+    if plan.filters.is_empty() {
+        plan.filters.push(PREFIX.to_owned());
     }
     Ok(plan)
 }
@@ -171,17 +191,28 @@ mod tests {
 
     fn planned(words: &[&str]) -> Result<(u64, String), String> {
         let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        plan(&words).map(|plan| (plan.minutes, plan.filter))
+        plan(&words).map(|plan| (plan.minutes, plan.filters.join(" ")))
     }
 
     #[test]
-    fn minutes_and_a_target_may_be_said_and_nothing_else() {
+    fn minutes_and_targets_may_be_said_and_nothing_else() {
         assert_eq!(planned(&[]), Ok((1, "fuzzed_".to_owned())));
         assert_eq!(planned(&["json", "--minutes", "5"]), Ok((5, "fuzzed_json".to_owned())));
         assert_eq!(planned(&["fuzzed_json"]), Ok((1, "fuzzed_json".to_owned())));
-        for bad in [&["--minutes"][..], &["--minutes", "0"], &["a", "b"], &["--hours", "1"]] {
+        assert_eq!(planned(&["json", "heads"]), Ok((1, "fuzzed_json fuzzed_heads".to_owned())));
+        for bad in [&["--minutes"][..], &["--minutes", "0"], &["--hours", "1"]] {
             assert!(planned(bad).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn only_the_tests_that_have_the_targets_are_built() {
+        let built = |files| Vec::from_iter(packages(files)).join(" ");
+        assert_eq!(
+            built("crates/etched/src/a.rs\ncrates/etched/src/b.rs\n"),
+            "--lib --package=etched"
+        );
+        assert_eq!(built("crates/bolt/tests/fuzz.rs\n"), "--package=etched-bolt --test=fuzz");
     }
 
     #[test]
