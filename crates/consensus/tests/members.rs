@@ -5,8 +5,8 @@
 mod support;
 
 use bytes::Bytes;
-use etched_consensus::{ConfChange, ConfChangeKind, EntryKind};
-use etched_proto::raftpb::{EntryType, MessageType};
+use etched_consensus::{ConfChange, ConfChangeKind, Config, EntryKind};
+use etched_proto::raftpb::{EntryType, Message, MessageType};
 use support::{ELECTION_TICKS, Group, Member, of_type};
 
 fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
@@ -187,4 +187,40 @@ fn only_the_sole_voter_without_learners_writes_its_log_itself() {
     };
     assert!(inline(1, &[1], &[]));
     assert!(!inline(1, &[1], &[2]) && !inline(1, &[1, 2], &[]) && !inline(2, &[1], &[]));
+}
+
+/// Member 3 has missed that 4 was added, and that 1 and 2 were removed. It does not use pre-vote.
+fn with_an_unknown_voter() -> Group {
+    let mut group = Group::default();
+    for (id, voters) in [(3, &[1, 2, 3][..]), (4, &[3, 4])] {
+        let config = Config { pre_vote: false, ..support::config(id) };
+        group.members.insert(id, Member::of(&config, voters, &[]));
+    }
+    while group.at(3).node.term() < 100 {
+        group.tick(3);
+        group.run();
+    }
+    group
+}
+
+#[test]
+fn a_member_with_a_high_term_elects_a_voter_that_it_does_not_know() {
+    assert_eq!(with_an_unknown_voter().elect(&[3, 4]), 4);
+}
+
+#[test]
+fn an_old_vote_request_is_answered_only_without_a_leader_and_to_an_unknown_member() {
+    let answers = |member: &mut Member, from, to| {
+        let (kind, term) = (MessageType::MsgVote.into(), member.node.term() - 1);
+        let (from, to, term) = (Some(from), Some(to), Some(term));
+        let request = Message { r#type: Some(kind), from, to, term, ..Message::default() };
+        member.node.step(request).unwrap();
+        let answers = of_type(&member.drain(), MessageType::MsgVoteResp);
+        answers.iter().map(|answer| (answer.term(), answer.reject())).collect::<Vec<_>>()
+    };
+    let mut group = with_an_unknown_voter();
+    assert_eq!(answers(group.at(3), 4, 3), [(100, true)]);
+    assert_eq!(answers(group.at(3), 2, 3), []);
+    group.elect(&[3, 4]);
+    assert_eq!(answers(group.at(4), 5, 4), []);
 }

@@ -119,12 +119,14 @@ fn check_enough_happens(all: &Outcome) {
     }
 }
 
-/// In these runs, a leader once revoked a new lease that had the id of an expired one.
 #[test]
 fn seeds_that_have_failed_pass() {
+    // A leader revoked a new lease that had the id of an expired one.
     for seed in [1_798_251_391_690_903_123, 1_798_251_451_814_371_639, 1_798_255_841_794_133_833] {
         run(seed);
     }
+    // Without pre-vote, a candidate did not learn the higher term of a member that did not know it.
+    run(1_798_281_548_278_486_080);
 }
 
 #[test]
