@@ -6,7 +6,7 @@ const REASONS: &[(&str, &str, &str)] = &[
     (
         "put-",
         "server CPU per op / echo",
-        "the echo has no HTTP/2 and no log. The bare gRPC service alone needs more than twice the echo's time ([decision 0060](decisions/0060-http2-without-hyper.md))",
+        "the echo has no HTTP/2 and no log. The bare gRPC service alone needs about twice the echo's time ([decision 0060](decisions/0060-http2-without-hyper.md))",
     ),
     (
         "get",
@@ -32,9 +32,24 @@ const REASONS: &[(&str, &str, &str)] = &[
     ),
     ("txn", "server CPU per op at 70 %", "the same as for Puts"),
     ("put-", "p99", "one slow sync can determine this figure, so it differs from run to run"),
+    (
+        "watch-one",
+        "p99",
+        "the load has 20 Puts a second, so a single slow Put can determine this figure",
+    ),
     ("watch-many", "server CPU", "the figure includes the Puts that cause the events"),
     ("expire", "p99 during / before", FAST_BEFORE),
     ("resume", "p99 during / before", FAST_BEFORE),
+    (
+        "resume",
+        "until done",
+        "while clients write, etched pauses after each part of the old events, so that the writes stay fast",
+    ),
+    (
+        "start",
+        "resident memory",
+        "about 10 MiB of it are pages of the program and of its libraries",
+    ),
     (
         "tenfold-",
         "p99 during / before",
