@@ -2,8 +2,8 @@
 
 mod flow;
 mod removed_leader;
+mod stale_candidate;
 mod stall;
-mod unknown_candidate;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -319,7 +319,7 @@ impl Node {
             Type::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
             // The last vote would make this member the leader at once.
             Type::MsgVoteResp | Type::MsgPreVoteResp if !self.may_campaign() => return Ok(()),
-            Type::MsgVote => self.tell_term_to_unknown_candidate(&message),
+            Type::MsgVote => self.tell_term_to_stale_candidate(&message),
             Type::MsgReadIndex => {
                 message = self.reads.request_for_peer(message).ok_or(InvalidMessage::Dropped)?;
                 if !self.committed_in_term() {

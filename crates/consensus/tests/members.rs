@@ -189,38 +189,41 @@ fn only_the_sole_voter_without_learners_writes_its_log_itself() {
     assert!(!inline(1, &[1], &[2]) && !inline(1, &[1, 2], &[]) && !inline(2, &[1], &[]));
 }
 
-/// Member 3 has missed that 4 was added, and that 1 and 2 were removed. It does not use pre-vote.
-fn with_an_unknown_voter() -> Group {
+/// The voters are 3 and 4, without pre-vote. But 3 has missed changes of members, and knows only these.
+fn with_a_member_behind(voters: &[u64], learners: &[u64]) -> Group {
+    let config = |id| Config { pre_vote: false, ..support::config(id) };
     let mut group = Group::default();
-    for (id, voters) in [(3, &[1, 2, 3][..]), (4, &[3, 4])] {
-        let config = Config { pre_vote: false, ..support::config(id) };
-        group.members.insert(id, Member::of(&config, voters, &[]));
-    }
-    while group.at(3).node.term() < 100 {
-        group.tick(3);
-        group.run();
-    }
+    group.members.insert(3, Member::of(&config(3), voters, learners));
+    group.members.insert(4, Member::of(&config(4), &[3, 4], &[]));
     group
 }
 
-#[test]
-fn a_member_with_a_high_term_elects_a_voter_that_it_does_not_know() {
-    assert_eq!(with_an_unknown_voter().elect(&[3, 4]), 4);
+/// Gives member 3 a message, and returns the term of each vote that it refuses then.
+fn refusals(group: &mut Group, kind: MessageType, from: u64, term: u64) -> Vec<u64> {
+    let (kind, from, term) = (Some(kind.into()), Some(from), Some(term));
+    let message = Message { r#type: kind, from, to: Some(3), term, ..Message::default() };
+    group.at(3).node.step(message).unwrap();
+    let answers = of_type(&group.at(3).drain(), MessageType::MsgVoteResp);
+    answers.iter().filter(|answer| answer.reject()).map(Message::term).collect()
 }
 
 #[test]
-fn an_old_vote_request_is_answered_only_without_a_leader_and_to_an_unknown_member() {
-    let answers = |member: &mut Member, from, to| {
-        let (kind, term) = (MessageType::MsgVote.into(), member.node.term() - 1);
-        let (from, to, term) = (Some(from), Some(to), Some(term));
-        let request = Message { r#type: Some(kind), from, to, term, ..Message::default() };
-        member.node.step(request).unwrap();
-        let answers = of_type(&member.drain(), MessageType::MsgVoteResp);
-        answers.iter().map(|answer| (answer.term(), answer.reject())).collect::<Vec<_>>()
-    };
-    let mut group = with_an_unknown_voter();
-    assert_eq!(answers(group.at(3), 4, 3), [(100, true)]);
-    assert_eq!(answers(group.at(3), 2, 3), []);
-    group.elect(&[3, 4]);
-    assert_eq!(answers(group.at(4), 5, 4), []);
+fn a_member_with_a_high_term_elects_a_voter_although_it_has_missed_changes_of_members() {
+    for (voters, learners) in [(&[1, 2, 3][..], &[][..]), (&[1, 2, 3], &[4]), (&[1, 4], &[3])] {
+        let mut group = with_a_member_behind(voters, learners);
+        refusals(&mut group, MessageType::MsgHeartbeat, 1, 100);
+        assert_eq!(group.elect(&[3, 4]), 4, "voters {voters:?}, learners {learners:?}");
+    }
+}
+
+#[test]
+fn an_old_vote_request_is_answered_only_if_nobody_else_tells_the_term() {
+    let mut group = with_a_member_behind(&[1, 2, 3], &[]);
+    refusals(&mut group, MessageType::MsgHeartbeat, 1, 100);
+    assert_eq!(refusals(&mut group, MessageType::MsgVote, 4, 5), [], "there is a leader");
+    while group.at(3).node.term() == 100 {
+        group.tick(3);
+    }
+    assert_eq!(refusals(&mut group, MessageType::MsgVote, 4, 5), [101]);
+    assert_eq!(refusals(&mut group, MessageType::MsgVote, 2, 5), [], "2 gets a request");
 }

@@ -1,0 +1,29 @@
+//! Tells a candidate of an older term the current one, if it would not learn it otherwise.
+//!
+//! raft-rs, like etcd's raft, ignores a vote request of an older term. Usually the candidate soon learns the term from
+//! a leader or from another candidate. But a member that has missed changes of members may not know that the candidate
+//! is a voter. Without pre-vote, this member raises its term with each campaign, and never sends the candidate a
+//! request. A member that has missed its own promotion sends no requests at all. A candidate that needs the vote of
+//! such a member could campaign in vain for hours.
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::Node;
+
+impl Node {
+    /// Refuses a vote request of an older term, unless a leader or this member's own requests will tell the term.
+    pub(crate) fn tell_term_to_stale_candidate(&mut self, request: &Message) {
+        let raft = &mut self.raw.raft;
+        // A learner does not forget its leader.
+        let has_leader =
+            raft.leader_id != raft::INVALID_ID && raft.election_elapsed < raft.election_timeout();
+        let will_ask = raft.promotable() && raft.prs().conf().voters().contains(request.from);
+        if request.term >= raft.term || has_leader || will_ask {
+            return;
+        }
+        let mut refusal = Message { reject: true, ..Message::default() };
+        refusal.set_msg_type(MessageType::MsgRequestVoteResponse);
+        (refusal.from, refusal.to, refusal.term) = (raft.id, request.from, raft.term);
+        raft.msgs.push(refusal);
+    }
+}
