@@ -319,6 +319,7 @@ impl Node {
             Type::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
             // The last vote would make this member the leader at once.
             Type::MsgVoteResp | Type::MsgPreVoteResp if !self.may_campaign() => return Ok(()),
+            Type::MsgPreVoteResp => self.accept_old_refusal(&mut message),
             Type::MsgVote => self.tell_term_to_stale_candidate(&message),
             Type::MsgReadIndex => {
                 message = self.reads.request_for_peer(message).ok_or(InvalidMessage::Dropped)?;

@@ -12,7 +12,7 @@
 //!
 //! A removed leader that restarts before its store has the removal no longer knows the term that it led, so it cannot
 //! send these messages. It still answers vote requests, and its refusals carry the commit index as well, see
-//! [`crate::message`].
+//! [`crate::message`]. A refused pre-vote counts even if the removed member has an older term.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -43,6 +43,18 @@ impl Node {
     pub(crate) fn forget_removed_leader(&mut self) {
         if self.removed_leader == Some((self.leader(), self.term())) {
             self.raw.raft.leader_id = raft::INVALID_ID;
+        }
+    }
+
+    /// Gives a refused pre-vote of an older term the current term, if it shows that more of this log is committed.
+    /// Otherwise raft-rs would ignore it. A pre-vote does not raise the term of its receiver, so each further refusal would
+    /// be as old.
+    pub(crate) fn accept_old_refusal(&self, answer: &mut Message) {
+        let log = &self.raw.raft.raft_log;
+        let commits_more = answer.commit > log.committed
+            && self.term_of(answer.commit) == Some(answer.commit_term);
+        if answer.reject && commits_more {
+            answer.term = answer.term.max(self.term());
         }
     }
 

@@ -127,6 +127,8 @@ fn seeds_that_have_failed_pass() {
     }
     // Without pre-vote, a candidate did not learn the higher term of a member that did not know it.
     run(1_798_281_548_278_486_080);
+    // The last voter ignored a removed member of an older term, and never learned of the removal.
+    run(1_798_282_881_360_154_774);
 }
 
 #[test]
