@@ -194,8 +194,23 @@ impl Filter {
             PING if self.bdp_ping.keeps(bytes) => Next::Skip(HEAD + head.length),
             DATA if head.length == 0 && !head.has(END_STREAM | PADDED) => Next::Skip(HEAD),
             // A client must not send these frames here.
-            CONTINUATION | PUSH_PROMISE => self.open(head, out),
+            CONTINUATION | PUSH_PROMISE => self.open_after(head, bytes, 0, out),
             _ => Next::Pass(HEAD + head.length),
+        }
+    }
+
+    /// As [`Self::open`], for the wrong frame that begins at `at`. The library would go on until that frame is complete.
+    fn open_after(
+        &mut self,
+        head: FrameHeader,
+        bytes: &[u8],
+        at: usize,
+        out: &mut Vec<u8>,
+    ) -> Next {
+        let wrong = FrameHeader::of(&bytes[at..]).filter(|wrong| wrong.length <= FRAME_BYTES_MAX);
+        match wrong.map(|wrong| at + HEAD + wrong.length) {
+            Some(end) if self.rewrites && bytes.len() < end => Next::Wait(end),
+            _ => self.open(head, out),
         }
     }
 
@@ -218,7 +233,7 @@ impl Filter {
         let (mut payload_of_first, mut further) = (0..0, Vec::new());
         loop {
             if last.length > FRAME_BYTES_MAX || continuations > CONTINUATIONS_MAX {
-                return self.open(first, out);
+                return self.open_after(first, bytes, end, out);
             }
             let payload = end + HEAD;
             end = payload + last.length;
@@ -236,7 +251,7 @@ impl Filter {
             last = match FrameHeader::of(&bytes[end..]) {
                 None => return Next::Wait(end + HEAD),
                 Some(next) if next.kind == CONTINUATION && next.stream == first.stream => next,
-                Some(_) => return self.open(first, out),
+                Some(_) => return self.open_after(first, bytes, end, out),
             };
             continuations += 1;
         }
