@@ -313,7 +313,9 @@ mod tests {
     /// of the signature is tested too.
     #[test]
     fn fuzzed_tokens_are_nobodys_unless_signed() {
-        let jwt = jwt("HS256", Some("ec.pem"), None);
+        // The good token must not expire during a long run.
+        let ttl = Duration::from_hours(24 * 365);
+        let jwt = Jwt::new(JwtOptions { ttl, ..options("HS256", Some("ec.pem"), None) }).unwrap();
         let good = jwt.sign("alice", 7).unwrap();
         let claims = good.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
         let seeds = [good.clone().into_bytes(), claims.unwrap()];
