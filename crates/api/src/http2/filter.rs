@@ -30,7 +30,7 @@ pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(super) const HEAD: usize = 9;
 /// Bytes of the largest frame that a client may send.
 const FRAME_BYTES_MAX: usize = 16 << 10;
-/// Frames that may continue a request's headers; the library ends the connection for one more.
+/// Frames that may continue a request's headers before the last one; the library ends the connection for one more.
 const CONTINUATIONS_MAX: usize = HEADERS_BYTES_MAX as usize / FRAME_BYTES_MAX * 5 / 4;
 
 /// Most bytes of a frame's beginning that may be read more than once.
@@ -232,7 +232,8 @@ impl Filter {
         let (mut last, mut end, mut continuations) = (first, 0, 0);
         let (mut payload_of_first, mut further) = (0..0, Vec::new());
         loop {
-            if last.length > FRAME_BYTES_MAX || continuations > CONTINUATIONS_MAX {
+            let is_flood = continuations > CONTINUATIONS_MAX && !last.has(END_HEADERS);
+            if last.length > FRAME_BYTES_MAX || is_flood {
                 return self.open_after(first, bytes, end, out);
             }
             let payload = end + HEAD;

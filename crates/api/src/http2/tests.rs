@@ -167,6 +167,15 @@ fn a_wrong_order_with_an_odd_authority_is_refused_and_the_connection_goes_on() {
 }
 
 #[test]
+fn headers_may_have_as_many_frames_as_the_library_takes() {
+    for (empty, expected) in [(80, &["a,b"][..]), (81, &[])] {
+        let frames = [frame(1, 1, 1, &call("a,b")), frame(9, 0, 1, b"").repeat(empty)];
+        let bytes = [frames.concat(), frame(9, 4, 1, b"")].concat();
+        assert_eq!(hosts(&pass(&bytes, usize::MAX)), expected);
+    }
+}
+
+#[test]
 fn an_odd_authority_is_found_in_frames_of_every_form() {
     let block = call("a,b");
     for at in 0..block.len() {
