@@ -50,7 +50,7 @@ pub async fn add(
     Ok((member, members))
 }
 
-/// Removes a member. Returns all members after the change.
+/// Removes a member. Returns the other members. If this member is removed, it may have missed earlier changes of them.
 ///
 /// # Errors
 /// Why the change was not made.

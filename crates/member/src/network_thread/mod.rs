@@ -49,7 +49,7 @@ impl<T> ReplyQueue<T> {
     }
 
     /// Completes the requests of this thread, and never returns.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut batch = Vec::new();
         loop {
             self.wake.notified().await;

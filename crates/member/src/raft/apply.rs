@@ -12,7 +12,7 @@ use etched_apply::fatal::Fatal;
 use etched_apply::quota;
 use etched_apply::raft_request::{Decoded, Request};
 use etched_cluster::conf_change::{self, ConfChangeError};
-use etched_consensus::{ConfChangeKind, Entry, EntryKind};
+use etched_consensus::{Entry, EntryKind};
 use etched_failpoints::{Failpoint, hit};
 use etched_metrics::Operation;
 use etched_proto::etcdserverpb::AlarmType;
@@ -20,7 +20,6 @@ use etched_storage::Applied;
 use etched_wal::disk::Disk;
 
 use super::RaftThread;
-use super::own_removal::OwnRemoval;
 use crate::raft::event::{Event, Waiter};
 use crate::{report, slow_apply};
 
@@ -244,16 +243,11 @@ impl<D: Disk> RaftThread<D> {
                 return Err(conf_change::bad(entry, reason).into());
             }
         };
-        let removes_own = change.kind == ConfChangeKind::RemoveNode
-            && change.node_id == self.shared.member_id
-            && result.is_ok();
-        let revision = self.applier.revision();
-        let waiter = self.waiters.remove(&change.id);
-        let answer = waiter.map(|waiter| (waiter, Outcome { result, revision }));
-        if removes_own {
-            self.own_removal = Some(OwnRemoval::new(answer));
-        } else if let Some((waiter, outcome)) = answer {
-            self.answer(waiter, outcome);
+        if self.is_own_removal(&change) && result.is_ok() {
+            // The client gets its answer in `finish_own_removal`.
+            self.own_removal.applied = Some(Instant::now());
+        } else if let Some(waiter) = self.waiters.remove(&change.id) {
+            self.answer(waiter, Outcome { result, revision: self.applier.revision() });
         }
         Ok(())
     }

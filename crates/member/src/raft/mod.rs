@@ -99,8 +99,7 @@ pub struct RaftThread<D: Disk> {
     /// Set while a leader that was paused does not know whether it still leads.
     leadership_check: Option<LeadershipCheck>,
     snapshots: SnapshotSender,
-    /// Set when this member was removed, until another member knows that.
-    own_removal: Option<OwnRemoval>,
+    own_removal: OwnRemoval,
     /// Whether the first election timeout may still be shortened.
     shortens_election: bool,
     stopping: bool,
@@ -142,7 +141,7 @@ impl<D: Disk> RaftThread<D> {
             forwarded_changes: HeldProposals::default(),
             leadership_check: None,
             snapshots: SnapshotSender::default(),
-            own_removal: None,
+            own_removal: OwnRemoval::default(),
             shortens_election,
             stopping: false,
         }
@@ -240,6 +239,9 @@ impl<D: Disk> RaftThread<D> {
                 }
             }
             Event::Reconfigure { change, waiter } => {
+                if self.is_own_removal(&change) {
+                    self.own_removal.calls.push(change.id);
+                }
                 self.waiters.insert(change.id, waiter);
                 self.changes.push(change);
             }

@@ -1,50 +1,62 @@
-//! The behaviour of a member that applies its own removal.
+//! The behaviour of a member that is removed.
 //!
-//! It goes on for a while. The others may not know yet that the removal is committed, and without this member's vote
-//! they could not find out: its node tells them (`etched_consensus`). When a voter refuses this member as removed, that
-//! voter has the removal on disk. Then this member answers the call for its removal, if it was the one that was asked,
-//! and ends ([`MemberState::leave`](crate::member_state::MemberState::leave)). After [`UNHEARD_MAX`] it ends in any case.
+//! A member that applies its own removal goes on for a while. The others may not know yet that the removal is
+//! committed, and without this member's vote they could not find out: its node tells them (`etched_consensus`). When a
+//! voter refuses this member as removed, that voter has the removal on disk. Then this member answers the calls for its
+//! removal, and ends ([`MemberState::leave`](crate::member_state::MemberState::leave)). After [`UNHEARD_MAX`] it ends in
+//! any case.
+//!
+//! A member can also miss its removal: the leader closes its streams to a removed member, so the message with the
+//! commit index can be lost. The refusal shows that the removal is committed, so the calls are answered in this case
+//! too. The answer has the other members as this member last knew them.
 
 use std::time::{Duration, Instant};
 
-use etched_apply::answer::Outcome;
+use etched_apply::answer::{Answer, Outcome};
+use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_wal::disk::Disk;
 
 use super::RaftThread;
-use crate::raft::event::Waiter;
 
 /// The longest time for which a removed member waits until another one knows of the removal.
 const UNHEARD_MAX: Duration = Duration::from_secs(30);
 
-/// A removal that this member has applied and that no other member is known to have applied.
-#[derive(Debug)]
+/// What this member knows of its own removal.
+#[derive(Debug, Default)]
 pub(super) struct OwnRemoval {
-    since: Instant,
-    /// The client that asked this member for the removal, with its answer.
-    answer: Option<(Waiter, Outcome)>,
-}
-
-impl OwnRemoval {
-    pub(super) fn new(answer: Option<(Waiter, Outcome)>) -> Self {
-        Self { since: Instant::now(), answer }
-    }
+    /// When this member applied its removal, if it has.
+    pub(super) applied: Option<Instant>,
+    /// The ids of the waiting requests to remove this member.
+    pub(super) calls: Vec<u64>,
 }
 
 impl<D: Disk> RaftThread<D> {
+    /// Whether `change` removes this member.
+    pub(super) fn is_own_removal(&self, change: &ConfChange) -> bool {
+        change.kind == ConfChangeKind::RemoveNode && change.node_id == self.shared.member_id
+    }
+
     /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
     pub(super) fn finish_own_removal(&mut self) {
         let is_known = *self.shared.removed.borrow();
-        let is_over = |removal: &mut OwnRemoval| is_known || removal.since.elapsed() >= UNHEARD_MAX;
-        let Some(removal) = self.own_removal.take_if(is_over) else { return };
+        let is_overdue = self.own_removal.applied.is_some_and(|at| at.elapsed() >= UNHEARD_MAX);
+        if !is_known && !is_overdue {
+            self.own_removal.calls.retain(|id| self.waiters.contains_key(id));
+            return;
+        }
         if !is_known {
             tracing::warn!(
                 "this member was removed, but no other member has confirmed it: ending all the same"
             );
         }
-        if let Some((waiter, outcome)) = removal.answer {
-            self.answer(waiter, outcome);
-            self.deliver();
+        for id in std::mem::take(&mut self.own_removal).calls {
+            let Some(waiter) = self.waiters.remove(&id) else { continue };
+            let mut members = self.shared.cluster.read().members.clone();
+            members.remove(&self.shared.member_id);
+            let result = Ok(Answer::Members(members.into_values().collect()));
+            self.answer(waiter, Outcome { result, revision: self.applier.revision() });
         }
+        self.deliver();
         self.shared.leave();
     }
 }

@@ -33,14 +33,23 @@ fn put(raft_thread: &mut RaftThread<SimDisk>) {
 }
 
 fn change(raft_thread: &mut RaftThread<SimDisk>, kind: ConfChangeKind, node_id: u64) {
+    // A change without a waiting client is not proposed.
+    std::mem::forget(call(raft_thread, kind, node_id));
+}
+
+/// A client asks for a change of the members.
+fn call(
+    raft_thread: &mut RaftThread<SimDisk>,
+    kind: ConfChangeKind,
+    node_id: u64,
+) -> oneshot::Receiver<Outcome> {
     let is_learner = kind == ConfChangeKind::AddLearnerNode;
     let context = Member { id: node_id, is_learner, ..Member::default() }.json();
     let change = ConfChange { id: raft_thread.shared.ids.next(), kind, node_id, context };
     let (sender, answer) = oneshot::channel();
     let waiter = Waiter { thread: 0, sender };
     raft_thread.on_event(Event::Reconfigure { change, waiter }).expect("a working disk");
-    // A change without a waiting client is not proposed.
-    std::mem::forget(answer);
+    answer
 }
 
 /// The next event of the log thread. The raft thread does not have it yet.
@@ -289,6 +298,27 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
     write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied.index >= end);
     let members = raft_thread.shared.cluster.read().members.keys().copied().collect::<Vec<_>>();
     assert!([9, 10, 11].iter().all(|id| members.contains(id)), "{members:?}");
+}
+
+/// A leader closes its streams to a removed member, so the message with the commit index can be lost.
+#[tokio::test]
+async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_removed() {
+    let (mut raft_thread, now) = (member(), Instant::now());
+    let shared = Arc::clone(&raft_thread.shared);
+    tokio::spawn(Arc::clone(&shared.reply_queues[0]).run());
+    change(&mut raft_thread, ConfChangeKind::AddNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    let _other = call(&mut raft_thread, ConfChangeKind::AddNode, 10);
+    let answer = call(&mut raft_thread, ConfChangeKind::RemoveNode, shared.member_id);
+    raft_thread.advance(raft_thread.next_tick).expect("a working disk");
+    assert_eq!(raft_thread.waiters.len(), 2, "nothing is committed without member 9");
+    shared.leave();
+    raft_thread.advance(raft_thread.next_tick).expect("a working disk");
+    assert_eq!(raft_thread.waiters.len(), 1, "the result of the other change is not known");
+    let Ok(Answer::Members(members)) = answer.await.expect("an answer").result else {
+        panic!("the removal has succeeded");
+    };
+    assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [9]);
 }
 
 /// What member `from` sends to the leader when one of its clients adds a learner.
