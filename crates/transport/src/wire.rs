@@ -146,8 +146,10 @@ fn request(
 /// The error for a peer's answer that is no success.
 pub(crate) async fn refusal(local: &LocalMember, peer: u64, response: Response<Incoming>) -> Error {
     let status = response.status();
+    // A proxy between the members can answer with these codes too, but it does not name the cluster.
+    let is_of_member = response.headers().get(CLUSTER_ID) == Some(&local.headers.cluster_id);
     match status {
-        StatusCode::GONE | StatusCode::FORBIDDEN => Error::Removed,
+        StatusCode::GONE | StatusCode::FORBIDDEN if is_of_member => Error::Removed,
         StatusCode::NOT_FOUND => Error::Unknown { peer, local: local.config.id },
         StatusCode::PRECONDITION_FAILED => {
             let theirs = text(response.headers(), &CLUSTER_ID).to_owned();

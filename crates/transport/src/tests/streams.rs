@@ -297,8 +297,8 @@ async fn what_clients_of_a_follower_write_in_a_burst_is_not_lost() {
     assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_forbids_messages_knows_this_member_as_removed() {
+/// What a member's raft is told first when a message gets this answer. `head` is the status and the headers.
+async fn result_of_answer(head: &str) -> Event {
     let mut one = Member::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -306,12 +306,24 @@ async fn a_peer_that_forbids_messages_knows_this_member_as_removed() {
     one.transport.send([message(MessageType::MsgVote, 1, 2)]);
     loop {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let mut head = [0; 4];
-        if stream.read_exact(&mut head).await.is_ok() && &head == b"POST" {
-            let answer = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n";
-            stream.write_all(answer).await.unwrap();
-            one.wait_for(&Event::Removed).await;
-            return;
+        let mut method = [0; 4];
+        if stream.read_exact(&mut method).await.is_ok() && &method == b"POST" {
+            let answer = format!("HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n");
+            stream.write_all(answer.as_bytes()).await.unwrap();
+            return one.wait(Some).await;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_forbids_messages_knows_this_member_as_removed() {
+    let head = format!("403 Forbidden\r\nX-Etcd-Cluster-ID: {CLUSTER:x}");
+    assert_eq!(result_of_answer(&head).await, Event::Removed);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_by_a_proxy_is_no_removal() {
+    for head in ["403 Forbidden", "410 Gone", "403 Forbidden\r\nX-Etcd-Cluster-ID: 1"] {
+        assert_eq!(result_of_answer(head).await, Event::Unreachable(2), "{head}");
     }
 }
