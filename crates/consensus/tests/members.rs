@@ -227,3 +227,14 @@ fn an_old_vote_request_is_answered_only_if_nobody_else_tells_the_term() {
     assert_eq!(refusals(&mut group, MessageType::MsgVote, 4, 5), [101]);
     assert_eq!(refusals(&mut group, MessageType::MsgVote, 2, 5), [], "2 gets a request");
 }
+
+#[test]
+fn a_learner_answers_an_old_vote_request_when_its_leader_is_silent_for_an_election_timeout() {
+    let mut group = with_a_member_behind(&[1, 4], &[3]);
+    refusals(&mut group, MessageType::MsgHeartbeat, 1, 100);
+    for _ in 0..ELECTION_TICKS {
+        assert_eq!(refusals(&mut group, MessageType::MsgVote, 4, 5), []);
+        group.tick(3);
+    }
+    assert_eq!(refusals(&mut group, MessageType::MsgVote, 4, 5), [100]);
+}
