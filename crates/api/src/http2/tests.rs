@@ -8,10 +8,10 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use etched_fuzz::{Target, shape};
 use http::Request;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf, join, sink};
 use tokio::time::Instant;
 
-use super::filter::{Filter, PREFACE};
+use super::filter::{Filter, FrameHeader, HEAD, PREFACE};
 use super::keepalive::Heard;
 use super::socket::FilteredSocket;
 use super::{HEADERS_BYTES_MAX, spelling};
@@ -76,29 +76,12 @@ impl AsyncRead for Sent<'_> {
     }
 }
 
-impl AsyncWrite for Sent<'_> {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Poll::Ready(Ok(bytes.len()))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-}
-
 /// The filtered `bytes`. They arrive in parts of `size`, and the library asks for `room` bytes at a time.
 fn pass_into(room: usize, bytes: &[u8], size: usize) -> Vec<u8> {
     let bytes = [PREFACE, bytes].concat();
     let heard = Heard::new(Cell::new(Instant::now()));
-    let mut socket = pin!(FilteredSocket::new(Sent { bytes: &bytes, size }, None, heard));
+    let mut socket =
+        pin!(FilteredSocket::new(join(Sent { bytes: &bytes, size }, sink()), None, heard));
     let (cx, mut all) = (&mut Context::from_waker(Waker::noop()), Vec::new());
     let mut part = vec![0; room];
     loop {
@@ -121,7 +104,8 @@ fn accepted(bytes: &[u8]) -> Vec<(u32, Request<()>)> {
     let cx = &mut Context::from_waker(Waker::noop());
     let mut builder = h2::server::Builder::new();
     builder.max_header_list_size(HEADERS_BYTES_MAX);
-    let mut handshake = pin!(builder.handshake::<_, Bytes>(Sent { bytes, size: usize::MAX }));
+    let socket = join(Sent { bytes, size: usize::MAX }, sink());
+    let mut handshake = pin!(builder.handshake::<_, Bytes>(socket));
     let Poll::Ready(Ok(mut connection)) = handshake.as_mut().poll(cx) else { return Vec::new() };
     let (mut requests, mut open) = (Vec::new(), Vec::new());
     while let Poll::Ready(Some(Ok((request, respond)))) = connection.poll_accept(cx) {
@@ -235,6 +219,23 @@ fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
         && alone.headers() == behind.headers()
 }
 
+/// Whether a stream has another frame after a request that is not among `alone`. The library ignores such a frame. But
+/// if the filter has repaired the request, the frame may be wrong and end the connection, as in etcd.
+fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
+    let mut refused = Vec::new();
+    while let Some(head) = FrameHeader::of(bytes) {
+        let stream = u32::from_be_bytes(head.stream) & (u32::MAX >> 1);
+        match head.kind {
+            9 => {}
+            _ if refused.contains(&stream) => return true,
+            1 if alone.iter().all(|(other, _)| *other != stream) => refused.push(stream),
+            _ => {}
+        }
+        bytes = bytes.get(HEAD + head.length..).unwrap_or_default();
+    }
+    false
+}
+
 /// The filter must give the same result for any division into parts, and the library must accept everything that it
 /// accepts without the filter.
 #[test]
@@ -261,7 +262,8 @@ fn fuzzed_frames_pass_as_the_library_takes_them() {
             assert_eq!(parts, behind, "in parts of {size} bytes into {room}");
         }
         let (alone, behind) = (accepted(&[PREFACE, input].concat()), accepted(&behind));
-        for (stream, request) in &alone {
+        let may_have_ended = behind.is_empty() && continues_refused(input, &alone);
+        for (stream, request) in alone.iter().filter(|_| !may_have_ended) {
             let same = behind.iter().find(|(other, _)| other == stream);
             assert!(same.is_some_and(|(_, same)| is_same(request, same)), "{request:?}, {same:?}");
         }
