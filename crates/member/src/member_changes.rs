@@ -50,7 +50,7 @@ pub async fn add(
     Ok((member, members))
 }
 
-/// Removes a member. Returns the other members. If this member is removed, it may have missed earlier changes of them.
+/// Removes a member. Returns the other members. If this member removes itself, the list may be out of date.
 ///
 /// # Errors
 /// Why the change was not made.

@@ -219,17 +219,20 @@ fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
         && alone.headers() == behind.headers()
 }
 
-/// Whether a stream has another frame after a request that is not among `alone`. The library ignores such a frame. But
-/// if the filter has repaired the request, the frame may be wrong and end the connection, as in etcd.
+/// Whether a request that is not among `alone` gets headers again, or data after its end. The library ignores that if
+/// it has refused the request. If the filter has repaired the request, the library ends the connection.
 fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
-    let mut refused = Vec::new();
+    let (mut refused, mut ended) = (Vec::new(), Vec::new());
     while let Some(head) = FrameHeader::of(bytes) {
         let stream = u32::from_be_bytes(head.stream) & (u32::MAX >> 1);
         match head.kind {
-            9 => {}
-            _ if refused.contains(&stream) => return true,
+            0 if ended.contains(&stream) => return true,
+            1 if refused.contains(&stream) => return true,
             1 if alone.iter().all(|(other, _)| *other != stream) => refused.push(stream),
             _ => {}
+        }
+        if head.kind <= 1 && bytes[4] & END_STREAM != 0 && refused.contains(&stream) {
+            ended.push(stream);
         }
         bytes = bytes.get(HEAD + head.length..).unwrap_or_default();
     }
