@@ -118,7 +118,8 @@ func TestADeletionOfManyKeysDoesNotBlockAStoreOnAFullVolume(t *testing.T) {
 			_, err = kv.Compact(ctx, &pb.CompactionRequest{Revision: gone.Header.Revision, Physical: true})
 		} else if strings.Contains(err.Error(), "database space exceeded") && many > 1000 {
 			t.Logf("%d keys are too many at once", many)
-			many /= 2
+			// Small steps find the largest deletion that is accepted, which leaves the least room.
+			many -= many / 50
 			continue
 		}
 		if err != nil {

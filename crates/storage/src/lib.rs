@@ -60,7 +60,7 @@ pub use medium::{DiskSpace, Medium, ReplacedFile};
 /// An open file of a [`Medium`]. This is redb's own trait.
 pub use redb::StorageBackend;
 pub use retired::Retired;
-pub use storage::{Defragmentation, Storage, record_bytes};
+pub use storage::{COMMIT_BYTES, Defragmentation, Storage, record_bytes};
 pub use types::{
     Applied, BlockChecksums, Commit, Counts, Durability, FORMAT_VERSION, Margin, OpenedState,
     Options, Sizes, Table,

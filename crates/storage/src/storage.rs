@@ -28,7 +28,7 @@ use crate::{
 
 pub use defragment::Defragmentation;
 use defragment::Journal;
-pub use room::record_bytes;
+pub use room::{COMMIT_BYTES, record_bytes};
 
 /// The redb file behind the log. Share it by `Arc`.
 #[derive(Debug)]

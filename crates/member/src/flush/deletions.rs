@@ -70,9 +70,11 @@ impl MemberState {
         deletions: Vec<DeleteRangeRequest>,
     ) -> Result<OwnedMutexGuard<()>, Error> {
         let turn = self.flush.deleting().clone().lock_owned().await;
+        // Earlier changes go into the file first. There they can need more than twice their bytes in memory.
+        self.flush.commit_now().await.map_err(|_| Error::Stopped)?;
         let (storage, reader) = (self.storage.clone(), self.reader.clone());
         let has_room = move || {
-            let mut bytes = reader.memory_bytes() as u64;
+            let mut bytes = etched_storage::COMMIT_BYTES + reader.memory_bytes() as u64;
             for DeleteRangeRequest { key, range_end, .. } in deletions {
                 reader.visit_keys(&key, &range_end, |key| {
                     bytes += etched_storage::record_bytes(key.len() + TOMBSTONE_HEAD_BYTES);

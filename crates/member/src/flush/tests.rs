@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
@@ -154,9 +155,13 @@ fn a_deletion_whose_tombstones_find_no_room_is_refused_before_it_is_in_the_log()
     put_many(&mut member, 1);
     member.flush().expect("there is room");
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("no network");
-    let admit = |deletion: &pb::DeleteRangeRequest| match member.shared.admit_deletion(deletion)? {
+    let shared = Arc::clone(&member.shared);
+    let mut admit = |deletion: &pb::DeleteRangeRequest| match shared.admit_deletion(deletion)? {
         true => {
-            let measured = member.shared.measure_deletions(vec![deletion.clone()]);
+            let mut measured = std::pin::pin!(shared.measure_deletions(vec![deletion.clone()]));
+            let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+            assert!(runtime.block_on(first).is_pending(), "it waits for the flusher");
+            member.flush().expect("nothing waits");
             runtime.block_on(measured).map(drop)
         }
         false => Ok(()),
@@ -166,6 +171,6 @@ fn a_deletion_whose_tombstones_find_no_room_is_refused_before_it_is_in_the_log()
     disk.set_left_for_store(Some(ROOM_FOR_REMOVALS));
     assert_eq!(admit(&all()), Err(Error::NoSpace));
     assert_eq!(admit(&some), Ok(()), "there is room for a few");
-    member.shared.raft_status.file_is_used_up.store(true, Ordering::Relaxed);
+    shared.raft_status.file_is_used_up.store(true, Ordering::Relaxed);
     assert_eq!(admit(&some), Err(Error::NoSpace));
 }

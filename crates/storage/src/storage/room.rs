@@ -20,8 +20,8 @@ const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
 const MARGIN_PART: u64 = 8;
 /// The same for a copy of the file.
 const FREE_AFTER_COPY_PART: u64 = 16;
-/// Branch pages, the state row and redb's own tables of one commit.
-const FIXED_BYTES: u64 = 1 << 20;
+/// The room that each commit needs in addition to its changes: branch pages, the state row and redb's own tables.
+pub const COMMIT_BYTES: u64 = 1 << 20;
 const PAGE_BYTES: u64 = 4096;
 const PAGE_HEAD_BYTES: u64 = 8;
 
@@ -60,12 +60,12 @@ pub(crate) fn check(
         + commit.rows.iter().map(|(_, key, value)| row_bytes(key, value.as_deref())).sum::<u64>();
     let margin = if adds == 0 { Margin::None } else { commit.margin };
     let removes = (commit.removed.len() as u64 * PAGE_BYTES).min(writer.state.record_bytes);
-    let spends = FIXED_BYTES + adds + removes;
+    let spends = COMMIT_BYTES + adds + removes;
     if !fits(storage, writer, spends, margin, durability)? {
         return Err(Error::NoSpace { file: writer.file.guard.file(), usable: true });
     }
     writer.free_bytes = writer.free_bytes.saturating_sub(spends);
-    Ok(spends - FIXED_BYTES)
+    Ok(spends - COMMIT_BYTES)
 }
 
 /// Whether there is room for a commit of this many bytes. Walks the file's tree if there may be too little.
