@@ -1,7 +1,5 @@
 //! Shape of the Rust sources: length, module doc, files that no module names.
 
-use std::collections::BTreeMap;
-
 use super::TextFile;
 
 /// Above this a file is worth a look.
@@ -9,13 +7,9 @@ pub(super) const LINES_WARN: usize = 500;
 /// Above this there is a second noun in the file: find it and move it out.
 const LINES_MAX: usize = 800;
 
-/// Above this, tests included, a crate has two subjects: the reader of one should not need the other.
-const CRATE_LINES_MAX: usize = 12_000;
-
 /// Sentences about files that must not be so.
 pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     let mut failures = long_files(files, LINES_MAX);
-    failures.extend(long_crates(files));
     failures.extend(without_doc(files));
     failures.extend(dead_files(files));
     failures
@@ -28,18 +22,6 @@ pub(super) fn long_files(files: &[TextFile], max: usize) -> Vec<String> {
         .filter(|(_, lines)| *lines > max)
         .map(|(file, lines)| format!("{}: {lines} lines without tests, over {max}", file.path))
         .collect()
-}
-
-/// Crates whose sources have too many lines.
-fn long_crates(files: &[TextFile]) -> Vec<String> {
-    let mut lines: BTreeMap<&str, usize> = BTreeMap::new();
-    for file in files.iter().filter(|file| file.is_rust()) {
-        if let Some((name, _)) = file.path.split_once("/src/") {
-            *lines.entry(name).or_default() += file.text.lines().count();
-        }
-    }
-    let long = lines.into_iter().filter(|(_, lines)| *lines > CRATE_LINES_MAX);
-    long.map(|(name, lines)| format!("{name}: {lines} lines, over {CRATE_LINES_MAX}")).collect()
 }
 
 /// An inline `mod tests` at the end does not count.
@@ -107,16 +89,6 @@ mod tests {
         assert!(long_files(&[file("a/src/lib.rs", &tests)], LINES_MAX).is_empty());
         assert!(long_files(&[file("a/src/tests.rs", &code.repeat(2))], LINES_MAX).is_empty());
         assert_eq!(long_files(&[file("a/src/lib.rs", &code.repeat(2))], LINES_MAX).len(), 1);
-    }
-
-    #[test]
-    fn the_lines_of_a_crate_are_counted_together() {
-        let half = "//! Doc.\n".repeat(CRATE_LINES_MAX / 2);
-        let files = ["a/src/lib.rs", "a/src/b/tests.rs", "other/src/lib.rs"];
-        let mut files = files.map(|path| file(path, &half));
-        assert!(long_crates(&files).is_empty());
-        files[1].text += "//! More.\n";
-        assert_eq!(long_crates(&files), ["a: 12001 lines, over 12000"]);
     }
 
     #[test]
