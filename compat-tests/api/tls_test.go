@@ -281,6 +281,7 @@ func TestVersionsAndCipherSuitesAreAsTheFlagsSay(t *testing.T) {
 		"defaults": nil, "at least 1.3": {"--tls-min-version=TLS1.3"}, "at most 1.2": {"--tls-max-version=TLS1.2"},
 		"one suite":  {"--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"},
 		"old name":   {"--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"},
+		"hardened":   {"--cipher-suites=TLS_RSA_WITH_AES_256_GCM_SHA384,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"},
 		"other kind": {"--cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -153,6 +153,28 @@ func TestNewMembersDoNotMakeASecondClusterBesideTheOneThatRuns(t *testing.T) {
 	}
 }
 
+func TestAnAddedMemberThatIsStartedAsNewIsRefusedAndWritesNothing(t *testing.T) {
+	t.Parallel()
+	cluster := StartCluster(t, []Kind{Etched})
+	first, next := cluster.Members[0], cluster.Prepare(t, Etched)
+	refused := func(token string) {
+		t.Helper()
+		members := first.Name() + "=" + first.PeerURL() + "," + next.Name() + "=" + next.PeerURL()
+		log := next.Refused(t, "--initial-cluster", members, "--initial-cluster-state=new", "--initial-cluster-token", token)
+		require.Contains(t, log, "another cluster already runs")
+		require.NoDirExists(t, next.DataDir)
+	}
+	_, err := client(t, first).MemberAddAsLearner(soon(t), []string{next.PeerURL()})
+	require.NoError(t, err)
+	refused("etcd-cluster")
+	refused("another")
+	cluster.Join(t, next)
+	// It has served by now, and loses its data.
+	next.Kill()
+	require.NoError(t, os.RemoveAll(next.DataDir))
+	refused("etcd-cluster")
+}
+
 func TestAClusterOfEtchedBecomesOneOfEtcdByAddingAndRemoving(t *testing.T) {
 	t.Parallel()
 	cluster := StartCluster(t, []Kind{Etched, Etched, Etched})

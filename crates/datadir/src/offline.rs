@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use etched_mvcc::{KvHash, Store};
 use etched_storage::{Error as StorageError, OpenedState, Options, Storage};
+use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::error::StartError;
 use crate::load::compact_state;
@@ -103,11 +104,10 @@ pub fn store_file(data_dir: &Path) -> PathBuf {
     Paths::below(data_dir, None).store
 }
 
-/// Free bytes for another file in the folder of this one.
+/// Free bytes for another file in the folder of this one; `u64::MAX` if the file system reports no size.
 ///
 /// # Errors
 /// The operating system's.
 pub fn free_beside(file: &Path) -> io::Result<u64> {
-    let disk = rustix::fs::statvfs(file.parent().unwrap_or(file))?;
-    Ok(disk.f_bavail * disk.f_frsize)
+    RealDisk.free_bytes(file.parent().unwrap_or(file))
 }

@@ -14,6 +14,7 @@ use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_cluster::member::Member;
 use etched_cluster::version::{self, Version};
 use etched_datadir::error::StartError;
+use tokio::task::JoinSet;
 
 use etched_member::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
 use etched_member::config::Config;
@@ -23,8 +24,31 @@ use etched_member::peers::versions::{downgrade_enabled, versions_of};
 /// Timeout for a member's answer with the members of its cluster, as in etcd.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for a new cluster. Usually no other member is running yet.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Refuses to make a new cluster if the other members show that this one has lost its data, or that they have a cluster
+/// already. All are asked, because one of them may have been started with the same mistake. Usually none runs yet.
+///
+/// # Errors
+/// [`StartError::Bootstrap`].
+pub(crate) async fn refuse_running_cluster(
+    config: &Config,
+    peer_client: &PeerClient,
+) -> Result<(), StartError> {
+    let begins = InitialCluster::of_new(config)?;
+    // Connecting, TLS and the request take up to four round trips.
+    let wait = Duration::from_secs(1) + 2 * config.election_timeout;
+    let mut answers = JoinSet::new();
+    for url in urls_of_others(config) {
+        let peer_client = peer_client.clone();
+        answers.spawn(async move { cluster_of(&peer_client, &[url], wait, false).await });
+    }
+    while let Some(answer) = answers.join_next().await {
+        if let Ok(Ok(there)) = answer {
+            refuse_bootstrapped(begins.member_id, &there.members)?;
+            refuse_second_cluster(config, &begins, &there)?;
+        }
+    }
+    Ok(())
+}
 
 /// Chooses the cluster of a member without data: a new one, or an existing one that it joins.
 ///
@@ -37,11 +61,6 @@ pub(crate) async fn choose_cluster(
     match config.initial_cluster_state {
         ClusterState::New => {
             let begins = InitialCluster::of_new(config)?;
-            let wait = FIRST_TIMEOUT;
-            if let Ok(there) = cluster_of(peer_client, &urls_of_others(config), wait, false).await {
-                refuse_bootstrapped(begins.member_id, &there.members)?;
-                refuse_second_cluster(config, begins.cluster_id, &there)?;
-            }
             match &config.discovery {
                 Some(service) => {
                     let registry = discovery::Registry::new(service)?;
@@ -99,17 +118,23 @@ fn refuse_bootstrapped(own: u64, there: &[Member]) -> Result<(), StartError> {
 }
 
 /// Refuses to make a cluster of members that already have another one. Several new members could elect a leader without
-/// the old ones, and clients would then write into two stores. A cluster that already has all these members is replaced
-/// member by member, with another token, so the start goes on.
+/// the old ones, and clients would then write into two stores.
+///
+/// The start goes on if the other cluster is being replaced member by member: it has all these members, this one has
+/// served in it, and the token is another one, so that no id is the same.
 fn refuse_second_cluster(
     config: &Config,
-    own: u64,
+    begins: &InitialCluster,
     there: &ExistingCluster,
 ) -> Result<(), StartError> {
-    let serves = there.members.iter().any(|member| !member.client_urls.is_empty());
-    let is_there = |url| there.members.iter().any(|member| member.peer_urls.contains(url));
-    let mut urls = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
-    if there.cluster_id == own || !serves || urls.all(is_there) {
+    let has_served = |member: &Member| !member.client_urls.is_empty();
+    let is_replaced = |new: &Member| {
+        let old = |url| there.members.iter().find(|old| old.peer_urls.contains(url));
+        let fits = |old: &Member| old.id != new.id && (new.name != config.name || has_served(old));
+        new.peer_urls.iter().all(|url| old(url).is_some_and(fits))
+    };
+    let serves = there.members.iter().any(has_served);
+    if there.cluster_id == begins.cluster_id || !serves || begins.first.iter().all(is_replaced) {
         return Ok(());
     }
     let text = "another cluster already runs at the URLs in --initial-cluster. To join it, add this member \

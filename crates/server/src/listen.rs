@@ -49,10 +49,12 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long requests may take at the end of a member if its restart waits for them.
 const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Open files that are reserved for the store, the log and connections to members, as in etcd.
+/// Open files that are reserved for the store, the log and connections to members, as in etcd. Under a low limit they
+/// are three eighths of it.
 const DESCRIPTORS_RESERVED: u64 = 150;
-/// Connections that are reserved for members and for metrics.
-const SIDE_CONNECTIONS: u64 = 64;
+/// Connections that are reserved for members, or a sixteenth of a high limit. Under a low limit they are an eighth of
+/// it. Metrics get a sixteenth of any limit.
+const PEER_CONNECTIONS: u64 = 64;
 
 /// The content type of gRPC requests contains this.
 const GRPC_TYPE: &[u8] = b"application/grpc";
@@ -75,13 +77,17 @@ pub(crate) struct ConnectionLimits {
 impl ConnectionLimits {
     /// The limits for a process that may have so many open files.
     pub(crate) fn of(descriptors: u64) -> Self {
-        let side = SIDE_CONNECTIONS.max(descriptors / 16);
-        let clients = descriptors.saturating_sub(DESCRIPTORS_RESERVED + 2 * side).max(1);
+        let reserved = DESCRIPTORS_RESERVED.min(descriptors / 8 * 3);
+        let metrics = descriptors / 16;
+        let peers = PEER_CONNECTIONS.min(descriptors / 8).max(metrics);
+        let clients = descriptors - reserved - peers - metrics;
         let room = |connections: u64| {
             let most = Semaphore::MAX_PERMITS;
-            Arc::new(Semaphore::new(usize::try_from(connections).map_or(most, |n| n.min(most))))
+            Arc::new(Semaphore::new(
+                usize::try_from(connections).map_or(most, |n| n.clamp(1, most)),
+            ))
         };
-        Self { clients: room(clients), metrics: room(side), peers: room(side) }
+        Self { clients: room(clients), metrics: room(metrics), peers: room(peers) }
     }
 
     fn at(&self, service: Service) -> Arc<Semaphore> {
@@ -698,7 +704,8 @@ mod tests {
             let connections: usize = all.iter().map(|room| room.available_permits()).sum();
             assert_eq!(connections as u64, descriptors - DESCRIPTORS_RESERVED);
         }
-        assert_eq!(ConnectionLimits::of(100).clients.available_permits(), 1);
+        let clients = |descriptors| ConnectionLimits::of(descriptors).clients.available_permits();
+        assert_eq!([0, 64, 128, 256, 512].map(clients), [1, 28, 56, 112, 266]);
         assert_eq!(
             ConnectionLimits::of(u64::MAX).clients.available_permits(),
             Semaphore::MAX_PERMITS

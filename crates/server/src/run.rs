@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use etched_api::http::PortKind;
 use etched_api::state::Api;
 use etched_authentication::TokenProvider;
+use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_member::bootstrap::initial_cluster::InitialCluster;
 use etched_member::bootstrap::open_storage::open_storage;
@@ -261,7 +262,8 @@ pub(crate) fn start_on<D: Disk>(
         let action = action.to_owned();
         move |source| StartError::Io { action, source }
     };
-    if !etched_wal::exists(&disk, &config.paths().wal)? {
+    let has_log = etched_wal::exists(&disk, &config.paths().wal)?;
+    if !has_log {
         root_user::check(&config).map_err(StartError::Bootstrap)?;
     }
     if config.raise_open_files {
@@ -273,7 +275,13 @@ pub(crate) fn start_on<D: Disk>(
     let rooms = ConnectionLimits::of(limits::descriptors());
     let first = runtime().map_err(io("start a runtime"))?;
     let sides = TlsSettings::new(&config)?;
-    let peer_client = sides.dialing(&config)?;
+    let peer_client = sides.dialing(&config)?.within(limits::descriptors());
+    // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
+    // which start together do not wait for each other's answers.
+    if !has_log && config.initial_cluster_state == ClusterState::New {
+        let asked = first.block_on(join_cluster::refuse_running_cluster(&config, &peer_client));
+        asked.map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
+    }
     let bound = {
         let _inside = first.enter();
         listen::bind_all(&config, &sides, &rooms, ports)?
@@ -429,10 +437,19 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-/// Half of the cores, because the raft thread, the flusher and the kernel need the rest.
+/// Why a member that seems to have no data may have some. That is a better advice than to replace the member.
+fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
+    let unfinished = etched_datadir::restore::refuse_unfinished(disk, &config.data_dir).err();
+    let below = || etched_datadir::data_below::refuse(disk, &config.data_dir).err();
+    unfinished.map(StartError::from).or_else(|| below().map(StartError::from))
+}
+
+/// Half of the cores, because the raft thread, the flusher and the kernel need the rest. Each thread has open files of
+/// its own, so there are fewer threads under a low limit.
 fn network_threads(config: &Config) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    config.network_threads.unwrap_or(cores / 2).max(1)
+    let most = usize::try_from(limits::descriptors() / 64).unwrap_or(usize::MAX);
+    config.network_threads.unwrap_or(most.min(cores / 2)).max(1)
 }
 
 fn runtime() -> std::io::Result<Runtime> {

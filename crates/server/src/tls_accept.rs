@@ -7,7 +7,7 @@
 //! [`HANDSHAKE_TIMEOUT`], [`SILENT_MAX`], [`FIRST_MESSAGE_BYTES_MAX`] and [`HANDSHAKES_MAX`]. A client gets its turn
 //! only when its whole first message has arrived. So clients that only connect do not block others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -101,6 +101,7 @@ impl TlsSettings {
         let folder = config.data_dir.join("fixtures");
         let peer = side(&config.peer_tls, "peer", &folder.join("peer"), peer_hosts)?;
         let client = side(&config.client_tls, "client", &folder.join("client"), client_hosts)?;
+        warn_of_suites(config);
         Ok(Self { client, peer })
     }
 
@@ -142,6 +143,18 @@ impl TlsSettings {
         let side = Arc::clone(side.as_ref()?);
         let skip = side.tls.info().skip_client_san_verification;
         Some(TlsAcceptor { side, compare_names: compare_names && !skip })
+    }
+}
+
+fn warn_of_suites(config: &Config) {
+    let names = [&config.client_tls, &config.peer_tls]
+        .into_iter()
+        .flat_map(|tls| etched_tls::unsupported_cipher_suites(&tls.info.cipher_suites));
+    for name in names.collect::<BTreeSet<_>>() {
+        tracing::warn!(
+            "cipher-suite" = name,
+            "ignoring a TLS cipher suite that etched does not support"
+        );
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) use locks_of;
 /// The space of a medium, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Free for new data.
+    /// Free for new data; `u64::MAX` if the medium does not know.
     pub available: u64,
     /// Used by the main file.
     pub taken: u64,
@@ -251,10 +251,11 @@ impl Medium for FileMedium {
         let disk = rustix::fs::statvfs(self.folder())?;
         let taken =
             if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
-        Ok(DiskSpace {
-            available: disk.f_bavail * disk.f_frsize,
-            taken,
-            total: disk.f_blocks * disk.f_frsize,
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Ok(match bytes(disk.f_blocks) {
+            // ramfs and some FUSE file systems report no size.
+            0 => DiskSpace { available: u64::MAX, taken, total: u64::MAX },
+            total => DiskSpace { available: bytes(disk.f_bavail), taken, total },
         })
     }
 }

@@ -37,7 +37,7 @@ pub enum Error {
     /// No cipher suite at all.
     #[error("unexpected TLS cipher suite {0:?}")]
     UnknownSuite(String),
-    /// A cipher suite of Go's that there is not here.
+    /// All configured cipher suites are ones that only Go has.
     #[error("TLS cipher suite {name:?} is not supported by etched; it has: {known}")]
     SuiteNotHere {
         /// The suite asked for.

@@ -46,4 +46,4 @@ pub use info::{TlsInfo, Version};
 pub use remote::{Lookup, check_remote};
 pub use self_signed::self_signed;
 pub use server::Server;
-pub use suites::check_names as check_cipher_suites;
+pub use suites::{check_names as check_cipher_suites, unsupported as unsupported_cipher_suites};

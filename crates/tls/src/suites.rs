@@ -52,12 +52,29 @@ const SUITES: [(&str, CipherSuite); 9] = [
     ),
 ];
 
-/// Whether all of these suites are there.
+/// Whether a server can start with these suites: Go has all of them, and at least one is here.
 ///
 /// # Errors
-/// [`Error::UnknownSuite`] or [`Error::SuiteNotHere`] for the first that is not.
+/// [`Error::UnknownSuite`] for the first name that is no suite; [`Error::SuiteNotHere`] if none is here.
 pub fn check_names(names: &[String]) -> Result<(), Error> {
-    names.iter().try_for_each(|name| find(name).map(|_| ()))
+    usable(names).map(|_| ())
+}
+
+/// Those of the names that only Go has. They are left out.
+pub fn unsupported(names: &[String]) -> impl Iterator<Item = &str> {
+    names.iter().map(String::as_str).filter(|name| ONLY_IN_GO.contains(name))
+}
+
+fn usable(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
+    let here = names.iter().filter(|name| !ONLY_IN_GO.contains(&name.as_str()));
+    let suites: Vec<_> = here.map(|name| find(name)).collect::<Result<_, _>>()?;
+    match names.first() {
+        Some(name) if suites.is_empty() => {
+            let known = SUITES.map(|(known, _)| known).join(", ");
+            Err(Error::SuiteNotHere { name: name.clone(), known })
+        }
+        _ => Ok(suites),
+    }
 }
 
 fn find(name: &str) -> Result<CipherSuite, Error> {
@@ -68,22 +85,15 @@ fn find(name: &str) -> Result<CipherSuite, Error> {
         }
         _ => name.to_owned(),
     };
-    match SUITES.iter().find(|(known, _)| *known == full) {
-        Some((_, suite)) => Ok(*suite),
-        None if ONLY_IN_GO.contains(&name) => {
-            let known: Vec<_> = SUITES.iter().map(|(known, _)| *known).collect();
-            Err(Error::SuiteNotHere { name: name.to_owned(), known: known.join(", ") })
-        }
-        None => Err(Error::UnknownSuite(name.to_owned())),
-    }
+    let found = SUITES.iter().find(|(known, _)| *known == full);
+    found.map(|(_, suite)| *suite).ok_or_else(|| Error::UnknownSuite(name.to_owned()))
 }
 
 /// The cryptography with the suites that the rules allow.
 pub(crate) fn provider(info: &TlsInfo) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = aws_lc_rs::default_provider();
     if !info.cipher_suites.is_empty() {
-        let wanted: Vec<_> =
-            info.cipher_suites.iter().map(|name| find(name)).collect::<Result<_, _>>()?;
+        let wanted = usable(&info.cipher_suites)?;
         // Go lets nobody choose among those of TLS 1.3.
         provider.cipher_suites.retain(|suite| {
             matches!(suite, SupportedCipherSuite::Tls13(_)) || wanted.contains(&suite.suite())

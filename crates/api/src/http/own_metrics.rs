@@ -5,7 +5,9 @@ use std::fmt::{Display, Write as _};
 use crate::state::Api;
 
 pub(super) fn render(text: &mut String, shared: &Api) {
-    let free = [(String::new(), shared.disk_available_bytes())];
+    let free = shared.disk_available_bytes();
+    // A volume that reports no size has no line.
+    let free = (free != u64::MAX).then(|| (String::new(), free));
     let help =
         "Free bytes on the volume of the store or of the write-ahead log, whichever has less.";
     family(text, "disk_available_bytes", "gauge", help, free);

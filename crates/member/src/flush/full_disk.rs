@@ -111,7 +111,8 @@ impl Flusher {
             (Instant::now() + took * LOOK_REST, room::available_bytes(&self.shared));
         let goes_on = || {
             Instant::now() < until
-                && room::available_bytes(&self.shared) < left + room::NEW_RECORDS_BYTES
+                && room::available_bytes(&self.shared)
+                    < left.saturating_add(room::NEW_RECORDS_BYTES)
         };
         while !self.shared.flush.stops_within(PAUSE) && goes_on() {}
     }

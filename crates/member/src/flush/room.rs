@@ -1,6 +1,6 @@
 //! The free space on the volumes of the store and of the log, and how much of it may be used.
 
-use rustix::fs::statvfs;
+use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::flush::queue::MEMORY_TABLE_BYTES_MAX;
 use crate::member_state::MemberState;
@@ -17,7 +17,7 @@ pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_LEAST;
 
 /// Free bytes on the volume of the store or on that of the log, whichever has less.
 pub(super) fn available_bytes(shared: &MemberState) -> u64 {
-    let of_log = |dir| statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
+    let of_log = |dir| RealDisk.free_bytes(dir).unwrap_or(u64::MAX);
     let beside = shared.config.wal_dir.as_deref().map_or(u64::MAX, of_log);
     shared.storage.available_bytes().min(beside)
 }

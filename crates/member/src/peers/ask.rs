@@ -73,6 +73,13 @@ impl PeerClient {
         Self { dialer, turns: Arc::new(Semaphore::new(WAITING_MAX)) }
     }
 
+    /// Lets requests use at most an eighth of this many open files.
+    #[must_use]
+    pub fn within(self, descriptors: u64) -> Self {
+        let turns = (descriptors / 8).clamp(1, WAITING_MAX as u64) as usize;
+        Self { turns: Arc::new(Semaphore::new(turns)), ..self }
+    }
+
     /// Sends a request to the member at `url`, and waits for the response, at most for `wait`.
     ///
     /// # Errors

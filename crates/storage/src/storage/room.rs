@@ -101,7 +101,7 @@ pub(crate) fn fits_without_walk(
         + written_later(storage, writer)
         // The allocator state that a checkpoint writes: some bits for every page.
         + if durability == Durability::Checkpoint { room.taken / 4096 } else { 0 };
-    Ok(room.available + writer.free_bytes >= need)
+    Ok(room.available.saturating_add(writer.free_bytes) >= need)
 }
 
 fn room(storage: &Storage, writer: &Writer) -> Result<DiskSpace> {

@@ -87,7 +87,9 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(dir)?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+        // ramfs and some FUSE file systems report no size.
+        let is_known = disk.f_blocks > 0 && disk.f_frsize > 0;
+        Ok(if is_known { disk.f_bavail.saturating_mul(disk.f_frsize) } else { u64::MAX })
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -1,0 +1,60 @@
+package api
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	. "etched.local/compat-tests/harness"
+)
+
+// etcd serves 105 clients under this limit.
+func TestALowLimitOfOpenFilesLeavesFilesForManyClients(t *testing.T) {
+	t.Parallel()
+	limited := func(program string) []string { return []string{"prlimit", "--nofile=256:256", program} }
+	server := StartBy(t, Etched, Way{Through: limited})
+	for number := range 105 {
+		// Each transport keeps its connection open.
+		client := &http.Client{Transport: &http.Transport{}, Timeout: Deadline}
+		defer client.CloseIdleConnections()
+		answer, err := client.Get(server.URL() + "/version")
+		require.NoError(t, err, "client %d", number)
+		_, err = io.Copy(io.Discard, answer.Body)
+		require.NoError(t, err)
+		require.NoError(t, answer.Body.Close())
+	}
+	_, err := pb.NewKVClient(server.Dial(t)).Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
+	require.NoError(t, err)
+}
+
+func TestAVolumeThatReportsNoSizeIsNotFull(t *testing.T) {
+	needsRoot(t)
+	t.Parallel()
+	for _, flag := range []string{"--data-dir", "--wal-dir"} {
+		for _, kind := range []string{"ramfs", "tmpfs -o size=0"} {
+			dir := t.TempDir()
+			way := Way{Through: shell(fmt.Sprintf("mount -t %s none %s", kind, dir))}
+			server := StartBy(t, Etched, way, flag+"="+dir+"/data")
+			conn := server.Dial(t)
+			require.Equal(t, 30, fillUp(t.Context(), t, pb.NewKVClient(conn), 30), "%s on %s", flag, kind)
+			_, err := pb.NewMaintenanceClient(conn).Defragment(t.Context(), &pb.DefragmentRequest{})
+			require.NoError(t, err, "%s on %s", flag, kind)
+			server.Kill()
+		}
+	}
+}
+
+func TestACipherSuiteThatIsNotSupportedIsNamedAndStopsOnlyAStartWithoutOthers(t *testing.T) {
+	t.Parallel()
+	const old = "TLS_RSA_WITH_AES_256_GCM_SHA384"
+	server := Start(t, Etched, "--peer-auto-tls", "--cipher-suites="+old+",TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
+	warnings := server.Lines("ignoring a TLS cipher suite")
+	require.Len(t, warnings, 1)
+	require.Equal(t, old, warnings[0].Text("cipher-suite"))
+	server.Kill()
+	require.Contains(t, server.Refused(t, "--cipher-suites="+old), "is not supported by etched")
+}
