@@ -262,3 +262,32 @@ fn only(allowed: Allowed) -> Option<Vec<String>> {
 fn size(value: u64) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::values::Values;
+
+    #[test]
+    fn a_member_in_a_program_has_the_defaults_of_the_command() {
+        let values = Values::default();
+        let logging = settings::logging(&values).expect("the defaults");
+        let command = config(Settings::new(&values, logging).expect("the defaults"));
+        // The command spells out these two defaults of the library.
+        let mut library =
+            Config { initial_cluster: command.initial_cluster.clone(), ..Config::default() };
+        library.client_tls.info.min_version = Some(TlsVersion::Tls12);
+        library.peer_tls.info.min_version = Some(TlsVersion::Tls12);
+        assert_eq!(format!("{command:#?}"), format!("{library:#?}"));
+    }
+
+    #[test]
+    fn a_program_that_names_one_gate_leaves_the_others_at_their_defaults() {
+        let gate = |name, enabled| Feature { name, beta: false, enabled };
+        let mut config =
+            Config { features: vec![gate("LeaseCheckpoint", true)], ..Config::default() };
+        assert!(config.is_on("LeaseCheckpoint") && config.is_on("CompactHashCheck"));
+        config.features.push(gate("CompactHashCheck", false));
+        assert!(!config.is_on("CompactHashCheck"));
+    }
+}

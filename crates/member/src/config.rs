@@ -89,6 +89,21 @@ pub struct Feature {
     pub enabled: bool,
 }
 
+/// The gates and their defaults. They are etcd's, except that CompactHashCheck is on.
+const FEATURES: [Feature; 11] = [
+    Feature { name: "AllAlpha", beta: false, enabled: false },
+    Feature { name: "AllBeta", beta: true, enabled: false },
+    Feature { name: "CompactHashCheck", beta: false, enabled: true },
+    Feature { name: "FastLeaseKeepAlive", beta: true, enabled: true },
+    Feature { name: "InitialCorruptCheck", beta: false, enabled: false },
+    Feature { name: "LeaseCheckpoint", beta: false, enabled: false },
+    Feature { name: "LeaseCheckpointPersist", beta: false, enabled: false },
+    Feature { name: "PriorityRequest", beta: false, enabled: false },
+    Feature { name: "SetMemberLocalAddr", beta: false, enabled: false },
+    Feature { name: "StopGRPCServiceOnDefrag", beta: false, enabled: false },
+    Feature { name: "TxnModeWriteWithSharedBuffer", beta: true, enabled: true },
+];
+
 /// Distributed tracing: where spans go, and what they say about this member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TracingConfig {
@@ -222,7 +237,7 @@ pub struct Config {
     pub warning_apply: Duration,
     /// A unary request that takes longer is logged.
     pub warning_request: Duration,
-    /// All feature gates. The server looks here whether a gate is on, and the metrics show all of them.
+    /// Feature gates; the metrics show them. The last entry of a name counts, and a gate without one has its default.
     pub features: Vec<Feature>,
     /// Also measure how long calls take.
     pub extensive_metrics: bool,
@@ -311,7 +326,7 @@ impl Default for Config {
             compact_hash_check_time: Duration::from_secs(60),
             warning_apply: Duration::from_millis(100),
             warning_request: Duration::from_millis(300),
-            features: Vec::new(),
+            features: FEATURES.to_vec(),
             extensive_metrics: false,
             tracing: None,
             unsafe_no_fsync: false,
@@ -378,9 +393,10 @@ impl Config {
         vec![InitialMember { name: self.name.clone(), peer_urls: self.advertise_peer_urls.clone() }]
     }
 
-    /// Whether a feature gate is on; one that is not listed is off.
+    /// Whether a feature gate is on.
     pub fn is_on(&self, gate: &str) -> bool {
-        self.features.iter().any(|feature| feature.name == gate && feature.enabled)
+        let last = FEATURES.iter().chain(&self.features).rfind(|feature| feature.name == gate);
+        last.is_some_and(|feature| feature.enabled)
     }
 
     /// Largest gRPC message.
