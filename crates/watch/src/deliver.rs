@@ -59,6 +59,22 @@ impl Recipients {
         }
     }
 
+    /// Marks the events whose previous value a watcher needs. Returns whether they should be read ahead: there are some,
+    /// and no more than [`PREVIOUS_MAX`].
+    pub(super) fn mark_previous(&self, events: &mut [Event<'_>], watchers: &Slab<Watcher>) -> bool {
+        let wants =
+            |share: &&Recipient| watchers.get(share.watcher).is_some_and(|of| of.wants.prev_kv);
+        let mut count = 0;
+        for place in self.shares.iter().filter(wants).flat_map(Recipient::places) {
+            let event = &mut events[place];
+            if !event.needs_previous && event.lacks_previous() {
+                event.needs_previous = true;
+                count += 1;
+            }
+        }
+        (1..=PREVIOUS_MAX).contains(&count)
+    }
+
     /// Queues one answer for each watcher. Adds a watcher to `slow` if its stream is full, or if more than
     /// [`PREVIOUS_MAX`] values would have to be read for it.
     pub(super) fn deliver(

@@ -24,11 +24,13 @@ pub(super) struct Event<'a> {
     record: &'a Record,
     bare: Option<Bytes>,
     with_prev: Option<Bytes>,
+    /// A watcher needs the previous value, see [`Self::read_previous`].
+    pub(super) needs_previous: bool,
 }
 
 impl<'a> Event<'a> {
     pub(super) const fn new(revision: Revision, record: &'a Record) -> Self {
-        Self { revision, record, bare: None, with_prev: None }
+        Self { revision, record, bare: None, with_prev: None, needs_previous: false }
     }
 
     pub(super) fn key(&self) -> &'a [u8] {
@@ -42,6 +44,11 @@ impl<'a> Event<'a> {
     /// Whether the previous value of the key is not read yet, but needed for `prev_kv`.
     pub(super) fn lacks_previous(&self) -> bool {
         self.with_prev.is_none() && !is_create(self.record)
+    }
+
+    /// Reads the previous value ahead, if a watcher needs it.
+    pub(super) fn read_previous(&mut self, history: &dyn History) -> Result<(), RecordsError> {
+        if self.needs_previous { self.encoded(true, history).map(drop) } else { Ok(()) }
     }
 
     /// The encoded event. `prev_kv` is the key's value at the previous revision, even if one revision changes the key

@@ -7,7 +7,7 @@ use etched_mvcc::{Error, Reader, Record, RecordsError, Revision};
 
 /// Reads old events and values for unsynced watchers and for `prev_kv`.
 ///
-/// The catch-up thread calls this without a lock of the hub. [`Hub::notify`](super::Hub::notify) calls
+/// The catch-up thread calls this without a lock of the hub. [`Hub::notify`](super::Hub::notify) may call
 /// [`History::kv_at`] under the hub's lock, so an implementation must not call the hub. It must already have everything
 /// that the hub was notified of.
 pub trait History: Send + Sync {

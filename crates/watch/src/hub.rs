@@ -62,6 +62,8 @@ struct Signal {
 /// Everything behind the hub's lock.
 #[derive(Debug)]
 pub(super) struct Inner {
+    /// Counts [`Hub::lock`]. While it stays the same, no watcher has changed.
+    locks: u64,
     /// The last revision notified.
     pub(super) current: i64,
     /// The last compacted revision.
@@ -94,6 +96,7 @@ impl Hub {
     /// The [`CatchUp`] serves the unsynced watchers.
     pub fn new(current: i64, compacted: i64) -> (Self, CatchUp) {
         let inner = Inner {
+            locks: 0,
             current,
             compacted,
             watchers: Slab::new(),
@@ -147,7 +150,19 @@ impl Hub {
         let mut inner = self.lock();
         let mut slow = false;
         for revision in records.chunk_by(|a, b| a.0.main == b.0.main) {
-            slow |= inner.publish(revision, history, &mut wakes)?;
+            let mut events: Vec<Event<'_>> =
+                revision.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
+            inner.gather(&events);
+            if inner.recipients.mark_previous(&mut events, &inner.watchers) {
+                // The disk may be slow, and network threads need this lock.
+                let locks = inner.locks;
+                let read = |event: &mut Event<'_>| event.read_previous(history);
+                MutexGuard::unlocked(&mut inner, || events.iter_mut().try_for_each(read))?;
+                if inner.locks != locks {
+                    inner.gather(&events);
+                }
+            }
+            slow |= inner.publish(revision, &mut events, history, &mut wakes)?;
         }
         if slow {
             self.signal_if_ready(&inner);
@@ -202,7 +217,9 @@ impl Hub {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.shared.inner.lock()
+        let mut inner = self.shared.inner.lock();
+        inner.locks += 1;
+        inner
     }
 
     /// Wakes the catch-up thread if it has something to do.
@@ -225,11 +242,18 @@ impl Hub {
 }
 
 impl Inner {
-    /// Offers one revision to the synced watchers of its keys. Watchers that cannot take it become slow. Returns
-    /// whether there are any.
+    /// Finds the synced watchers that get `events`.
+    fn gather(&mut self, events: &[Event<'_>]) {
+        let synced = &self.synced;
+        self.recipients.gather(events, &mut self.watchers, |key, visit| synced.visit(key, visit));
+    }
+
+    /// Offers one revision to the watchers that [`Self::gather`] has found. Watchers that cannot take it become slow.
+    /// Returns whether there are any.
     fn publish(
         &mut self,
         records: &[(Revision, Record)],
+        events: &mut [Event<'_>],
         history: &dyn History,
         wakes: &mut Wakes,
     ) -> Result<bool, RecordsError> {
@@ -238,12 +262,8 @@ impl Inner {
         if let Some(new_records) = &mut self.new_records {
             new_records.push(records);
         }
-        let mut events: Vec<Event<'_>> =
-            records.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
-        let synced = &self.synced;
-        self.recipients.gather(&events, &mut self.watchers, |key, visit| synced.visit(key, visit));
         let mut slow = Vec::new();
-        self.recipients.deliver(&mut events, &mut self.watchers, history, &mut slow, wakes)?;
+        self.recipients.deliver(events, &mut self.watchers, history, &mut slow, wakes)?;
         for id in &slow {
             self.leave_synced(*id);
             let turn = self.ready.new_turn();
