@@ -52,9 +52,9 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
 
 #[test]
 fn few_larger_entries_reach_the_limit_of_bytes_and_many_small_ones_that_of_messages() {
-    for (size, goes) in [(4 * LARGE, 16), (10, 64)] {
+    for (size, goes) in [(4 * LARGE, 16), (10, 512)] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
-        let sent = sent_of_size(&mut group, 70, size);
+        let sent = sent_of_size(&mut group, 520, size);
         assert_eq!(bytes(&sent), goes * size, "entries of {size} bytes");
     }
 }

@@ -23,11 +23,22 @@ pub struct FlowLimits {
     pub bytes: usize,
 }
 
-/// etcd allows 512 messages of a megabyte, which is no useful limit for bytes. With 64 messages, the limit also holds
-/// for a follower that starts to catch up and gets many messages at once.
+/// 512 messages of a megabyte are etcd's limits. With fewer messages, writes would wait for the window at a distance.
+/// But these two are no useful limit for bytes.
 impl Default for FlowLimits {
     fn default() -> Self {
-        Self { messages: 64, message_bytes: 1 << 20, bytes: 64 << 20 }
+        Self { messages: 512, message_bytes: 1 << 20, bytes: 64 << 20 }
+    }
+}
+
+/// raft-rs sends a follower that starts to catch up all messages of its window at once, before their bytes are counted
+/// here. So its window is at most this much larger than the messages that are under way.
+const BURST: usize = 64;
+
+impl FlowLimits {
+    /// The window for raft-rs while so many messages are under way. It changes in steps, because each change copies it.
+    pub(crate) fn window(&self, in_flight: usize) -> usize {
+        (in_flight - in_flight % (BURST / 2) + BURST).min(self.messages)
     }
 }
 
@@ -78,16 +89,20 @@ impl Flow {
                 in_flight.is_lost_from(follower.next_idx);
                 let is_full =
                     in_flight.bytes >= limits.bytes || in_flight.messages.len() >= limits.messages;
+                follower.ins.set_cap(if is_full {
+                    0
+                } else {
+                    limits.window(in_flight.messages.len())
+                });
                 if is_full != in_flight.is_closed {
                     in_flight.is_closed = is_full;
-                    follower.ins.set_cap(if is_full { 0 } else { limits.messages });
                     opened.extend((!is_full).then_some(*id));
                 }
                 true
             }
             // During a probe there is only one message, and the window is empty after it.
             Some(follower) => {
-                follower.ins.set_cap(limits.messages);
+                follower.ins.set_cap(limits.window(0));
                 false
             }
             None => false,
@@ -104,7 +119,7 @@ impl Flow {
     pub(crate) fn clear(&mut self, progress: &mut ProgressTracker) {
         for id in std::mem::take(&mut self.followers).into_keys() {
             if let Some(follower) = progress.get_mut(id) {
-                follower.ins.set_cap(self.limits.messages);
+                follower.ins.set_cap(self.limits.window(0));
             }
         }
     }
