@@ -133,9 +133,9 @@ func TestALeaderWithoutItsQuorumRevokesNothing(t *testing.T) {
 	})
 }
 
-// hang stops the threads of a server that wait for the disk of the log, and lets the others go on. The caller's thread
-// is the one that lets them go again.
-func hang(t *testing.T, s *Server) (goOn func()) {
+// hang stops the threads of a server with these names, and lets the others go on. The caller's thread is the one that
+// lets them go again.
+func hang(t *testing.T, s *Server, threads ...string) (goOn func()) {
 	t.Helper()
 	runtime.LockOSThread()
 	var stopped []int
@@ -145,7 +145,7 @@ func hang(t *testing.T, s *Server) (goOn func()) {
 	}
 	for _, path := range names {
 		name, err := os.ReadFile(path)
-		if err != nil || !strings.HasPrefix(string(name), "raft") && !strings.HasPrefix(string(name), "log") {
+		if err != nil || !slices.Contains(threads, strings.TrimSpace(string(name))) {
 			continue
 		}
 		thread, err := strconv.Atoi(filepath.Base(filepath.Dir(path)))
@@ -159,7 +159,7 @@ func hang(t *testing.T, s *Server) (goOn func()) {
 		stopped = append(stopped, thread)
 	}
 	if len(stopped) == 0 {
-		t.Fatal("no thread that writes the log")
+		t.Fatal("no thread is called", threads)
 	}
 	return func() {
 		for _, thread := range stopped {
@@ -180,7 +180,7 @@ func TestAnOldLeaderWhoseDiskHungRevokesNothing(t *testing.T) {
 	old := leader(t, members)
 	others := without(members, old)
 	lease := leased(t, client(t, others[0]))
-	goOn := hang(t, old)
+	goOn := hang(t, old, "raft", "log")
 	keptFor(t, (leaseSeconds+2)*time.Second, others, lease)
 	goOn()
 	keptFor(t, 3*time.Second, others, lease)

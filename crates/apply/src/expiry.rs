@@ -30,6 +30,18 @@ pub fn replaced(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
     replaced
 }
 
+/// The ids of the leases that `unapplied` grants or revokes, in ascending order.
+pub fn changed(unapplied: impl Iterator<Item = Bytes>) -> Vec<i64> {
+    let of_leases =
+        unapplied.filter(|data| raft_request::revokes(data) || raft_request::grants(data));
+    let id = |data| match raft_request::decode(data).ok()?.request? {
+        Request::LeaseRevoke(revoke) => Some(revoke.id),
+        Request::LeaseGrant(grant) => Some(grant.id),
+        _ => None,
+    };
+    of_leases.filter_map(id).collect::<BTreeSet<i64>>().into_iter().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use etched_proto::etcdserverpb as pb;
@@ -44,6 +56,7 @@ mod tests {
             |id| encode_message(1, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 5 });
         let unapplied =
             [revoke(1), revoke(2), Bytes::new(), grant(3), grant(4), revoke(4), grant(1)];
+        assert_eq!(changed(unapplied.iter().cloned()), [1, 2, 3, 4]);
         assert_eq!(replaced(unapplied.into_iter()), [1].into());
     }
 }

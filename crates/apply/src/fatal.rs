@@ -17,6 +17,12 @@ pub enum Fatal {
     /// A check found that the store's file is damaged.
     #[error("the store cannot be read: {0}")]
     Unreadable(String),
+    /// The log lacks entries that this member has acknowledged. The text has the cause and the remedy.
+    #[error("{0}")]
+    LostEntries(String),
+    /// A thread has panicked, in a program that goes on after a panic.
+    #[error("the thread {0} panicked")]
+    Panic(&'static str),
     /// An error of raft or its log.
     #[error(transparent)]
     Consensus(#[from] etched_consensus::Error),

@@ -155,6 +155,9 @@ const HOLD_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
 const HOLD_BYTES: usize = 512 << 20;
 /// The limit does not grow above this.
 const HOLD_BYTES_MAX: usize = 2 << 30;
+/// Most entries and bytes that a leader keeps because the store's file lacks them.
+const UNSTORED_MAX: u64 = 1 << 20;
+const UNSTORED_BYTES_MAX: usize = 320 << 20;
 /// A peer's higher limit is forgotten after this time.
 const HOLD_REMEMBERED: Duration = Duration::from_secs(600);
 
@@ -212,6 +215,8 @@ pub struct Node {
     pub(crate) stall: Stall,
     /// The entries that are kept for each follower that gets a snapshot.
     pub(crate) holds: BTreeMap<u64, SnapshotHold>,
+    /// See [`Self::set_stored`].
+    stored: Option<u64>,
     pub(crate) now: Duration,
 }
 
@@ -275,6 +280,7 @@ impl Node {
             flow: Flow::new(config.flow),
             stall: Stall::default(),
             holds: BTreeMap::new(),
+            stored: None,
             now: Duration::ZERO,
         };
         node.settle();
@@ -469,11 +475,21 @@ impl Node {
         Some(id)
     }
 
+    /// Reports that a snapshot can be made at `index`, but at no later one. A leader keeps the entries after it, because
+    /// a follower needs them after that snapshot. Without this call, a snapshot can be made at the applied index.
+    pub fn set_stored(&mut self, index: u64) {
+        self.stored = Some(index);
+    }
+
     /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
     /// memory, see [`Config::catch_up_entries`].
     pub fn applied(&mut self, index: u64) {
         self.raw.advance_apply_to(index);
         let keep = if self.is_alone() { 0 } else { self.config.catch_up_entries };
+        let unstored = self.stored.filter(|_| self.is_leader() && !self.is_alone()).map(|stored| {
+            let above = stored.max(index.saturating_sub(UNSTORED_MAX));
+            RetainedEntries { above, bytes_max: UNSTORED_BYTES_MAX }
+        });
         let now = self.now;
         let progress = self.raw.raft.prs();
         // Without the followers that have left, or did not get a snapshot after all.
@@ -483,7 +499,7 @@ impl Node {
         self.holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_REMEMBERED));
         let holds = || {
             let active = self.holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
-            active.map(|(_, hold)| hold.held)
+            active.map(|(_, hold)| hold.held).chain(unstored)
         };
         let held = holds().map(|held| held.above).min().map(|above| RetainedEntries {
             above,

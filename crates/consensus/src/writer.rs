@@ -122,6 +122,8 @@ impl<D: Disk> Writer<D> {
 
     /// A new commit index alone is not written at once, but with the next entries.
     pub(crate) fn save(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Error> {
+        // `sync_commit` may have overtaken this append.
+        let state = HardState { commit: state.commit.max(self.saved.commit), ..state };
         let last = entries.last().map_or(self.wal.last_index(), |last| last.index);
         assert!(state.commit <= last, "{state:?} commits entries that the log lacks after {last}");
         assert!(state.term >= self.saved.term, "{state:?} would replace {:?}", self.saved);

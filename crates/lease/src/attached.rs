@@ -50,6 +50,8 @@ pub(crate) struct Attached {
     hasher: RandomState,
     slots: Vec<Slot>,
     free: Vec<u32>,
+    /// Bytes of all attached keys.
+    key_bytes: usize,
 }
 
 impl Attached {
@@ -67,9 +69,15 @@ impl Attached {
         self.by_key.len()
     }
 
+    /// Bytes of all attached keys.
+    pub(crate) fn key_bytes(&self) -> usize {
+        self.key_bytes
+    }
+
     /// Attaches a key to `lease`, whose keys are `chain`. The key must not be attached yet.
     pub(crate) fn insert(&mut self, chain: &mut Chain, key: Bytes, lease: i64) {
         let hash = self.hasher.hash_one(key.as_ref());
+        self.key_bytes += key.len();
         let number = self.place(Slot { key, lease, previous: NONE, next: chain.first });
         if chain.first != NONE {
             self.slots[chain.first as usize].previous = number;
@@ -160,6 +168,7 @@ impl Attached {
         if let Ok(entry) = self.by_key.find_entry(hash, |&slot| slot == number) {
             entry.remove();
         }
+        self.key_bytes -= key.len();
         self.free.push(number);
         self.give_back();
         key

@@ -143,6 +143,8 @@ pub struct Lessor {
     primary: bool,
     /// See [`Self::set_expiry_delay`].
     expiry_delay: u64,
+    /// See [`Self::set_expiry_limit`].
+    expiry_limit: u64,
     /// The time up to which [`Self::expired`] has offered leases.
     run_out: u64,
 }
@@ -158,6 +160,7 @@ impl Lessor {
             checkpoints: DueQueue::default(),
             primary: false,
             expiry_delay: 0,
+            expiry_limit: FOREVER,
             run_out: 0,
         }
     }
@@ -339,10 +342,16 @@ impl Lessor {
         self.expiry_delay = nanos(delay);
     }
 
-    /// Leases with an expiry up to this time have expired. Includes the delay, but never excludes a lease that
+    /// Sets the time up to which renewals have been read. A lease with a later expiry does not expire yet. None: there
+    /// is no such limit.
+    pub fn set_expiry_limit(&mut self, limit: Option<Duration>) {
+        self.expiry_limit = limit.map_or(FOREVER, nanos);
+    }
+
+    /// Leases with an expiry up to this time have expired. Includes delay and limit, but never excludes a lease that
     /// [`Self::expired`] has offered.
     fn run_out(&self, now: Duration) -> u64 {
-        nanos(now).saturating_sub(self.expiry_delay).max(self.run_out)
+        nanos(now).saturating_sub(self.expiry_delay).min(self.expiry_limit).max(self.run_out)
     }
 
     /// At most `max` expired leases, earliest first. The leader proposes to revoke them.
@@ -431,6 +440,11 @@ impl Lessor {
         self.attached.chained(chain)
     }
 
+    /// The number of keys that are attached to lease `id`.
+    pub fn key_count(&self, id: i64) -> usize {
+        self.leases.get(&id).map_or(0, |lease| lease.keys.len())
+    }
+
     /// The keys after `key` in the order of [`Self::keys_of`], for reading them in parts. A key that is attached
     /// between two parts comes first in this order, so it may be missed; no other key is. None if `key` is not attached
     /// to the lease any more, because then its place is unknown.
@@ -461,6 +475,11 @@ impl Lessor {
     /// The number of attached keys.
     pub fn attached_count(&self) -> usize {
         self.attached.len()
+    }
+
+    /// Bytes of all attached keys.
+    pub fn attached_bytes(&self) -> usize {
+        self.attached.key_bytes()
     }
 
     /// Whether this member is the leader.

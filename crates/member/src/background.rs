@@ -1,14 +1,19 @@
 //! Runs work on background threads. The work pauses between its steps while requests change the store.
 
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use etched_apply::fatal::Fatal;
 use parking_lot::Mutex;
 
+use crate::clock;
 use crate::raft::status::RaftStatus;
 
+/// Stack size that is enough for the deepest nested transaction. Only the used part takes memory.
+pub const STACK_BYTES: usize = 8 << 20;
 /// Nice value of background threads. Such a thread gets a tenth of the processor time of a normal one.
 const NICE: i32 = 10;
 /// While requests come in, the pause after a slice of work is so many times as long as the slice.
@@ -24,10 +29,30 @@ pub fn lower_priority() {
     let _ = rustix::process::nice(NICE);
 }
 
+/// Starts a thread that runs as long as the member. An error or a panic of `work` goes to `failed`.
+pub(crate) fn spawn_permanent(
+    name: &'static str,
+    work: impl FnOnce() -> Result<(), Fatal> + Send + 'static,
+    failed: impl FnOnce(Fatal) + Send + 'static,
+) -> JoinHandle<()> {
+    let run = move || match std::panic::catch_unwind(AssertUnwindSafe(work)) {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => failed(error),
+        Err(_) => failed(Fatal::Panic(name)),
+    };
+    let builder = std::thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
+    builder.spawn(run).expect("the system starts the few threads a server needs")
+}
+
 /// Threads for single jobs. Each of them regularly checks whether the member is stopping, and the stop waits for all of
 /// them. So when [`Handle::stop`](etched_server::Handle::stop) returns, none of them uses the store any more.
-#[derive(Debug, Default)]
-pub struct Threads(Mutex<Vec<JoinHandle<()>>>);
+#[derive(Default)]
+pub struct Threads {
+    running: Mutex<Vec<JoinHandle<()>>>,
+    /// Set if a test chooses when each job runs: the jobs that wait, oldest first.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) deferred: Mutex<Option<Vec<Box<dyn FnOnce() + Send>>>>,
+}
 
 impl Threads {
     /// Starts a thread.
@@ -35,8 +60,13 @@ impl Threads {
     /// # Errors
     /// The system cannot start a thread.
     pub fn spawn(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(deferred) = &mut *self.deferred.lock() {
+            deferred.push(Box::new(work));
+            return Ok(());
+        }
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work)?;
-        let mut threads = self.0.lock();
+        let mut threads = self.running.lock();
         threads.retain(|thread| !thread.is_finished());
         threads.push(thread);
         Ok(())
@@ -44,7 +74,7 @@ impl Threads {
 
     /// Waits until all threads have ended, and logs panics. To be called after the member was told to stop.
     pub fn join(&self) {
-        let threads = std::mem::take(&mut *self.0.lock());
+        let threads = std::mem::take(&mut *self.running.lock());
         for thread in threads {
             if thread.join().is_err() {
                 tracing::error!("a thread of the server panicked");
@@ -63,20 +93,20 @@ pub(crate) struct Pace {
 impl Pace {
     /// The first slice of work begins now.
     pub(crate) fn new(status: &RaftStatus) -> Self {
-        Self { applied: status.applied.load(Ordering::Relaxed), begun: Instant::now() }
+        Self { applied: status.applied.load(Ordering::Relaxed), begun: clock::now() }
     }
 
     /// Called after a slice of work. Returns how long to pause before the next one.
     pub(crate) fn rest(&mut self, status: &RaftStatus) -> Duration {
         let applied = status.applied.load(Ordering::Relaxed);
         let busy = std::mem::replace(&mut self.applied, applied) != applied;
-        let took = self.begun.elapsed();
+        let took = clock::since(self.begun);
         if busy { (took * REST_PARTS).min(REST_MAX) } else { Duration::ZERO }
     }
 
     /// Called when the next slice begins.
     pub(crate) fn begin_slice(&mut self) {
-        self.begun = Instant::now();
+        self.begun = clock::now();
     }
 }
 

@@ -1,13 +1,14 @@
 //! Authenticates callers, and checks their permissions.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_apply::state::each_key;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
 
+use crate::clock;
 use crate::member_state::MemberState;
 
 /// Time between two checks whether this member has applied the index of a token. Followers are some milliseconds
@@ -34,8 +35,8 @@ impl MemberState {
 
     /// Waits while [`Self::is_ahead`] is true, but no longer than a request may take.
     pub async fn catch_up_with(&self, credentials: &Credentials) {
-        let deadline = Instant::now() + self.config.request_timeout();
-        while self.is_ahead(credentials) && Instant::now() < deadline {
+        let deadline = clock::now() + self.config.request_timeout();
+        while self.is_ahead(credentials) && clock::now() < deadline {
             tokio::time::sleep(AHEAD_PAUSE).await;
         }
     }

@@ -1,15 +1,17 @@
 //! A running member of a cluster: raft thread, flusher, leases, and traffic with other members. It opens no port.
 //!
 //! ```text
-//! network threads ── propose ──> raft::inbox ──> raft thread ── applier ──> flush ──> store's file
-//!        └── read: store, watch hub, leases <──────────┘           └──> watch streams
+//! network threads ── propose ──> raft::inbox ──> raft thread ──> apply ──> flush ──> store's file
+//!        └── read: store, watch hub, leases <─────────────────────┴──> watch streams
 //! ```
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
+mod apply;
 pub mod background;
 pub mod bootstrap;
 pub mod callers;
+pub mod clock;
 pub mod compaction;
 pub mod config;
 pub mod corruption;
@@ -24,7 +26,6 @@ pub mod raft;
 mod report;
 pub mod request_id;
 pub mod root_user;
-mod slow_apply;
 pub mod spans;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

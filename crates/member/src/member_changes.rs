@@ -235,7 +235,7 @@ async fn propose(
     let change = ConfChange { id: shared.ids.next(), kind, node_id, context };
     let (sender, receiver) = oneshot::channel();
     let waiter = Waiter { thread: network_thread::current(), sender };
-    network_thread::propose(Event::Reconfigure { change, waiter });
+    shared.mailbox().send(Event::Reconfigure { change, waiter });
     let started = Instant::now();
     let deadline = started + shared.config.request_timeout();
     let waited = deadlines::within(Some(deadline), receiver).await;

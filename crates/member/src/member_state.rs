@@ -1,20 +1,21 @@
 //! The state that all threads of a running member share.
 //!
 //! ```text
-//! network threads ── propose ──> Inbox ──> raft thread (owns raft, the log and apply)
-//!        │                                     │
-//!        └── read: Reader, Hub, Lessor <───────┘ writes
+//! network threads ── propose ──> Inbox ──> raft thread ──> apply
+//!        │                                                  │
+//!        └── read: Reader, Hub, Lessor <────────────────────┘ writes
 //! ```
 //! Only apply changes the replicated state. Each field is immutable, an atomic copy of the raft thread's state, or
 //! behind a lock that is held for one look-up only.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
+use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, Field};
 use etched_authentication::{Auth, Credentials, HasCredentials};
 use etched_cluster::state::Cluster;
@@ -29,13 +30,17 @@ use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
+use crate::clock;
 use crate::config::Config;
+use crate::flush::checkpoint_log::CheckpointLog;
 use crate::flush::queue::FlushQueue;
+use crate::leases::queue::RenewalQueue;
 use crate::network_thread::deadlines::{Elapsed, within};
 use crate::network_thread::wakes::StreamWakers;
-use crate::network_thread::{self, ReplyQueue};
+use crate::network_thread::{self, Mailbox};
 use crate::peers::ask::PeerClient;
 use crate::peers::message_budget::MessageBudget;
+use crate::peers::network::Network;
 use crate::peers::received_snapshots::ReceivedSnapshots;
 use crate::raft::event::{Event, Waiter};
 use crate::raft::inbox::Inbox;
@@ -60,7 +65,13 @@ pub struct MemberState {
     /// Limits the hashes that are computed at the same time for other members.
     pub(crate) peer_hash_turns: Arc<Semaphore>,
     pub inbox: Inbox<Event>,
-    pub reply_queues: Vec<Arc<ReplyQueue<Outcome>>>,
+    /// One for each network thread.
+    pub mailboxes: Vec<Arc<Mailbox>>,
+    /// The log, for checkpoints. The raft thread owns it.
+    pub(crate) log: OnceLock<Weak<dyn CheckpointLog>>,
+    pub(crate) renewals: Mutex<RenewalQueue>,
+    /// For each network thread, the time up to which leases may expire, see [`crate::leases::pulse`].
+    pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
     pub wakes: StreamWakers,
     pub raft_status: RaftStatus,
     pub metrics: Metrics,
@@ -72,8 +83,12 @@ pub struct MemberState {
     pub threads: crate::background::Threads,
     /// Sends requests to other members, except raft messages.
     pub peer_client: PeerClient,
-    /// Sends raft messages to other members. Not set in a test of a single member.
+    /// The connections to other members. Not set in tests without sockets.
     pub transport: OnceLock<Transport>,
+    /// The runtime of `transport`.
+    pub(crate) peers_runtime: OnceLock<tokio::runtime::Handle>,
+    /// Sends to other members. Not set in a test of a single member.
+    pub network: OnceLock<Box<dyn Network>>,
     /// Limits the messages of other members that wait for the raft thread.
     pub incoming: MessageBudget,
     /// Received snapshots that raft may install.
@@ -90,13 +105,29 @@ pub struct MemberState {
     pub became_leader: Notify,
     /// Woken after each batch that revoked a lease.
     pub revoked: Notify,
+    /// Woken when an entry that raises an alarm is applied.
+    pub(crate) alarm_raised: Notify,
+    /// Woken when the leader has changed, or when there is none any more.
+    pub(crate) leader_changed: Notify,
     pub started: Instant,
+    /// Entries up to this index are older than this start. Their changes are not logged again.
+    pub(crate) replayed: u64,
 }
 
 impl MemberState {
     /// Time since the start. This is the clock of the lessor.
     pub fn now(&self) -> Duration {
-        self.started.elapsed()
+        clock::since(self.started)
+    }
+
+    /// The mailbox of this network thread.
+    pub fn mailbox(&self) -> &Mailbox {
+        &self.mailboxes[network_thread::current()]
+    }
+
+    /// Ends this member with an error.
+    pub(crate) fn fail(&self, error: Fatal) {
+        self.inbox.push(Event::Failed(Box::new(error)));
     }
 
     /// Leader's id; 0 when there is none.
@@ -148,13 +179,29 @@ impl MemberState {
     /// # Errors
     /// As [`Self::wait_for_linearizable_read`].
     pub async fn wait_for_raft_thread(&self) -> Result<(), Error> {
-        let answer = Box::pin(network_thread::read_index(self.config.request_timeout())).await;
+        let answer = Box::pin(self.mailbox().read_index(self.config.request_timeout())).await;
         match answer {
             Ok(()) => {}
             Err(Error::Timeout) => self.metrics.slow_read_indexes.inc(),
             Err(_) => self.metrics.read_indexes_failed.inc(),
         }
         answer
+    }
+
+    /// Waits until a quorum has confirmed the leader, but not for apply. Returns the leases that an entry grants or
+    /// revokes which is not applied yet, in ascending order.
+    ///
+    /// # Errors
+    /// As [`Self::wait_for_linearizable_read`].
+    pub(crate) async fn confirm_leader(&self) -> Result<Vec<i64>, Error> {
+        if self.raft_status.is_sole_leader.load(Ordering::Acquire) {
+            return Ok(Vec::new());
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.mailbox().send(Event::Renew(sender));
+        let deadline = tokio::time::Instant::now() + self.config.request_timeout();
+        let confirmed = within(Some(deadline), receiver).await.map_err(|Elapsed| Error::Timeout)?;
+        confirmed.map_err(|_| Error::Stopped)
     }
 
     /// Proposes a request and waits for its outcome. `body` is the request as the client encoded it.
@@ -168,7 +215,7 @@ impl MemberState {
         field: Field,
         body: &[u8],
     ) -> Result<Outcome, Error> {
-        let started = Instant::now();
+        let started = clock::now();
         let id = self.ids.next();
         spans::proposing(field, body);
         let data = match self.auth.is_enabled() {
@@ -189,7 +236,7 @@ impl MemberState {
         spans::proposed(id, &self.timings);
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
-        network_thread::propose(Event::Propose { id, data, waiter });
+        self.mailbox().send(Event::Propose { id, data, waiter });
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
         let waited = match field {
             // Boxed for the same reason.
@@ -201,7 +248,7 @@ impl MemberState {
         let outcome = self.proposal_outcome(waited, started);
         spans::answered(&outcome);
         let success = outcome.as_ref().is_ok_and(|outcome| outcome.result.is_ok());
-        self.metrics.requested(TimedRequest::Proposal(field), success, started.elapsed());
+        self.metrics.requested(TimedRequest::Proposal(field), success, clock::since(started));
         outcome
     }
 
@@ -303,22 +350,14 @@ impl MemberState {
         Ok(raft_request::encode_for(id, &caller, field, body))
     }
 
-    /// Writes and syncs a commit index that is not below the applied index. Returns false if the raft thread has ended.
-    /// Blocks.
-    pub(crate) fn sync_commit(&self) -> bool {
-        self.wait_for_log(false)
+    /// The log, for a checkpoint. None when the raft thread has ended.
+    pub(crate) fn log(&self) -> Option<Arc<dyn CheckpointLog>> {
+        self.log.get()?.upgrade()
     }
 
-    /// Waits until the log has removed the files that the last checkpoint made unnecessary. Blocks.
-    pub(crate) fn free_log_room(&self) {
-        // If the raft thread has ended, the next checkpoint finds that out.
-        self.wait_for_log(true);
-    }
-
-    fn wait_for_log(&self, frees_room: bool) -> bool {
-        let (done, wait) = oneshot::channel();
-        self.inbox.push(Event::SyncCommit { done, frees_room });
-        wait.blocking_recv().is_ok()
+    /// Makes a commit index of at least `applied` durable. Returns false if the member is ending. Blocks.
+    pub(crate) fn sync_commit(&self, applied: u64) -> bool {
+        self.log().is_some_and(|log| log.sync_commit(applied))
     }
 
     /// Refuses a request that adds `cost` bytes if they exceed the quota, or if the disk may have no room for them.
@@ -339,6 +378,23 @@ impl MemberState {
         // New data is refused until alarm NOSPACE is disarmed, but this member has room again and raises no alarm.
         // Otherwise the alarms of several members could not be disarmed one after the other.
         Err(Error::NoSpace)
+    }
+
+    /// Called before a client hears that there is no space. Waits until alarm NOSPACE is applied here, if this member
+    /// has raised it. So `/health` and the status show the alarm to that client, as in etcd.
+    pub async fn wait_for_nospace_alarm(&self) {
+        let deadline = tokio::time::Instant::now() + self.config.request_timeout();
+        let is_raising =
+            || self.raft_status.raises_nospace.load(Ordering::Acquire) || self.disk_lacks_room();
+        loop {
+            let applied = self.alarm_raised.notified();
+            if self.has_nospace_alarm() || !is_raising() || self.leader() == 0 {
+                return;
+            }
+            if within(Some(deadline), applied).await.is_err() {
+                return self.raft_status.raises_nospace.store(false, Ordering::Release);
+            }
+        }
     }
 
     /// Whether new data is refused because the disk is full. After that, it is refused until alarm NOSPACE is disarmed,
@@ -390,6 +446,9 @@ impl MemberState {
         let alarm = alarm as i32;
         if self.leader() == 0 || self.cluster.read().alarms.contains(&(member_id, alarm)) {
             return;
+        }
+        if alarm == AlarmType::Nospace as i32 {
+            self.raft_status.raises_nospace.store(true, Ordering::Release);
         }
         let request = AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm };
         let id = self.ids.next();

@@ -17,7 +17,7 @@ use tokio::task::LocalSet;
 
 use crate::bootstrap::initial_cluster::InitialCluster;
 use crate::bootstrap::open_storage::open_storage;
-use crate::bootstrap::{MemberParts, boot};
+use crate::bootstrap::{MemberParts, Process, boot};
 use crate::config::Config;
 use crate::member_state::MemberState;
 use crate::peers::ask::PeerClient;
@@ -48,18 +48,30 @@ pub fn start<D: Disk>(
     config: Config,
     received: &ReceivedSnapshots,
 ) -> Result<MemberParts<D>, String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
     let config = Config { cache_bytes: 1 << 20, ..config };
-    let (storage, etcds) =
-        open_storage(&config, disk, open, received).map_err(|error| text(&error))?;
-    let tokens = TokenProvider::new(&config.auth)?;
-    let begins = InitialCluster::for_restart(&config);
-    let mut booted =
-        boot(config, begins.as_ref(), PeerClient::default(), disk.clone(), storage, tokens, 1)
-            .map_err(|error| text(&error))?;
-    drop(etcds);
-    booted.raft_thread.start().map_err(|error| text(&error))?;
+    let (begins, process) =
+        (InitialCluster::for_restart(&config), Process::new(PeerClient::default(), 1));
+    let mut booted = open_member(disk, open, config, received, begins.as_ref(), process)?;
+    booted.raft_thread.start().map_err(|error| error.to_string())?;
     Ok(booted)
+}
+
+/// The first part of [`start`]: the member has not applied its log yet.
+///
+/// # Errors
+/// The error with which a server would end.
+pub fn open_member<D: Disk>(
+    disk: &D,
+    open: &OpenStore<'_>,
+    config: Config,
+    received: &ReceivedSnapshots,
+    begins: Option<&InitialCluster>,
+    process: Process,
+) -> Result<MemberParts<D>, String> {
+    let (storage, _etcd_lock) =
+        open_storage(&config, disk, open, received).map_err(|error| error.to_string())?;
+    let tokens = TokenProvider::new(&config.auth)?;
+    boot(config, begins, process, disk.clone(), storage, tokens).map_err(|error| error.to_string())
 }
 
 /// [`start`] on a simulated disk.

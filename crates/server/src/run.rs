@@ -46,8 +46,6 @@ use span_exporter::SpanSender;
 
 /// Threads that answer large reads, per network thread.
 const READ_THREADS: usize = 4;
-/// Stack size that is enough for the deepest nested transaction. Only the used part takes memory.
-const STACK_BYTES: usize = 8 << 20;
 /// The reason in the log when a removed member ends, with etcd's text.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// How long a removed member still serves, as in etcd.
@@ -301,9 +299,9 @@ pub(crate) fn start_on<D: Disk>(
             "discovery token is ignored since cluster already initialized; valid logs are found"
         );
     }
-    // There is one more reply queue than network threads, because other members have a thread of their own.
-    let mut booted =
-        bootstrap::boot(config, begins.as_ref(), peer_client, disk, storage, tokens, threads + 1)?;
+    // There is one more mailbox than network threads, because other members have a thread of their own.
+    let process = bootstrap::Process::new(peer_client, threads + 1);
+    let mut booted = bootstrap::boot(config, begins.as_ref(), process, disk, storage, tokens)?;
     // The log is locked now.
     drop(etcds);
     let (failed_sender, failed) = watch::channel(None);
@@ -373,7 +371,7 @@ impl Running {
             join(thread);
         }
         join(self.catch_up);
-        // The flusher's last checkpoint needs the raft thread, so that one ends after it.
+        // The flusher's last checkpoint needs the log, so the raft thread ends after it.
         self.shared.flush.stop();
         join(self.flusher);
         self.shared.inbox.push(Event::Stop);
@@ -504,7 +502,7 @@ fn spawn_vital<E: ToString>(
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     std::thread::Builder::new()
         .name(name.to_owned())
-        .stack_size(STACK_BYTES)
+        .stack_size(etched_member::background::STACK_BYTES)
         .spawn(work)
         .expect("the system starts the few threads a server needs")
 }
@@ -569,6 +567,7 @@ fn spawn_peers(
     spawn("peers", move || {
         let (local, shared) = (LocalSet::new(), api.member());
         network_thread::enter::enter(&local, shared, number);
+        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
         let (sender, receiver) = mpsc::unbounded_channel();
         spawn_accept(&local, bound, &[sender], &stopped);
         if !*shared.published.borrow() {
@@ -601,6 +600,7 @@ fn spawn_network(
         handles.push(spawn(&format!("network-{number}"), move || {
             let (local, shared) = (LocalSet::new(), api.member());
             network_thread::enter::enter(&local, shared, number);
+            local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
             if let Some((bound, senders)) = accepting {
                 let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
                 local.spawn_local(async move {

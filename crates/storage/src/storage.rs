@@ -256,6 +256,15 @@ impl Storage {
         room::fits_without_walk(self, &self.writer(), bytes, margin, Durability::Checkpoint)
     }
 
+    /// The most bytes for which [`surely_has_room_for`](Self::surely_has_room_for) is true.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the operating system returns an error.
+    pub fn spare_bytes(&self, margin: Margin) -> Result<u64> {
+        let spare = room::spare_bytes(self, &self.writer(), margin, Durability::Checkpoint)?;
+        Ok(spare.unwrap_or_default())
+    }
+
     /// Bytes of used pages in the file. This is slow, because it reads all trees, and it waits for commits. Pages whose
     /// rows were removed by the last commits still count until the next checkpoint.
     ///

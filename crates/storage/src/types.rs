@@ -98,6 +98,8 @@ pub struct Commit {
     pub rows: Vec<(Table, Bytes, Option<Bytes>)>,
     /// The space that this commit leaves free if it adds anything.
     pub margin: Margin,
+    /// Bytes that it leaves free in addition, if the margin is that for new data.
+    pub reserved_bytes: u64,
 }
 
 /// Space on the disk that a [`Commit`] leaves free, because removals need some space before they free any.

@@ -29,10 +29,7 @@ pub(super) struct Limits {
 
 impl Limits {
     pub(super) fn of(shared: &Api) -> Self {
-        Self {
-            message: shared.config.message_limit(),
-            share: grpc::share(shared.reply_queues.len()),
-        }
+        Self { message: shared.config.message_limit(), share: grpc::share(shared.mailboxes.len()) }
     }
 }
 

@@ -10,11 +10,9 @@ use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_member::corruption::{self, CLUSTER_ID, HASH_KV, HashResponse, OTHER_CLUSTER};
-use etched_member::leases::{self, NotPrimary};
+use etched_member::leases::forward::{self, NOT_APPLIED};
 use etched_member::member_changes;
-use etched_member::peers::leader::{
-    self, LEASES, LEASES_INTERNAL, PROMOTE, RenewLeasesRequest, RenewLeasesResponse, UNCERTAIN,
-};
+use etched_member::peers::leader::{self, LEASES, LEASES_INTERNAL, PROMOTE};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use etched_transport::Transport;
@@ -33,8 +31,6 @@ use crate::state::Api;
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// How long a request about a lease waits until all committed entries are applied, as in etcd.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// etcd's text for a request that has waited too long.
-const NOT_APPLIED: &str = "waiting for node to catch up its applied index has timed out\n";
 
 /// Answers one request of a member at `remote`. Raft messages go to the transport.
 pub(super) async fn serve(
@@ -126,26 +122,9 @@ async fn lease(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body> 
 }
 
 async fn renew(shared: &Api, body: Bytes) -> Response<Body> {
-    let Ok(RenewLeasesRequest { id, others }) = RenewLeasesRequest::decode(body) else {
-        return bad_request("error unmarshalling request");
-    };
-    if let Some(late) = not_applied(shared).await {
-        return late;
-    }
-    let ids: Vec<i64> = std::iter::once(id).chain(others).collect();
-    let mut renewed = Vec::with_capacity(ids.len());
-    let done = match ids[..] {
-        // Members that run etcd ask for a single lease, and need a certain answer.
-        [id] => leases::renew_one_here(shared, id).await.map(|ttl| renewed.push(Some(ttl))),
-        _ => leases::renew_here(shared, &ids, &mut renewed).await,
-    };
-    if done == Err(NotPrimary) {
-        return bad_request("not a primary lessor");
-    }
-    let mut times = renewed.into_iter().map(|ttl| ttl.unwrap_or(UNCERTAIN));
-    match times.next().unwrap_or_default() {
-        0 if ids.len() == 1 => text(StatusCode::NOT_FOUND, "lease not found\n"),
-        ttl => protobuf(&RenewLeasesResponse { id, ttl, others: times.collect() }),
+    match forward::answer(shared, body).await {
+        Ok(answer) => protobuf(answer),
+        Err((status, reason)) => text(status, reason),
     }
 }
 
@@ -177,11 +156,11 @@ async fn time_to_live(shared: &Api, body: Bytes) -> Response<Body> {
         granted_ttl: lease.granted,
         keys: lease.keys,
     };
-    protobuf(&LeaseInternalResponse { lease_time_to_live_response: Some(answer) })
+    protobuf(LeaseInternalResponse { lease_time_to_live_response: Some(answer) }.encode_to_vec())
 }
 
-fn protobuf(message: &impl Message) -> Response<Body> {
-    let mut response = Response::new(Body::text(message.encode_to_vec()));
+fn protobuf(message: Vec<u8>) -> Response<Body> {
+    let mut response = Response::new(Body::text(message));
     set_type(&mut response, "application/protobuf");
     response
 }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::network_thread::deadlines;
@@ -160,7 +161,12 @@ impl Call {
         // The message uses the memory budget until it is answered, because it waits for the raft thread until then.
         let (body, _permit) = self.only_body(reader).await?;
         let request = PendingRequest::begin(body.clone());
-        let result = handler(Arc::clone(&self.shared), body).await;
+        let result = match handler(Arc::clone(&self.shared), body).await {
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                Box::pin(self.refuse_after_alarm(status)).await
+            }
+            result => result,
+        };
         let result = self.timed(request, result);
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
@@ -170,6 +176,14 @@ impl Call {
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
             (message, Encoding::Gzip) => on_read_pool(move || message.gzip()).await,
         }
+    }
+
+    /// A client that is refused for lack of space must find the alarm.
+    async fn refuse_after_alarm(&self, status: Status) -> Result<Framed, Status> {
+        if status.message() == Error::NoSpace.status().1 {
+            self.shared.wait_for_nospace_alarm().await;
+        }
+        Err(status)
     }
 
     /// Logs a slow request. The values are passed by value, because the future would otherwise reserve room for them.
@@ -229,7 +243,7 @@ impl Call {
 
     pub(super) fn reader(&self, request: Request<GrpcRequestBody>) -> MessageReader {
         let limit = self.shared.config.message_limit();
-        let threads = self.shared.reply_queues.len();
+        let threads = self.shared.mailboxes.len();
         MessageReader::new(request.into_body(), self.encoding, limit, threads)
     }
 

@@ -55,11 +55,11 @@ fn free_id(shared: &Api) -> i64 {
 
 pub(super) async fn revoke(
     shared: Arc<Api>,
-    _: pb::LeaseRevokeRequest,
+    request: pb::LeaseRevokeRequest,
     body: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    shared.admit_tombstones()?;
+    let _turn = shared.admit_revocation(request.id).await?;
     let outcome = shared.propose(&credentials, Field::LeaseRevoke, &body).await?;
     shared.answer(outcome.result)?;
     reply(&pb::LeaseRevokeResponse { header: Some(shared.header(outcome.revision)) })

@@ -1,32 +1,24 @@
-//! `etcdserverpb.Lease/LeaseKeepAlive`: renewals, one answer for each request, in their order.
+//! `etcdserverpb.Lease/LeaseKeepAlive`: reads renewals, checks their permissions, and sends their answers.
 //!
 //! ```text
-//! requests that are there ──> batch ──> do I lead? yes: one round with the others ──> lessor ──> answers
-//!                                              └── no: one question to the leader ──────────────^
+//! requests that are there ──> batch ──> Renewals ──> answers
 //! ```
-//! A client with thousands of leases sends many renewals at once, and repeats them every half second until they are
-//! answered. So all waiting requests are renewed together: one confirmation of this member's leadership is enough for
-//! all requests that came before it.
-//!
-//! A new leader cannot expire a renewed lease too early. It gives each lease its full time from the moment when it
-//! begins to lead, and that moment cannot be before the confirmation of this leader.
+//! The stream goes on reading while earlier renewals wait. [`etched_member::leases`] has the rest.
 
-use std::future::Future as _;
+use std::future::{Future as _, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
-use etched_member::leases::{RenewedTtl, renew_here, renew_one_here};
-use etched_member::peers::leader;
+use etched_member::leases::stream::{Renewals, Renewed};
 use etched_member::spans;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::yield_now;
 use tonic::Status;
 
 use super::answer_stream::{self, Answers, Gone};
@@ -34,17 +26,8 @@ use super::call::{Call, decode_streamed};
 use crate::grpc::{Body, GrpcRequestBody, MessageReader, Method};
 use crate::state::Api;
 
-/// Most renewals of one stream in a batch. Further requests wait in the connection, whose windows limit them. With a
-/// round trip of 50 ms between members, this allows 40,000 renewals a second. One batch keeps the thread busy for less
-/// than a millisecond.
+/// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
 const BATCH_MAX: usize = 2048;
-
-/// A renewal whose answer has waited this long behind slower ones is made again.
-const STALE: Duration = Duration::from_millis(100);
-
-/// Most leases of one stream that are renewed in requests of their own at the same time. A leader that runs etcd needs
-/// this for each lease.
-const ALONE_MAX: usize = 16;
 
 pub(super) fn keep_alive(
     call: Call,
@@ -56,170 +39,125 @@ pub(super) fn keep_alive(
     let (sender, answers) = Answers::new(Arc::clone(&shared), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
         let work = async |answers: &mut answer_stream::Sender| {
-            let renewals =
-                Renewals { shared, credentials, answers, ids: Vec::new(), renewed: Vec::new() };
-            renewals.run(reader).await
+            run(&shared, &credentials, reader, answers).await
         };
         answer_stream::run(work, sender, connection).await;
     });
     ending.stream(answers, encoding, deadline)
 }
 
-/// The renewals of one stream.
-struct Renewals<'a> {
-    shared: Arc<Api>,
-    credentials: Credentials,
-    answers: &'a mut answer_stream::Sender,
-    /// The present batch. The list is kept to use its memory again.
-    ids: Vec<i64>,
-    /// The results of the batch, up to the first lease that may not be renewed.
-    renewed: Vec<RenewedTtl>,
-}
-
-impl Renewals<'_> {
-    async fn run(mut self, mut reader: MessageReader) -> Result<(), Status> {
-        loop {
-            let ended = self.take(&mut reader).await;
-            if !self.ids.is_empty() && self.answer().await?.is_err() {
-                return Ok(());
-            }
-            if let Some(end) = ended {
-                return end;
-            }
-            if self.ids.len() == BATCH_MAX {
-                // There may be more requests, but other tasks of this thread get their turn first.
-                yield_now().await;
-            }
-        }
-    }
-
-    /// Waits for a request, and takes all others that have arrived too. Returns the end of the stream, if it has come.
-    async fn take(&mut self, reader: &mut MessageReader) -> Option<Result<(), Status>> {
-        self.ids.clear();
-        while self.ids.len() < BATCH_MAX {
-            // The size of the batch is the limit here, and not tokio's budget: smaller batches would need more rounds.
-            let polled = {
-                let mut next = pin!(unconstrained(reader.next()));
-                let waits = self.ids.is_empty();
-                std::future::poll_fn(|cx| match next.as_mut().poll(cx) {
-                    Poll::Pending if waits => Poll::Pending,
-                    polled => Poll::Ready(polled),
-                })
-                .await
-            };
-            let Poll::Ready(next) = polled else {
+/// Serves a stream. Its end comes after the answers to all earlier renewals.
+async fn run(
+    shared: &Api,
+    credentials: &Credentials,
+    mut reader: MessageReader,
+    answers: &mut answer_stream::Sender,
+) -> Result<(), Status> {
+    let mut renewals = Renewals::new(Arc::clone(shared.member()));
+    let (mut ids, mut renewed, mut end) = (Vec::new(), Vec::new(), None);
+    while end.is_none() || !renewals.is_empty() {
+        let most = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
+        tokio::select! {
+            biased;
+            result = renewals.next(&mut renewed), if !renewals.is_empty() => {
+                result?;
                 reader.pause();
-                return None;
-            };
-            match next {
-                Ok(Some(body)) => {
-                    self.shared.received(Method::LeaseKeepAlive, body.len());
-                    let decoded = decode_streamed(Method::LeaseKeepAlive, body);
-                    match decoded {
-                        Ok(pb::LeaseKeepAliveRequest { id }) => self.ids.push(id),
-                        Err(status) => return Some(Err(status)),
-                    }
+                if renewals.is_empty() {
+                    spans::renewed();
                 }
-                Ok(None) => return Some(Ok(())),
-                Err(status) => {
-                    self.shared.metrics.stream_failed("receive", "lease-keepalive");
-                    return Some(Err(status));
+                if send(shared, &mut renewed, answers).await.is_err() {
+                    return Ok(());
                 }
             }
-        }
-        None
-    }
-
-    /// Renews the batch and answers it.
-    async fn answer(&mut self) -> Result<Result<(), Gone>, Status> {
-        let shared = Arc::clone(&self.shared);
-        // The header has the revision from before the renewal. So a client cannot believe that a lease still existed
-        // after a later revision that revoked it.
-        let header = shared.header(shared.reader.current_revision());
-        spans::renew(&self.ids);
-        let refused = self.renew().await?;
-        let (mut alone, mut renewed_at) = (None, Instant::now());
-        for at in 0..self.renewed.len() {
-            if renewed_at.elapsed() > STALE {
-                // The TTL in an answer counts from the renewal, and not from the answer. So these leases are renewed
-                // again.
-                self.renewed[at..].fill(None);
-                (alone, renewed_at) = (None, Instant::now());
-            }
-            // The answers before this one are sent at once.
-            if self.renewed[at].is_none() && self.answers.flush().await.is_err() {
-                return Ok(Err(Gone));
-            }
-            let ttl = match self.renewed[at] {
-                Some(ttl) => ttl,
-                None => self.settle(at, alone.get_or_insert_with(|| Alone::from(at))).await?,
-            };
-            let (header, id) = (Some(header), self.ids[at]);
-            let response = pb::LeaseKeepAliveResponse { header, id, ttl };
-            if self.answers.push(&response).await.is_err() {
-                return Ok(Err(Gone));
-            }
-        }
-        spans::renewed();
-        let flushed = self.answers.flush().await;
-        refused.map_or(Ok(flushed), |error| Err(error.into()))
-    }
-
-    /// Returns the TTL of a lease whose result is not certain yet. The next uncertain leases of the batch are renewed
-    /// at the same time.
-    async fn settle(&mut self, at: usize, alone: &mut Alone) -> Result<i64, Status> {
-        loop {
-            if let Some(ttl) = self.renewed[at] {
-                return Ok(ttl);
-            }
-            while alone.asked.len() < ALONE_MAX && alone.next < self.renewed.len() {
-                let (place, shared) = (alone.next, Arc::clone(&self.shared));
-                alone.next += 1;
-                if self.renewed[place].is_none() {
-                    let id = self.ids[place];
-                    let renewing = async move { (place, renew_one(&shared, id).await) };
-                    alone.asked.spawn_local(renewing);
+            ended = read(shared, &mut reader, &mut ids, most), if most > 0 => {
+                spans::renew(&ids);
+                let refused = remove_refused(shared, credentials, &mut ids).await;
+                end = refused.map(|error| Err(error.into())).or(ended);
+                renewals.add(&ids);
+                if ids.len() == BATCH_MAX {
+                    // There may be more requests, but other tasks of this thread get their turn first.
+                    yield_now().await;
                 }
             }
-            let Some(Ok((place, renewed))) = alone.asked.join_next().await else {
-                return Err(Error::Stopped.into());
-            };
-            self.renewed[place] = Some(renewed?);
         }
     }
+    end.unwrap_or(Ok(()))
+}
 
-    /// Renews the leases that the caller may renew. Returns the error for the first other one.
-    async fn renew(&mut self) -> Result<Option<Error>, Status> {
-        let (shared, leads) = (&self.shared, self.shared.is_leader());
-        if leads {
-            // A former leader must not confirm that a lease still exists.
-            shared.wait_for_linearizable_read().await?;
-        }
-        let refused = match shared.auth.is_enabled() {
-            true => refusal(shared, &self.credentials, &self.ids),
-            false => None,
+/// Waits for a request, and takes all others that have arrived too, up to `most`. Returns the end of the stream, if it
+/// has come. A call that is dropped has taken no request.
+async fn read(
+    shared: &Api,
+    reader: &mut MessageReader,
+    ids: &mut Vec<i64>,
+    most: usize,
+) -> Option<Result<(), Status>> {
+    ids.clear();
+    while ids.len() < most {
+        // The size of the batch is the limit here, and not tokio's budget: smaller batches would need more rounds.
+        let polled = {
+            let mut next = pin!(unconstrained(reader.next()));
+            let waits = ids.is_empty();
+            poll_fn(|cx| match next.as_mut().poll(cx) {
+                Poll::Pending if waits => Poll::Pending,
+                polled => Poll::Ready(polled),
+            })
+            .await
         };
-        let allowed = refused.as_ref().map_or(self.ids.len(), |(at, _)| *at);
-        let (ids, renewed) = (&self.ids[..allowed], &mut self.renewed);
-        renewed.clear();
-        if !leads || renew_here(shared, ids, renewed).await.is_err() {
-            *renewed = Box::pin(leader::renew(shared, ids)).await?;
+        let Poll::Ready(next) = polled else {
+            reader.pause();
+            return None;
+        };
+        match next {
+            Ok(Some(body)) => {
+                shared.received(Method::LeaseKeepAlive, body.len());
+                match decode_streamed(Method::LeaseKeepAlive, body) {
+                    Ok(pb::LeaseKeepAliveRequest { id }) => ids.push(id),
+                    Err(status) => return Some(Err(status)),
+                }
+            }
+            Ok(None) => return Some(Ok(())),
+            Err(status) => {
+                shared.metrics.stream_failed("receive", "lease-keepalive");
+                return Some(Err(status));
+            }
         }
-        Ok(refused.map(|(_, error)| error))
     }
+    None
 }
 
-/// Leases of a batch that are renewed in requests of their own.
-struct Alone {
-    asked: JoinSet<(usize, Result<i64, Status>)>,
-    /// All leases before this one are done or requested.
-    next: usize,
+/// Sends the answers in `renewed`, and empties it.
+async fn send(
+    shared: &Api,
+    renewed: &mut Vec<Renewed>,
+    answers: &mut answer_stream::Sender,
+) -> Result<(), Gone> {
+    for Renewed { id, ttl, revision } in renewed.drain(..) {
+        let header = Some(shared.header(revision));
+        answers.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
+    }
+    answers.flush().await
 }
 
-impl Alone {
-    fn from(next: usize) -> Self {
-        Self { asked: JoinSet::new(), next }
+/// Removes the first lease that the caller may not renew, and all later ones. Returns the reason.
+async fn remove_refused(
+    shared: &Api,
+    credentials: &Credentials,
+    ids: &mut Vec<i64>,
+) -> Option<Error> {
+    if ids.is_empty() || !shared.auth.is_enabled() {
+        return None;
     }
+    let mut refused = refusal(shared, credentials, ids)?;
+    if shared.is_leader() {
+        // The caller may have got the permission through a member that has applied more.
+        refused = match shared.wait_for_linearizable_read().await {
+            Ok(()) => refusal(shared, credentials, ids)?,
+            Err(error) => (refused.0, error),
+        };
+    }
+    ids.truncate(refused.0);
+    Some(refused.1)
 }
 
 /// Finds the first lease that the caller may not renew, and the reason. The caller must be known, and must have the
@@ -235,16 +173,4 @@ fn refusal(shared: &Api, credentials: &Credentials, ids: &[i64]) -> Option<(usiz
         allowed.err().map(|error| (at, error))
     };
     ids.iter().enumerate().find_map(refused)
-}
-
-/// Renews one lease. This may take long if its revocation is already proposed.
-async fn renew_one(shared: &Api, id: i64) -> Result<i64, Status> {
-    if shared.is_leader() {
-        shared.wait_for_linearizable_read().await?;
-        if let Ok(ttl) = renew_one_here(shared, id).await {
-            return Ok(ttl);
-        }
-    }
-    let renewed = Box::pin(leader::renew(shared, &[id])).await?;
-    Ok(renewed.first().copied().flatten().unwrap_or_default())
 }

@@ -48,15 +48,20 @@ impl Node {
             tracing::error!(
                 "the log's disk has not answered for {DISK_STALL_MAX:?}: another member is to lead"
             );
-            let others = self.peers().into_iter();
-            let best = others
-                .filter(|peer| peer.id != self.config.id && !peer.is_learner && peer.recent_active)
-                .max_by_key(|peer| peer.matched);
-            if let Some(peer) = best {
-                self.raw.transfer_leader(peer.id);
-            }
+            self.hand_over(0);
         } else if ticks >= self.config.election_ticks {
             self.step_down();
         }
+    }
+
+    /// Transfers the leadership to the active voter with the most entries, or to the next ones in later `attempt`s.
+    /// Returns false if there is none.
+    pub fn hand_over(&mut self, attempt: usize) -> bool {
+        let mut others = self.peers();
+        others.retain(|peer| peer.id != self.config.id && !peer.is_learner && peer.recent_active);
+        others.sort_by_key(|peer| peer.matched);
+        let Some(peer) = others.iter().rev().cycle().nth(attempt) else { return false };
+        self.transfer_leader(peer.id);
+        true
     }
 }

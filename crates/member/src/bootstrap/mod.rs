@@ -7,7 +7,7 @@ mod passed_versions;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use etched_apply::applier::{self, Applier};
 use etched_apply::state::ReplicatedState;
@@ -35,16 +35,16 @@ use prost::Message;
 
 use crate::bootstrap::initial_cluster::InitialCluster;
 use crate::bootstrap::open_storage::OpenedStorage;
+use crate::clock;
 use crate::config::Config;
 use crate::flush::Flusher;
 use crate::member_state::MemberState;
-use crate::network_thread::ReplyQueue;
 use crate::network_thread::wakes::StreamWakers;
 use crate::peers::ask::PeerClient;
 use crate::peers::message_budget::MessageBudget;
-use crate::raft::RaftThread;
 use crate::raft::inbox::Inbox;
 use crate::raft::status::RaftStatus;
+use crate::raft::{RaftThread, lost_entries};
 use crate::request_id::IdGenerator;
 
 /// The parts of a member that is about to run. Each of them gets its own thread.
@@ -56,6 +56,25 @@ pub struct MemberParts<D: Disk> {
     pub catch_up: CatchUp,
 }
 
+/// What a member gets from the process in which it runs.
+pub struct Process {
+    pub peer_client: PeerClient,
+    /// The network threads, with the one for other members.
+    pub network_threads: usize,
+    /// The time of this start since 1970. The ids of requests and reads begin with it.
+    pub unix_time: Duration,
+    /// For the simulation: the election timeouts follow from this number.
+    pub seed: Option<u64>,
+}
+
+impl Process {
+    /// For a start at the present time.
+    pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Self { peer_client, network_threads, unix_time, seed: None }
+    }
+}
+
 /// Opens or creates the data, and makes a member of it. `begins` is the cluster for a first start.
 ///
 /// # Errors
@@ -63,12 +82,12 @@ pub struct MemberParts<D: Disk> {
 pub fn boot<D: Disk>(
     config: Config,
     begins: Option<&InitialCluster>,
-    peer_client: PeerClient,
+    process: Process,
     disk: D,
     found: OpenedStorage,
     tokens: TokenProvider,
-    reply_queues: usize,
 ) -> Result<MemberParts<D>, StartError> {
+    let Process { peer_client, network_threads, unix_time: now, seed } = process;
     let paths = config.paths();
     let OpenedStorage { storage, boot: found, indexing } = found;
     let storage = Arc::new(storage);
@@ -79,13 +98,14 @@ pub fn boot<D: Disk>(
     // Reads the log and the store at the same time, because neither needs the other.
     let (log, opened) = std::thread::scope(|scope| {
         let opened = scope.spawn(|| LoadedStore::read(leases, &storage, indexing));
-        let log = open_log(&config, begins, disk, &paths, &found);
+        let log = open_log(&config, begins, disk.clone(), &paths, &found);
         (log, opened.join().expect("a damaged file is an error, not a panic"))
     });
     // The error of the log comes first, because it explains better what is wrong with the folder.
     let mut log = log?;
     let LoadedStore { store, attachments, unswept, cluster, version, mut lessor, mut users } =
         opened?;
+    lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
     if config.force_new_cluster {
         log.force_new(&config, cluster.clone())?;
     }
@@ -97,7 +117,10 @@ pub fn boot<D: Disk>(
     }
     let reader = store.reader();
     let (hub, catch_up) = Hub::new(reader.current_revision(), reader.compact_revision());
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let replayed = match log.begins {
+        true => 0,
+        false => log.start.entries.last().map_or(log.start.mark.0, |entry| entry.index),
+    };
     let state = ReplicatedState {
         reader,
         hub: Arc::new(hub),
@@ -118,8 +141,11 @@ pub fn boot<D: Disk>(
         serving: tokio::sync::watch::Sender::new(true),
         peer_hash_turns: Arc::new(tokio::sync::Semaphore::new(crate::corruption::PEER_HASHES_MAX)),
         inbox: Inbox::new(),
-        reply_queues: (0..reply_queues).map(|_| Arc::new(ReplyQueue::new())).collect(),
-        wakes: StreamWakers::new(reply_queues),
+        mailboxes: (0..network_threads).map(|_| Arc::default()).collect(),
+        log: OnceLock::new(),
+        renewals: Mutex::default(),
+        expiry_limits: Mutex::new(vec![None; network_threads]),
+        wakes: StreamWakers::new(network_threads),
         raft_status: RaftStatus::default(),
         metrics: Metrics::new(log.member_id),
         ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
@@ -128,6 +154,8 @@ pub fn boot<D: Disk>(
         threads: crate::background::Threads::default(),
         peer_client,
         transport: OnceLock::new(),
+        peers_runtime: OnceLock::new(),
+        network: OnceLock::new(),
         incoming: MessageBudget::default(),
         received: crate::peers::received_snapshots::ReceivedSnapshots::default(),
         published: tokio::sync::watch::Sender::new(false),
@@ -136,7 +164,10 @@ pub fn boot<D: Disk>(
         leaderless: tokio::sync::watch::Sender::new(false),
         became_leader: tokio::sync::Notify::new(),
         revoked: tokio::sync::Notify::new(),
-        started: Instant::now(),
+        alarm_raised: tokio::sync::Notify::new(),
+        leader_changed: tokio::sync::Notify::new(),
+        started: clock::now(),
+        replayed,
         config,
     });
     shared.update_is_learner();
@@ -153,15 +184,11 @@ pub fn boot<D: Disk>(
         boot: now.as_nanos() as u64,
         catch_up_entries: shared.config.snapshot_catch_up_entries,
         flow: FlowLimits::default(),
-        seed: None,
+        seed,
     };
     let live_bytes = shared.storage.sizes()?.live_bytes;
     shared.raft_status.file_live_bytes.store(live_bytes, Ordering::Relaxed);
     let conf_state = log.start.conf_state.clone();
-    let replayed = match log.begins {
-        true => 0,
-        false => log.start.entries.last().map_or(log.start.mark.0, |entry| entry.index),
-    };
     let writer = Writer::new(log.wal, log.start.hard_state);
     let node = Node::new(&raft_config, log.start)?;
     let options = applier::Options {
@@ -169,8 +196,8 @@ pub fn boot<D: Disk>(
         max_learners: shared.config.max_learners,
     };
     let applier = Applier::new(store, state, options, unswept, first_rows);
-    let raft_thread = RaftThread::new(node, writer, applier, Arc::clone(&shared), found.applied);
-    let raft_thread = raft_thread.with_replayed(replayed);
+    let raft_thread =
+        RaftThread::new(node, disk, writer, applier, Arc::clone(&shared), found.applied);
     let flusher = Flusher::new(Arc::clone(&shared), found.applied, Some(conf_state));
     Ok(MemberParts { shared, raft_thread, flusher: Some(flusher), catch_up })
 }

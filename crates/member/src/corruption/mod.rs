@@ -20,7 +20,6 @@ use etched_proto::etcdserverpb::AlarmType;
 use tokio::sync::{oneshot, watch};
 
 use crate::member_state::MemberState;
-use crate::network_thread;
 use crate::raft::event::Event;
 
 mod peer_hashes;
@@ -98,7 +97,7 @@ pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<boo
             // The member ends, because further answers from this file could be wrong. That loses no acknowledged write:
             // either the log has it, or the damage has destroyed it already.
             Err(CheckError::Unreadable(reason)) => {
-                return shared.inbox.push(Event::Unreadable(reason));
+                return shared.inbox.push(Event::unreadable(reason));
             }
         }
     }
@@ -185,7 +184,7 @@ async fn check(shared: &Arc<MemberState>) -> Result<(), CheckError> {
     let results = peer_hashes::ask_all(shared, first.revision).await;
     // This goes through the raft thread even if this member is the only voter. After it, this member has applied
     // everything that a learner had applied when it answered.
-    let read = network_thread::read_index(shared.config.request_timeout()).await;
+    let read = shared.mailbox().read_index(shared.config.request_timeout()).await;
     read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
     let (second, _) = hash_on_thread(shared).await?;
     let own = LocalHashes { id: shared.member_id, first, second, comparable };

@@ -187,7 +187,7 @@ pub async fn hash_for(shared: &Arc<MemberState>, revision: i64) -> Result<(KvHas
         Some(Err(Error::FutureRevision)) => Err(FUTURE.to_owned()),
         Some(Err(error)) => {
             // As in a check of this member, further answers from this file could be wrong.
-            shared.inbox.push(Event::Unreadable(error.to_string()));
+            shared.inbox.push(Event::unreadable(error.to_string()));
             Err(error.to_string())
         }
     }

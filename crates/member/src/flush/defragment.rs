@@ -122,7 +122,7 @@ fn copy_in_steps(shared: &MemberState) -> Result<Retired, Error> {
         }
         pace.begin_slice();
     }
-    Ok(copy.finish(|| shared.sync_commit())?)
+    Ok(copy.finish(|| shared.sync_commit(shared.storage.applied().index))?)
 }
 
 /// Shrinks the replaced file step by step, with pauses, and frees it. Waits for its readers, but not for long. If

@@ -4,7 +4,7 @@
 //! a step finds no room ──> free_room: removals and checkpoints alone ──> the step again
 //!   └── again ──> new data is refused, by alarm NOSPACE; the step leaves less room free
 //!         └── again ──> deletions are refused too, see `deletions`; it leaves still less
-//!               └── again ──> rest, until the operator makes room
+//!               └── again ──> pause, until the operator makes room
 //! look_for_room ──> there is room: deletions are taken again, and new data when the alarm is disarmed
 //! ```
 //! All entries of the log must still fit into the file. Otherwise the log could never be shortened. So each kind of
@@ -19,15 +19,33 @@ use etched_storage::{Durability, Error as StorageError, Margin};
 
 use super::queue::Step;
 use super::{Flusher, room};
+use crate::clock;
+use crate::member_state::MemberState;
 
 /// Time between two checks whether there is room again.
-const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// A check may read the whole file. The pause after it is so many times as long as the check.
 const LOOK_REST: u32 = 10;
 /// So many checkpoints in a row can free room, see [`Flusher::idle_checkpoints`].
 const USEFUL_CHECKPOINTS: u32 = 2;
 /// Deletions are accepted again when there is room for so many bytes of tombstones.
 const TOMBSTONES_BYTES: u64 = 1 << 20;
+
+/// A pause after an attempt to write a step, because the attempt may have read all of a large file.
+#[derive(Debug)]
+pub(super) struct Pause {
+    until: Instant,
+    /// Free bytes of the disk at its beginning.
+    left: u64,
+}
+
+impl Pause {
+    /// The pause ends early when the volume has more space.
+    pub(super) fn is_over(&self, shared: &MemberState) -> bool {
+        clock::now() >= self.until
+            || room::available_bytes(shared) >= self.left.saturating_add(room::NEW_RECORDS_BYTES)
+    }
+}
 
 impl Flusher {
     /// Whether new records found no room in the file, and the alarm for that is not disarmed yet. Only this thread
@@ -79,7 +97,8 @@ impl Flusher {
         } else if !status.file_is_used_up.swap(true, Relaxed) {
             tracing::warn!("the disk has no room for deletions either; only compactions are taken");
         } else {
-            self.rest(began.elapsed());
+            let until = clock::now() + PAUSE.max(clock::since(began) * LOOK_REST);
+            self.pause = Some(Pause { until, left: room::available_bytes(&self.shared) });
         }
         self.shared.raise(AlarmType::Nospace);
         Ok(())
@@ -92,7 +111,7 @@ impl Flusher {
         while self.removals.has_next() || self.idle_checkpoints < USEFUL_CHECKPOINTS {
             let mut step = Step::default();
             self.take_slice(&mut step.commit);
-            self.unsynced_since.get_or_insert_with(Instant::now);
+            self.unsynced_since.get_or_insert_with(clock::now);
             match self.commit(step, Durability::Checkpoint) {
                 Ok(true) if !self.shared.flush.is_stopping() => gave = true,
                 Err(error) if !error.is_no_space() => return Err(error),
@@ -100,27 +119,32 @@ impl Flusher {
                 _ => break,
             }
         }
-        self.shared.free_log_room();
+        if let Some(log) = self.shared.log() {
+            log.free_space();
+        }
         Ok(gave)
     }
 
-    /// Pauses after an attempt, because it may have read all of a large file. The pause ends when the volume has more
-    /// room.
-    fn rest(&self, took: Duration) {
-        let (until, left) =
-            (Instant::now() + took * LOOK_REST, room::available_bytes(&self.shared));
-        let goes_on = || {
-            Instant::now() < until
-                && room::available_bytes(&self.shared)
-                    < left.saturating_add(room::NEW_RECORDS_BYTES)
-        };
-        while !self.shared.flush.stops_within(PAUSE) && goes_on() {}
+    /// Tells the raft thread how many tombstones fit into the file.
+    pub(crate) fn measure_deletion_space(&mut self) -> Result<(), StorageError> {
+        let (storage, started) = (&self.shared.storage, clock::now());
+        let mut space = storage.spare_bytes(Margin::Deletions)?;
+        let walks = space < self.lease_reserve && self.next_walk <= started && !self.was_full();
+        if walks && self.lease_reserve > super::deletions::FEW_TOMBSTONES_BYTES {
+            // This also counts the free pages of the file.
+            storage.has_room_for(self.lease_reserve, Margin::Deletions)?;
+            self.next_walk = clock::now() + clock::since(started) * LOOK_REST;
+            space = storage.spare_bytes(Margin::Deletions)?;
+        }
+        let space = space.saturating_sub(etched_storage::COMMIT_BYTES);
+        self.shared.raft_status.deletion_space.store(space, Relaxed);
+        Ok(())
     }
 
     /// After the disk was full: checks whether there is room for deletions and for new records again, when no records
     /// are left to remove. Until there is room, the alarm is raised again each time it is disarmed.
     pub(super) fn look_for_room(&mut self) -> Result<(), StorageError> {
-        let started = Instant::now();
+        let started = clock::now();
         // A client that waits for a physical compaction expects the freed room after it.
         let is_awaited = self.removals.is_due();
         let is_due = self.next_look <= started || is_awaited;
@@ -136,9 +160,10 @@ impl Flusher {
         }
         let walks = self.next_walk <= started || is_awaited;
         let (storage, status) = (&self.shared.storage, &self.shared.raft_status);
+        let needed = room::NEW_RECORDS_BYTES + self.lease_reserve;
         let has_room = match walks {
-            true => storage.has_room_for(room::NEW_RECORDS_BYTES, Margin::Data)?,
-            false => storage.surely_has_room_for(room::NEW_RECORDS_BYTES, Margin::Data)?,
+            true => storage.has_room_for(needed, Margin::Data)?,
+            false => storage.surely_has_room_for(needed, Margin::Data)?,
         };
         if has_room || walks {
             status.file_has_room.store(has_room, Relaxed);
@@ -152,9 +177,9 @@ impl Flusher {
             status.file_is_full.store(false, Relaxed);
         }
         if walks {
-            self.next_walk = Instant::now() + started.elapsed() * LOOK_REST;
+            self.next_walk = clock::now() + clock::since(started) * LOOK_REST;
         }
-        self.next_look = Instant::now() + PAUSE;
+        self.next_look = clock::now() + PAUSE;
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //! ```text
 //! apply ── changes of each batch ──> FlushQueue ── a step ──> flusher thread ──> Storage::commit
 //!                                                              │ visible: Event::Flushed
-//!                                                              └ durable: Event::Checkpointed
+//!                                                              └ durable: the log removes old files
 //! ```
 //! Invariants:
 //! 1. A commit has all changes between two applied indexes, in log order.
@@ -15,8 +15,9 @@
 //!
 //! When the disk is full, see `full_disk`.
 
+pub(crate) mod checkpoint_log;
 pub mod defragment;
-mod deletions;
+pub mod deletions;
 mod failpoints;
 mod full_disk;
 pub mod queue;
@@ -34,6 +35,8 @@ use etched_storage::{Applied, Commit, Durability, Error as StorageError};
 use etched_wal::SnapshotMark;
 
 use crate::background::Pace;
+use crate::clock;
+use crate::flush::full_disk::Pause;
 use crate::flush::queue::{Step, tell};
 use crate::flush::removals::Removals;
 use crate::member_state::MemberState;
@@ -68,27 +71,43 @@ pub struct Flusher {
     next_look: Instant,
     /// The time from which that check may read the whole file.
     next_walk: Instant,
+    /// Set after a step that found no space at all.
+    pause: Option<Pause>,
+    /// Bytes that new data leaves free for the tombstones of all keys with leases, see [`deletions`].
+    lease_reserve: u64,
 }
 
 impl Flusher {
     /// Makes the flusher of a store that is at `applied`.
     pub fn new(shared: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
-        let left = room::available_bytes(&shared);
-        shared.flush.set_waiting_bytes_max(room::waiting_bytes_max(left));
-        Self {
+        shared.raft_status.stored.store(applied.index, Ordering::Release);
+        let mut flusher = Self {
             shared,
             applied,
             conf_state,
             checkpoint_log_bytes: 0,
             log_bytes: 0,
             removals: Removals::default(),
-            next_removal: Instant::now(),
+            next_removal: clock::now(),
             removed: 0,
             unsynced_since: None,
             idle_checkpoints: 0,
-            next_look: Instant::now(),
-            next_walk: Instant::now(),
-        }
+            next_look: clock::now(),
+            next_walk: clock::now(),
+            pause: None,
+            lease_reserve: 0,
+        };
+        flusher.limit_waiting_bytes();
+        flusher
+    }
+
+    /// Limits the records that wait for the file to those that will fit. Returns the free bytes of the disk.
+    fn limit_waiting_bytes(&mut self) -> u64 {
+        self.lease_reserve = deletions::lease_reserve(&self.shared.lessor.lock());
+        let left = room::available_bytes(&self.shared);
+        let for_data = left.saturating_sub(self.lease_reserve);
+        self.shared.flush.set_waiting_bytes_max(room::waiting_bytes_max(for_data));
+        left
     }
 
     /// Runs until [`queue::FlushQueue::stop`], and ends with a checkpoint.
@@ -102,29 +121,49 @@ impl Flusher {
     }
 
     fn write_until_stopped(&mut self) -> Result<(), StorageError> {
-        while self.write_next_step(None)? {}
+        self.measure_deletion_space()?;
+        while self.write_next_step(None)? {
+            while self.pause.is_some() && !self.shared.flush.stops_within(full_disk::PAUSE) {
+                self.pause.take_if(|pause| pause.is_over(&self.shared));
+            }
+        }
         Ok(())
+    }
+
+    fn checkpoint_at(&self) -> Option<Instant> {
+        self.unsynced_since.map(|since| since + CHECKPOINT_DELAY)
+    }
+
+    /// The time at which there is work even without new changes.
+    fn next_deadline(&self) -> Option<Instant> {
+        let removal_at = self.removals.is_due().then_some(self.next_removal);
+        let watches_space = self.was_full() || self.lease_reserve > deletions::FEW_TOMBSTONES_BYTES;
+        let look_at = (watches_space && !self.removals.has_next()).then_some(self.next_look);
+        [self.checkpoint_at(), removal_at, look_at].into_iter().flatten().min()
+    }
+
+    /// Whether [`Self::run`] would write a step now.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn has_work(&mut self) -> bool {
+        self.pause.take_if(|pause| pause.is_over(&self.shared));
+        self.pause.is_none() && self.shared.flush.is_due(self.next_deadline())
     }
 
     /// Waits until a commit is due, or until `at_most`. Then writes the oldest waiting step. Returns false after the
     /// last step.
     pub fn write_next_step(&mut self, at_most: Option<Instant>) -> Result<bool, StorageError> {
-        let checkpoint_at = self.unsynced_since.map(|since| since + CHECKPOINT_DELAY);
-        let removal_at = self.removals.is_due().then_some(self.next_removal);
-        let look_at = (self.was_full() && !self.removals.has_next()).then_some(self.next_look);
-        let wake_at = [checkpoint_at, removal_at, look_at, at_most].into_iter().flatten().min();
+        let wake_at = [self.next_deadline(), at_most].into_iter().flatten().min();
         let (mut step, is_last) = self.shared.flush.next(wake_at);
         self.take_removals(&mut step, is_last);
         let logged = step.log_bytes.max(self.log_bytes);
-        let left = room::available_bytes(&self.shared);
-        self.shared.flush.set_waiting_bytes_max(room::waiting_bytes_max(left));
+        let left = self.limit_waiting_bytes();
         let due = logged.saturating_sub(self.checkpoint_log_bytes)
             >= room::checkpoint_log_bytes(&self.shared, left)
             || self.removed >= CHECKPOINT_REMOVED
-            || checkpoint_at.is_some_and(|at| at <= Instant::now())
+            || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_room();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
-        let started = Instant::now();
+        let started = clock::now();
         let going_on = match self.commit(step, durability) {
             Err(error) if error.is_no_space() && !self.shared.flush.is_stopping() => {
                 self.make_room(&error, started)?;
@@ -142,6 +181,14 @@ impl Flusher {
                 going_on
             }
         };
+        if going_on {
+            self.measure_deletion_space()?;
+            if !self.was_full() {
+                self.next_look = clock::now() + full_disk::PAUSE;
+            }
+        }
+        // After `deletion_space`, because the raft thread stops counting the deletions up to this index.
+        self.shared.raft_status.stored.store(self.applied.index, Ordering::Release);
         self.answer_removed();
         Ok(going_on)
     }
@@ -149,7 +196,7 @@ impl Flusher {
     /// Writes the oldest waiting step on this thread.
     #[cfg(any(test, feature = "testing"))]
     pub fn commit_waiting(&mut self) -> Result<bool, StorageError> {
-        let (step, _) = self.shared.flush.next(Some(Instant::now()));
+        let (step, _) = self.shared.flush.next(Some(clock::now()));
         self.commit(step, Durability::Buffered)
     }
 
@@ -161,7 +208,7 @@ impl Flusher {
                 self.removals.add(std::mem::take(&mut step.dropped));
                 self.removals.fits_one_slice()
             }
-            false => self.next_removal <= Instant::now(),
+            false => self.next_removal <= clock::now(),
         };
         if due {
             self.take_slice(&mut step.commit);
@@ -187,11 +234,15 @@ impl Flusher {
             return Ok(true);
         }
         // For invariant 2. If the raft thread has ended, the next start applies the log again.
-        if durability == Durability::Checkpoint && !self.shared.sync_commit() {
+        if durability == Durability::Checkpoint
+            && !self.shared.sync_commit(step.commit.applied.index)
+        {
             return Ok(false);
         }
+        assert!(step.commit.applied.index >= self.applied.index, "steps are written in order");
         step.commit.margin = self.margin(&step);
-        let (started, mut pace) = (Instant::now(), Pace::new(&self.shared.raft_status));
+        step.commit.reserved_bytes = self.lease_reserve;
+        let (started, mut pace) = (clock::now(), Pace::new(&self.shared.raft_status));
         failpoints::before(&step.commit);
         if let Err(error) = self.shared.storage.commit(&step.commit, durability) {
             let Commit { removed, rows, .. } = &mut step.commit;
@@ -200,9 +251,9 @@ impl Flusher {
             return Err(error);
         }
         failpoints::after(&step.commit);
-        self.shared.metrics.backend_commit.observe(started.elapsed().as_secs_f64());
+        self.shared.metrics.backend_commit.observe(clock::since(started).as_secs_f64());
         if !step.commit.removed.is_empty() {
-            self.next_removal = Instant::now() + pace.rest(&self.shared.raft_status);
+            self.next_removal = clock::now() + pace.rest(&self.shared.raft_status);
         }
         self.committed(step, durability);
         Ok(true)
@@ -225,7 +276,7 @@ impl Flusher {
             self.shared.inbox.push(Event::Flushed(*revision));
         }
         if durability == Durability::Buffered {
-            self.unsynced_since.get_or_insert_with(Instant::now);
+            self.unsynced_since.get_or_insert_with(clock::now);
             return;
         }
         self.unsynced_since = None;
@@ -236,7 +287,9 @@ impl Flusher {
             term: self.applied.term,
             conf_state: self.conf_state.clone(),
         };
-        self.shared.inbox.push(Event::Checkpointed(mark));
+        if let Some(log) = self.shared.log() {
+            log.checkpointed(&mark);
+        }
     }
 
     /// Answers physical compactions whose old records are all removed from the file.

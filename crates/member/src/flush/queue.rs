@@ -21,6 +21,7 @@ use etched_storage::{Commit, Table};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
+use crate::clock;
 use crate::flush::removals::{self, Batch, append};
 use crate::raft::event::Waiter;
 
@@ -49,6 +50,8 @@ pub struct FlushQueue {
     pub(super) removing: AtomicUsize,
     /// See [`Self::waiting_bytes_max`].
     waiting_bytes_max: AtomicUsize,
+    /// The same on a disk with much free space.
+    memory_bytes_max: AtomicUsize,
     /// Locked during a defragmentation. There is one at a time.
     defragmenting: Arc<tokio::sync::Mutex<()>>,
     /// Locked during a deletion of many keys, see `deletions`. There is one at a time.
@@ -81,6 +84,8 @@ pub(super) struct Step {
     pub(super) dropped: Batch,
     /// Get a message when this step is in the file.
     pub(super) committed: Vec<oneshot::Sender<()>>,
+    /// The step is due at once.
+    is_urgent: bool,
     /// When the oldest change was added. None if there is no change.
     pub(super) since: Option<Instant>,
 }
@@ -89,18 +94,27 @@ impl Step {
     fn add(&mut self, mut new: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
         self.dropped.add(new.removed, &mut new.rows, waiters);
         let commit = &mut self.commit;
+        assert!(new.applied.index >= commit.applied.index, "changes come in the order of the log");
         commit.applied = new.applied;
         commit.conf_state = new.conf_state.or(commit.conf_state.take());
         append(&mut commit.records, new.records);
         add_rows(&mut commit.rows, new.rows);
         self.bytes += bytes;
         self.log_bytes = log_bytes;
-        self.since.get_or_insert_with(Instant::now);
+        self.since.get_or_insert_with(clock::now);
     }
 
     /// Whether the commit is due: it is large enough, or somebody waits for it.
     const fn is_due(&self, commit_bytes: usize) -> bool {
-        self.bytes >= commit_bytes || self.dropped.is_awaited() || !self.committed.is_empty()
+        self.bytes >= commit_bytes
+            || self.is_urgent
+            || self.dropped.is_awaited()
+            || !self.committed.is_empty()
+    }
+
+    /// The time at which the commit is due in any case.
+    fn deadline(&self) -> Option<Instant> {
+        self.since.map(|since| since + COMMIT_DELAY)
     }
 }
 
@@ -120,6 +134,7 @@ impl FlushQueue {
             changed: Condvar::new(),
             removing: AtomicUsize::new(0),
             waiting_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
+            memory_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
             defragmenting: Arc::default(),
             deleting: Arc::default(),
             shrinking: Mutex::default(),
@@ -157,6 +172,14 @@ impl FlushQueue {
         wait
     }
 
+    /// Asks for a commit of all waiting changes, and does not wait for it.
+    pub(crate) fn commit_soon(&self) {
+        let mut state = self.state.lock();
+        if state.open.since.is_some() && !std::mem::replace(&mut state.open.is_urgent, true) {
+            self.changed.notify_one();
+        }
+    }
+
     /// Lets the flusher free the memory of these records, because that can take long.
     pub(crate) fn free_later(&self, records: Flushed) {
         self.state.lock().freed.push(records);
@@ -174,7 +197,15 @@ impl FlushQueue {
         self.waiting_bytes_max.load(Ordering::Relaxed)
     }
 
+    /// Lowers [`MEMORY_TABLE_BYTES_MAX`], so that a test reaches it with little data.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn limit_memory(&self, bytes: usize) {
+        self.memory_bytes_max.store(bytes, Ordering::Relaxed);
+        self.set_waiting_bytes_max(self.waiting_bytes_max());
+    }
+
     pub(super) fn set_waiting_bytes_max(&self, bytes: usize) {
+        let bytes = bytes.min(self.memory_bytes_max.load(Ordering::Relaxed));
         self.waiting_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
@@ -226,11 +257,10 @@ impl FlushQueue {
             if let Some(step) = state.full.pop_front() {
                 return (step, false);
             }
-            let due = state.open.since.map(|since| since + COMMIT_DELAY);
-            let wake_at = [due, wake_at].into_iter().flatten().min();
+            let wake_at = [state.open.deadline(), wake_at].into_iter().flatten().min();
             if state.stop
                 || state.open.is_due(self.commit_bytes)
-                || wake_at.is_some_and(|at| at <= Instant::now())
+                || wake_at.is_some_and(|at| at <= clock::now())
             {
                 return (std::mem::take(&mut state.open), state.stop);
             }
@@ -243,9 +273,19 @@ impl FlushQueue {
         }
     }
 
+    /// Whether [`Self::next`] would return at once.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn is_due(&self, wake_at: Option<Instant>) -> bool {
+        let state = self.state.lock();
+        let mut deadlines = [state.open.deadline(), wake_at].into_iter().flatten();
+        !state.full.is_empty()
+            || state.open.is_due(self.commit_bytes)
+            || deadlines.any(|at| at <= clock::now())
+    }
+
     /// Waits for `time`, or until [`Self::stop`] is called. Returns whether it was called.
     pub(super) fn stops_within(&self, time: Duration) -> bool {
-        let (mut state, until) = (self.state.lock(), Instant::now() + time);
+        let (mut state, until) = (self.state.lock(), clock::now() + time);
         while !state.stop && !self.changed.wait_until(&mut state, until).timed_out() {}
         state.stop
     }

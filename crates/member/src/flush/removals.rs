@@ -127,7 +127,7 @@ impl Removals {
 }
 
 /// Appends without a copy when there is nothing to append to.
-pub(super) fn append<T>(to: &mut Vec<T>, mut from: Vec<T>) {
+pub(crate) fn append<T>(to: &mut Vec<T>, mut from: Vec<T>) {
     if to.is_empty() {
         *to = from;
     } else {

@@ -2,7 +2,6 @@
 
 use etched_wal::disk::{Disk as _, RealDisk};
 
-use crate::flush::queue::MEMORY_TABLE_BYTES_MAX;
 use crate::member_state::MemberState;
 
 /// Between two checkpoints, the log may grow by this part of the free room. The store's file grows by about as much at
@@ -38,6 +37,5 @@ pub(super) fn checkpoint_log_bytes(shared: &MemberState, left: u64) -> u64 {
 
 /// Most bytes of records that may wait for the file. All of them must still fit into it when the disk is full.
 pub(super) fn waiting_bytes_max(left: u64) -> usize {
-    let most = MEMORY_TABLE_BYTES_MAX as u64;
-    usize::try_from((left / LEFT_PART).clamp(WAITING_BYTES_LEAST, most)).unwrap_or(usize::MAX)
+    usize::try_from((left / LEFT_PART).max(WAITING_BYTES_LEAST)).unwrap_or(usize::MAX)
 }

@@ -162,6 +162,9 @@ fn a_deletion_whose_tombstones_find_no_room_is_refused_before_it_is_in_the_log()
             let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
             assert!(runtime.block_on(first).is_pending(), "it waits for the flusher");
             member.flush().expect("nothing waits");
+            let second = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+            assert!(runtime.block_on(second).is_pending(), "it waits for the count");
+            member.settle().expect("a working disk");
             runtime.block_on(measured).map(drop)
         }
         false => Ok(()),

@@ -1,10 +1,11 @@
 //! Asks the leader for things that only it knows, at its peer URLs.
 //!
 //! ```text
-//! keep-alive, time to live, promotion ──> do I lead? no ──> who does? ──> POST /leases, /leases/internal,
-//!        └── yes: here                                                    /members/promote/<id>
+//! time to live, promotion, renewals ──> do I lead? no ──> who does? ──> POST /leases/internal,
+//!        └── yes: here                                                  /members/promote/<id>, /leases
 //! ```
-//! If the leader cannot be reached or no longer leads, the request is repeated until its timeout.
+//! If the leader cannot be reached or no longer leads, the request is repeated until its timeout. A new leader is asked
+//! at once.
 
 use std::time::Duration;
 
@@ -16,9 +17,8 @@ use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderValue};
 use prost::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::leases::RenewedTtl;
 use crate::member_state::MemberState;
 use crate::peers::ask::{PeerRequest, PeerResponse};
 
@@ -30,69 +30,16 @@ pub const LEASES_INTERNAL: &str = "/leases/internal";
 pub const PROMOTE: &str = "/members/promote/";
 
 /// Content type of the first two.
-const PROTOBUF: &str = "application/protobuf";
+pub(crate) const PROTOBUF: &str = "application/protobuf";
 /// Pause before the leader is asked again, as in etcd.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// What a response of the leader means.
-enum LeaderAnswer<T> {
+pub(crate) enum LeaderAnswer<T> {
     /// The request is done, with this result.
     Done(Result<T, Error>),
     /// The response gives no result: ask again.
     AskAgain,
-}
-
-/// Leases to renew in one request. Members that run etcd read it as a `LeaseKeepAliveRequest`: they ignore the last
-/// field, and renew only the first lease.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct RenewLeasesRequest {
-    #[prost(int64, tag = "1")]
-    pub id: i64,
-    #[prost(sfixed64, repeated, tag = "1001")]
-    pub others: Vec<i64>,
-}
-
-/// The renewed leases. Members that run etcd read this as a `LeaseKeepAliveResponse`.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct RenewLeasesResponse {
-    #[prost(int64, tag = "2")]
-    pub id: i64,
-    #[prost(int64, tag = "3")]
-    pub ttl: i64,
-    /// The TTLs of the other leases, in the order of the request. [`UNCERTAIN`] for a lease that has to be renewed in a
-    /// request of its own.
-    #[prost(sint64, repeated, tag = "1001")]
-    pub others: Vec<i64>,
-}
-
-/// Stands for the TTL of a lease whose revocation is proposed, but not applied yet.
-pub const UNCERTAIN: i64 = -1;
-
-/// Asks the leader to renew a batch of leases that fits into one request. The result for a single lease is always
-/// certain.
-///
-/// # Errors
-/// [`Error::NoLeader`], [`Error::Timeout`].
-pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
-    let Some((id, others)) = ids.split_first() else { return Ok(Vec::new()) };
-    let request = RenewLeasesRequest { id: *id, others: others.to_vec() };
-    let mut question = PeerRequest::post(LEASES, request.encode_to_vec());
-    (question.content_type, question.repeatable) = (Some(PROTOBUF), true);
-    ask_leader(shared, &question, |response| {
-        let (first, others) = match response.status {
-            StatusCode::OK => match RenewLeasesResponse::decode(response.body) {
-                Ok(answer) if answer.id == *id => (answer.ttl, answer.others),
-                _ => return LeaderAnswer::AskAgain,
-            },
-            StatusCode::NOT_FOUND => (0, Vec::new()),
-            _ => return LeaderAnswer::AskAgain,
-        };
-        let times = std::iter::once(first).chain(others);
-        let mut renewed: Vec<_> = times.map(|ttl| (ttl != UNCERTAIN).then_some(ttl)).collect();
-        renewed.resize(ids.len(), None);
-        LeaderAnswer::Done(Ok(renewed))
-    })
-    .await
 }
 
 /// Asks the leader for the remaining time of a lease. None if there is no such lease.
@@ -108,7 +55,8 @@ pub async fn time_to_live(
     let request = LeaseInternalRequest { lease_time_to_live_request: Some(asked) };
     let mut question = PeerRequest::post(LEASES_INTERNAL, request.encode_to_vec());
     (question.content_type, question.repeatable) = (Some(PROTOBUF), true);
-    ask_leader(shared, &question, |response| match response.status {
+    let deadline = Instant::now() + shared.config.request_timeout();
+    ask_leader(shared, &question, deadline, |response| match response.status {
         StatusCode::OK => {
             let answer = LeaseInternalResponse::decode(response.body).ok();
             let answer = answer.and_then(|answer| answer.lease_time_to_live_response);
@@ -134,7 +82,8 @@ pub async fn promote(
 ) -> Result<Vec<Member>, Error> {
     let mut question = PeerRequest::post(format!("{PROMOTE}{id}"), Bytes::new());
     question.headers.extend(token.map(|token| (AUTHORIZATION, token)));
-    ask_leader(shared, &question, promotion).await
+    let deadline = Instant::now() + shared.config.request_timeout();
+    ask_leader(shared, &question, deadline, promotion).await
 }
 
 fn promotion(response: PeerResponse) -> LeaderAnswer<Vec<Member>> {
@@ -158,45 +107,55 @@ fn promotion(response: PeerResponse) -> LeaderAnswer<Vec<Member>> {
     }
 }
 
-async fn ask_leader<T>(
+/// Sends `question` to the leader until `judge` accepts a response.
+pub(crate) async fn ask_leader<T>(
     shared: &MemberState,
     question: &PeerRequest,
+    deadline: Instant,
     judge: impl Fn(PeerResponse) -> LeaderAnswer<T>,
 ) -> Result<T, Error> {
-    let deadline = Instant::now() + shared.config.request_timeout();
+    let network = shared.network.get().ok_or(Error::NoLeader)?;
     loop {
-        let leader = wait_for_leader(shared, deadline).await?;
+        let leader = timeout_at(deadline, leader_other_than(shared, 0)).await;
+        let leader = leader.map_err(|_| Error::NoLeader)?;
+        if leader.peer_urls.is_empty() {
+            return Err(Error::NoLeader);
+        }
         for url in &leader.peer_urls {
             let wait = deadline.saturating_duration_since(Instant::now());
-            // This request may have waited behind requests to a host that is gone. If there is a new leader by then, it
-            // is asked at once.
-            let leads = || shared.leader() == leader.id;
-            if let Ok(response) =
-                shared.peer_client.ask_while(url, question.clone(), wait, leads).await
-                && let LeaderAnswer::Done(answer) = judge(response)
-            {
+            let response = tokio::select! {
+                biased;
+                // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
+                _ = leader_other_than(shared, leader.id), if question.repeatable => break,
+                response = network.ask(url, question.clone(), wait) => response,
+            };
+            if let Some(LeaderAnswer::Done(answer)) = response.map(&judge) {
                 return answer;
             }
         }
         if Instant::now() + AGAIN_AFTER >= deadline {
             return Err(Error::Timeout);
         }
-        sleep(AGAIN_AFTER).await;
+        if shared.leader() == leader.id {
+            sleep(AGAIN_AFTER).await;
+        }
     }
 }
 
-/// The member that leads; waits for an election when there is none.
-async fn wait_for_leader(shared: &MemberState, deadline: Instant) -> Result<Member, Error> {
+/// Waits until there is a leader that is not `former`.
+async fn leader_other_than(shared: &MemberState, former: u64) -> Member {
     loop {
-        let leader = shared.cluster.read().members.get(&shared.leader()).cloned();
-        if let Some(leader) = leader {
-            return if leader.peer_urls.is_empty() { Err(Error::NoLeader) } else { Ok(leader) };
+        let changed = shared.leader_changed.notified();
+        let id = shared.leader();
+        if id == 0 || id == former {
+            changed.await;
+            continue;
         }
-        let again = Instant::now() + shared.config.election_timeout;
-        if again >= deadline {
-            tokio::time::sleep_until(deadline).await;
-            return Err(Error::NoLeader);
+        let known = shared.cluster.read().members.get(&id).cloned();
+        match known {
+            Some(leader) => return leader,
+            // This member has not applied the entry that adds the leader yet.
+            None => sleep(AGAIN_AFTER).await,
         }
-        tokio::time::sleep_until(again).await;
     }
 }

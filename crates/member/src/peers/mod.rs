@@ -9,6 +9,7 @@ pub mod ask;
 pub mod leader;
 pub mod local_address;
 pub mod message_budget;
+pub mod network;
 pub mod receive_snapshot;
 pub mod received_snapshots;
 pub mod send_snapshot;
@@ -22,18 +23,64 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_proto::raftpb::Message;
+use etched_storage::View;
 use etched_transport::{
     Config as TransportConfig, MessageRefused, Raft, SnapshotBody, SnapshotRefused, Transport,
 };
+use etched_wal::disk::RealDisk;
 use tokio::runtime::Handle;
 
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
+use ask::{PeerClient, PeerRequest};
+use network::{Network, Response};
 
 /// Why messages are refused at the end.
 const STOPPING: &str = "the server is stopping";
 /// Why a snapshot message without data is refused.
 const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
+
+/// Puts a message of another member into the inbox.
+///
+/// # Errors
+/// [`MessageRefused::Full`].
+pub fn receive(shared: &MemberState, message: Message) -> Result<(), MessageRefused> {
+    if !shared.incoming.try_add(&message) {
+        return Err(MessageRefused::Full);
+    }
+    shared.inbox.push(Event::Message(Box::new(message)));
+    Ok(())
+}
+
+/// The transport, as the member sees it.
+struct TransportHandle {
+    /// Weak, because this state owns this handle.
+    shared: Weak<MemberState>,
+    client: PeerClient,
+}
+
+impl Network for TransportHandle {
+    fn send(&self, messages: Vec<Message>) {
+        if let Some(shared) = self.shared.upgrade()
+            && let Some(transport) = shared.transport.get()
+        {
+            transport.send(messages);
+        }
+    }
+
+    fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
+        let Some(shared) = self.shared.upgrade() else { return false };
+        let sender = Arc::clone(&shared);
+        shared
+            .threads
+            .spawn("snapshot", move || send_snapshot::send(&sender, message, &view))
+            .is_ok()
+    }
+
+    fn ask<'a>(&'a self, url: &'a str, request: PeerRequest, wait: Duration) -> Response<'a> {
+        Box::pin(async move { self.client.ask(url, request, wait).await.ok() })
+    }
+}
 
 /// The raft thread, as the transport sees it.
 struct RaftHandle {
@@ -46,11 +93,7 @@ impl RaftHandle {
     fn enter(&self, message: Message) -> Result<(), MessageRefused> {
         let gone = || MessageRefused::Because(STOPPING.to_owned());
         let shared = self.shared.upgrade().ok_or_else(gone)?;
-        if !shared.incoming.try_add(&message) {
-            return Err(MessageRefused::Full);
-        }
-        shared.inbox.push(Event::Message(Box::new(message)));
-        Ok(())
+        receive(&shared, message)
     }
 
     fn tell(&self, event: Event) {
@@ -105,7 +148,7 @@ impl Raft for RaftHandle {
                 .map_err(|error| SnapshotRefused::Save(error.to_string()))?;
             tracing::info!("snapshot-index" = index, "received and saved database snapshot");
             self.enter(message).map_err(|refused| {
-                receive_snapshot::discard(&shared, index);
+                receive_snapshot::discard(&shared, RealDisk, index);
                 SnapshotRefused::Process(refused.to_string())
             })
         })
@@ -123,6 +166,7 @@ pub fn connect(
     runtime: Handle,
 ) -> Result<(), StartError> {
     let config = &shared.config;
+    shared.peers_runtime.get_or_init(|| runtime.clone());
     let transport = TransportConfig {
         id: shared.member_id,
         cluster_id: shared.cluster_id,
@@ -145,6 +189,10 @@ pub fn connect(
     }
     let is_first = shared.transport.set(transport).is_ok();
     debug_assert!(is_first, "a member has one transport");
+    let client = shared.peer_client.clone();
+    shared
+        .network
+        .get_or_init(|| Box::new(TransportHandle { shared: Arc::downgrade(shared), client }));
     Ok(())
 }
 

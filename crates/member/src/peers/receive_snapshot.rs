@@ -54,9 +54,9 @@ fn folder_of(shared: &MemberState) -> PathBuf {
 }
 
 /// Called when raft has no use for the snapshot at `index`. Removes its file on another thread.
-pub fn discard(shared: &Arc<MemberState>, index: u64) {
+pub fn discard(shared: &Arc<MemberState>, disk: impl Disk, index: u64) {
     let of = Arc::clone(shared);
-    let work = move || of.received.discard(&RealDisk, index, &folder_of(&of));
+    let work = move || of.received.discard(&disk, index, &folder_of(&of));
     if let Err(error) = shared.threads.spawn("received", work) {
         tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays");
     }

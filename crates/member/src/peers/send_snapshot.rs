@@ -1,10 +1,12 @@
 //! Sends snapshots to members that are too far behind for the log.
 //!
 //! ```text
-//! raft thread: prepare(peer) ──> thread: commit, view ──> raft thread: offer, MsgSnap ──> thread: rows, or
-//!                                                                         a database for etcd ──> Transport
+//! raft thread: view of the store's file ──> offer ──> MsgSnap ──> thread: rows, or a database for etcd ──> Transport
 //! ```
 //! The view stays at one index while the store changes. The snapshot is made while it is sent.
+//!
+//! The view is that of the last commit, so a snapshot does not wait for a flusher that is behind. A leader keeps the
+//! entries after that commit in its log.
 
 use std::io;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etched_cluster::state::Cluster;
 use etched_cluster::v2store;
+use etched_consensus::Node;
 use etched_datadir::{rows, snapshot};
 use etched_proto::raftpb::{Message, MessageType};
 use etched_storage::View;
@@ -21,86 +24,52 @@ use etched_wal::SnapshotMark;
 use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
 
+use crate::clock;
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
 
 /// Parts of a snapshot that may wait for the connection.
 const PARTS: usize = 8;
-/// An older view is not offered to raft again, because the log may not reach back to it any more.
-const FRESH: Duration = Duration::from_secs(2);
 /// A view that was not sent after so much time is dropped, because the store's file cannot reuse its pages.
 const OFFER_MAX: Duration = Duration::from_secs(30);
 
-/// The views that are prepared for other members.
+/// The views that are offered to raft for other members, each with the time of the offer.
 #[derive(Default)]
 pub(crate) struct SnapshotSender {
-    prepared: FxHashMap<u64, Prepared>,
-}
-
-enum Prepared {
-    /// The view is being made.
-    Pending,
-    /// The view waits for raft's snapshot message since this time.
-    View(Arc<View>, Instant),
+    offered: FxHashMap<u64, (Arc<View>, Instant)>,
 }
 
 impl SnapshotSender {
-    /// Starts to prepare a view of the store for `peer`. If there is a recent one already, returns its mark: raft
-    /// forgets an offered snapshot when the member stops leading.
-    pub(crate) fn prepare(&mut self, shared: &Arc<MemberState>, peer: u64) -> Option<SnapshotMark> {
-        match self.prepared.get(&peer) {
-            Some(Prepared::Pending) => return None,
-            Some(Prepared::View(view, since)) if since.elapsed() < FRESH => {
-                return Some(mark(view));
-            }
-            Some(Prepared::View(..)) | None => {}
+    /// Offers raft a snapshot for `peer`. If the store's file is too old for that, asks the flusher for a commit. raft
+    /// wants the snapshot again after the next heartbeat.
+    pub(crate) fn offer(&mut self, shared: &MemberState, node: &mut Node, peer: u64) {
+        let view = shared.storage.view();
+        // A member ignores a snapshot from before it was added.
+        let has_peer = view.conf_state().is_some_and(|members| {
+            members.voters.contains(&peer) || members.learners.contains(&peer)
+        });
+        if has_peer && node.offer_snapshot(peer, &mark(&view)) {
+            self.offered.insert(peer, (view, clock::now()));
+        } else {
+            self.cancel(peer);
+            shared.flush.commit_soon();
         }
-        let committed = shared.flush.commit_now();
-        let made_by = Arc::clone(shared);
-        let work = move || {
-            let view = committed.blocking_recv().ok().map(|()| made_by.storage.view());
-            made_by.inbox.push(Event::SnapshotReady(peer, view));
-        };
-        match shared.threads.spawn("snapshot", work) {
-            Ok(()) => self.prepared.insert(peer, Prepared::Pending),
-            Err(_) => self.prepared.remove(&peer),
-        };
-        None
     }
 
-    /// Called when a view is ready, or when there cannot be one. Returns the mark of the view.
-    pub(crate) fn ready(&mut self, peer: u64, view: Option<Arc<View>>) -> Option<SnapshotMark> {
-        let mark = view.as_deref().map(mark);
-        match view {
-            Some(view) => self.prepared.insert(peer, Prepared::View(view, Instant::now())),
-            None => self.prepared.remove(&peer),
-        };
-        mark
-    }
-
-    /// Sends the snapshot for a MsgSnap. Returns false if there is no view for it any more.
-    pub(crate) fn send(&mut self, shared: &Arc<MemberState>, message: Message) -> bool {
-        let to = message.to();
-        let index = announced_mark(&message).map(|mark| mark.index);
-        let Some(Prepared::View(view, _)) = self.prepared.remove(&to) else { return false };
-        if index != Some(view.applied().index) {
-            return false;
-        }
-        let sends = Arc::clone(shared);
-        shared.threads.spawn("snapshot", move || send(&sends, message, &view)).is_ok()
+    /// Takes out the view for a MsgSnap. None if there is none for it any more.
+    pub(crate) fn take(&mut self, message: &Message) -> Option<Arc<View>> {
+        let (view, _) = self.offered.remove(&message.to())?;
+        (announced_mark(message)?.index == view.applied().index).then_some(view)
     }
 
     /// Drops the view for a member.
     pub(crate) fn cancel(&mut self, peer: u64) {
-        self.prepared.remove(&peer);
+        self.offered.remove(&peer);
     }
 
     /// Drops views that were not sent in time.
     pub(crate) fn drop_unsent(&mut self, now: Instant) {
-        self.prepared.retain(|_, prepared| match prepared {
-            Prepared::Pending => true,
-            Prepared::View(_, since) => now.duration_since(*since) < OFFER_MAX,
-        });
+        self.offered.retain(|_, (_, since)| now.duration_since(*since) < OFFER_MAX);
     }
 }
 
@@ -122,7 +91,7 @@ pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
 }
 
 /// Makes the snapshot and passes it to the transport, on a thread of its own.
-fn send(shared: &MemberState, mut message: Message, view: &View) {
+pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
     crate::background::lower_priority();
     let (to, Some(transport)) = (message.to(), shared.transport.get()) else { return };
     let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;

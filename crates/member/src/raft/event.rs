@@ -1,14 +1,12 @@
 //! The events that other threads send to the raft thread, and the callers that wait for its answers.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use etched_consensus::ConfChange;
 use etched_proto::raftpb::Message;
-use etched_storage::View;
 use tokio::sync::oneshot;
 
 use etched_apply::answer::Outcome;
+use etched_apply::fatal::Fatal;
 
 /// A client that waits for the outcome of a proposal, and its network thread.
 #[derive(Debug)]
@@ -26,14 +24,14 @@ pub enum Event {
     Reconfigure { change: ConfChange, waiter: Waiter },
     /// Linearizable reads wait until they may go on.
     Read(ReadWaiter),
+    /// Renewals of leases wait until a quorum has confirmed the leader. They do not wait for apply.
+    Renew(RenewalWaiter),
     /// A raft message of another member.
     Message(Box<Message>),
     /// A message to that member was lost.
     Unreachable(u64),
     /// A snapshot has reached that member (true), or has not.
     SnapshotSent(u64, bool),
-    /// The view for a snapshot to that member is ready. None: there cannot be one.
-    SnapshotReady(u64, Option<Arc<View>>),
     /// Transfer the leadership to that member.
     Transfer(u64),
     /// Return the last log index of each member. None if this member does not lead.
@@ -42,25 +40,27 @@ pub enum Event {
     Flushed(etched_mvcc::Revision),
     /// The append of this number, and all before it, are on disk.
     Persisted(u64),
-    /// The log could not be written.
-    LogFailed(Box<etched_consensus::Error>),
-    /// Write and sync a commit index that is not below the applied index, then answer.
-    SyncCommit {
-        done: oneshot::Sender<()>,
-        /// Wait until old files of the log are removed, and try again to reserve the next one: the disk is full.
-        frees_room: bool,
-    },
-    /// A durable checkpoint covers the log up to here.
-    Checkpointed(etched_wal::SnapshotMark),
+    /// The log thread, the apply thread or a check of the store has failed. The member ends.
+    Failed(Box<Fatal>),
     /// The physical part of a compaction is in the file: its waiters can be answered.
     RecordsRemoved(Vec<Waiter>),
+    /// The hash of a compaction is done, so its old records can be removed.
+    HashDone,
     /// Check again, because something has happened that the raft thread waits for.
     Wake,
-    /// The store cannot be read, for this reason. The member ends before it builds more on wrong data.
-    Unreadable(String),
     /// End after a last checkpoint.
     Stop,
 }
 
+impl Event {
+    /// The store cannot be read, for this reason. The member ends before it builds more on wrong data.
+    pub(crate) fn unreadable(reason: String) -> Self {
+        Self::Failed(Box::new(Fatal::Unreadable(reason)))
+    }
+}
+
 /// Gets a message when the reads of one turn of a network thread may go on.
 pub(crate) type ReadWaiter = oneshot::Sender<()>;
+
+/// Gets the ids of the leases that an entry in the log grants or revokes, if this entry is not applied yet.
+pub(crate) type RenewalWaiter = oneshot::Sender<Vec<i64>>;

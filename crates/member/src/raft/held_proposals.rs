@@ -1,8 +1,7 @@
-//! Holds back proposals of other members while it is not clear who leads: there is no leader, the leadership is being
-//! transferred, or this leader was paused and must first ask a quorum.
+//! Holds back proposals of other members that this member cannot take: there is no leader, the leadership is being
+//! transferred, this leader was paused and must first ask a quorum, or its disks are behind.
 //!
-//! They wait for the next leader, as in etcd, but no longer than a request may take. After that, their clients have
-//! already seen a timeout.
+//! They wait no longer than a request may take. After that, their clients have already seen a timeout.
 
 use std::time::{Duration, Instant};
 
@@ -22,13 +21,16 @@ pub(super) struct HeldProposals {
 }
 
 impl HeldProposals {
-    /// Holds a proposal. `since` is the earliest time at which its client may have sent it.
-    pub(super) fn hold(&mut self, message: Message, since: Instant) {
+    /// Holds a proposal. `since` is the earliest time at which its client may have sent it. Returns false if too many
+    /// wait already.
+    pub(super) fn hold(&mut self, message: Message, since: Instant) -> bool {
         let bytes = self.bytes + message.encoded_len();
-        if self.messages.len() < WAITING_MAX && bytes <= BYTES_MAX {
+        let fits = self.messages.len() < WAITING_MAX && bytes <= BYTES_MAX;
+        if fits {
             self.bytes = bytes;
             self.messages.push((since, message));
         }
+        fits
     }
 
     /// Takes out the oldest proposal that has waited for less than `timeout`, and drops older ones.

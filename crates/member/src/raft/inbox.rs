@@ -1,11 +1,11 @@
-//! The queue of the raft thread.
+//! The queue of a thread that works in batches: the raft thread, the log thread, or the apply thread.
 //!
-//! Many threads add events, and the raft thread takes all of them at once. While the disk works, the next batch
-//! collects.
+//! Many threads add events, and the consumer takes all of them at once. While it works, the next batch collects.
 
+use std::task::Waker;
 use std::time::Instant;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Events for one consumer.
 #[derive(Debug)]
@@ -17,7 +17,10 @@ pub struct Inbox<E> {
 #[derive(Debug)]
 struct Queue<E> {
     events: Vec<E>,
+    /// The consumer is a thread that waits for `arrived`.
     asleep: bool,
+    /// The consumer is a task that waits.
+    waker: Option<Waker>,
     closed: bool,
 }
 
@@ -29,23 +32,17 @@ impl<E> Default for Inbox<E> {
 
 impl<E> Inbox<E> {
     pub fn new() -> Self {
-        Self {
-            queue: Mutex::new(Queue { events: Vec::new(), asleep: false, closed: false }),
-            arrived: Condvar::new(),
-        }
+        let queue = Queue { events: Vec::new(), asleep: false, waker: None, closed: false };
+        Self { queue: Mutex::new(queue), arrived: Condvar::new() }
     }
 
     /// Adds an event. Wakes the consumer only if it sleeps. A closed inbox drops the event, and with it the channel to
     /// its sender.
     pub fn push(&self, event: E) {
         let mut queue = self.queue.lock();
-        if queue.closed {
-            return;
-        }
-        queue.events.push(event);
-        if std::mem::take(&mut queue.asleep) {
-            drop(queue);
-            self.arrived.notify_one();
+        if !queue.closed {
+            queue.events.push(event);
+            self.wake(queue);
         }
     }
 
@@ -59,14 +56,22 @@ impl<E> Inbox<E> {
             return;
         }
         queue.events.append(events);
-        if std::mem::take(&mut queue.asleep) {
-            drop(queue);
+        self.wake(queue);
+    }
+
+    fn wake(&self, mut queue: MutexGuard<'_, Queue<E>>) {
+        let (asleep, waker) = (std::mem::take(&mut queue.asleep), queue.waker.take());
+        drop(queue);
+        if asleep {
             self.arrived.notify_one();
+        }
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
-    /// Waits for events, and moves all of them into `batch`. Returns at `deadline` even if there are none.
-    pub fn take(&self, batch: &mut Vec<E>, deadline: Option<Instant>) {
+    /// Blocks until there are events, or until `deadline`.
+    pub fn wait(&self, deadline: Option<Instant>) {
         let mut queue = self.queue.lock();
         while queue.events.is_empty() {
             queue.asleep = true;
@@ -80,7 +85,26 @@ impl<E> Inbox<E> {
                 }
             }
         }
-        std::mem::swap(batch, &mut queue.events);
+    }
+
+    /// Wakes a task as soon as there are events. That may be at once.
+    pub(crate) fn wake_on_event(&self, waker: &Waker) {
+        let mut queue = self.queue.lock();
+        if queue.events.is_empty() {
+            queue.waker = Some(waker.clone());
+        } else {
+            waker.wake_by_ref();
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.queue.lock().events.is_empty()
+    }
+
+    /// Moves all waiting events into `batch`, which must be empty.
+    pub fn take(&self, batch: &mut Vec<E>) {
+        assert!(batch.is_empty(), "the last batch was not handled");
+        std::mem::swap(batch, &mut self.queue.lock().events);
     }
 
     /// Called when the consumer has ended. Drops all waiting events, and all later ones.
@@ -117,7 +141,8 @@ mod tests {
             .collect();
         let (mut batch, mut next, mut seen) = (Vec::new(), [0; 4], 0);
         while seen < 20_000 {
-            inbox.take(&mut batch, None);
+            inbox.wait(None);
+            inbox.take(&mut batch);
             for (producer, n) in batch.drain(..) {
                 assert_eq!(next[producer], n);
                 next[producer] += 1;
@@ -144,8 +169,7 @@ mod tests {
     #[test]
     fn a_deadline_ends_the_wait() {
         let inbox = Inbox::<u8>::new();
-        let mut batch = Vec::new();
-        inbox.take(&mut batch, Some(Instant::now()));
-        assert!(batch.is_empty());
+        inbox.wait(Some(Instant::now()));
+        assert!(inbox.is_empty());
     }
 }

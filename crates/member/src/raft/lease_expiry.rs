@@ -4,72 +4,85 @@
 //! overwrites them. A leader that takes no proposals proposes none of them, because they would be forwarded to the
 //! next leader.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_apply::expiry;
 use etched_apply::raft_request::{self, Decoded, Field, Request};
 use etched_auth_store::Action;
+use etched_lease::{EXPIRY_PASS_INTERVAL, FULL_PASS_INTERVAL, Lessor};
 use etched_proto::etcdserverpb as pb;
 use etched_wal::disk::Disk;
 use prost::Message as _;
 
 use super::RaftThread;
+use crate::flush::deletions::{FEW_TOMBSTONES_BYTES, lease_reserve, tombstone_bytes};
 
 /// Each pass over expired leases reads all entries that are not applied. For each so many of them, the pause before the
 /// next pass grows by its usual time.
 const UNAPPLIED_PER_PAUSE: u64 = 2000;
 
-impl<D: Disk> RaftThread<D> {
-    /// Called when the first entry of this leader's term is applied. Leases expire on this member from now on. All
-    /// earlier entries are applied too, and some of them may have the remaining time of leases.
-    pub(super) fn promote_lessor(&self) {
-        let mut lessor = self.shared.lessor.lock();
-        if !lessor.is_primary() {
-            lessor.promote(self.shared.now(), self.shared.config.election_timeout);
-        }
-        self.shared.became_leader.notify_one();
-    }
+/// The longest wait for the lessor. Apply holds it for longer while it revokes a lease with very many keys.
+const LESSOR_WAIT: Duration = Duration::from_millis(1);
 
+/// The state of the leader's passes over its leases.
+#[derive(Debug)]
+pub(super) struct LeaseExpiry {
+    pub(super) next_pass: Instant,
+    /// By how much leases expire later, and since when, see [`RaftThread::delay_lease_expiry`].
+    delay: (Duration, Instant),
+    /// Bytes of the tombstones of proposed revocations, and an index from which the store's file has all of them.
+    unstored: (u64, u64),
+}
+
+impl LeaseExpiry {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self { next_pass: now, delay: (Duration::ZERO, now), unstored: (0, 0) }
+    }
+}
+
+impl<D: Disk> RaftThread<D> {
     /// Proposes revocations and checkpoints that are due. Returns the time until the next call.
-    pub(super) fn propose_due_leases(&mut self) -> Duration {
-        self.delay_lease_expiry(Instant::now());
+    pub(super) fn propose_due_leases(&mut self, now: Instant) -> Duration {
+        // A leader that is being replaced proposes none, because its entries would go to the new leader.
         let leads = self.node.is_leader() && self.leadership_check.is_none();
-        if !leads || self.node.is_handing_over() || self.log.has_too_many_waiting_bytes() {
-            // A leader that is being replaced does not propose any either, because its entries would go to the new
-            // leader.
-            return etched_lease::EXPIRY_PASS_INTERVAL;
+        if !leads || self.node.is_handing_over() || self.is_behind() {
+            return EXPIRY_PASS_INTERVAL;
         }
         if !self.forwarded.is_empty() {
             // These proposals get into the log first. The next pass sees them there.
-            return etched_lease::EXPIRY_PASS_INTERVAL;
+            return EXPIRY_PASS_INTERVAL;
         }
+        self.delay_lease_expiry(now);
         let has_more = [self.revoke_expired(), self.checkpoint_leases()].contains(&true);
         if !has_more {
-            return etched_lease::EXPIRY_PASS_INTERVAL;
+            return EXPIRY_PASS_INTERVAL;
         }
-        let unapplied = self.node.last_index().saturating_sub(self.applied.index);
+        let unapplied = self.node.last_index().saturating_sub(self.applied);
         let pauses = u32::try_from(1 + unapplied / UNAPPLIED_PER_PAUSE).unwrap_or(u32::MAX);
-        (etched_lease::FULL_PASS_INTERVAL * pauses).min(etched_lease::EXPIRY_PASS_INTERVAL)
+        (FULL_PASS_INTERVAL * pauses).min(EXPIRY_PASS_INTERVAL)
     }
 
-    /// While this leader's disk does not answer, renewals wait. The other members would still commit a revocation. So
-    /// leases expire later by the time for which the disk has not answered. After that, this delay shrinks by half a
-    /// second per second, so that the waiting renewals are answered first.
+    /// No lease may expire because its renewal waits for this leader: for its disk, or for a round that confirms it. So
+    /// leases expire later by the time of this wait. After that, this delay shrinks by half a second per second, so that
+    /// the waiting renewals are answered first.
     ///
     /// A new leader begins without a delay, because it gives all leases their full time again.
     pub(super) fn delay_lease_expiry(&mut self, now: Instant) {
-        let since = now.saturating_duration_since(self.expiry_delay.1);
-        let left = self.expiry_delay.0.saturating_sub(since / 2);
-        let leads = self.node.is_leader();
-        let delay = if leads { left.max(self.node.disk_waits()) } else { Duration::ZERO };
-        if delay != self.expiry_delay.0 {
-            self.shared.lessor.lock().set_expiry_delay(delay);
+        let (before, since) = self.expiry.delay;
+        let left = before.saturating_sub(now.saturating_duration_since(since) / 2);
+        let waits = self.node.disk_waits().max(self.reads.renewals_wait(now));
+        let delay = if self.node.is_leader() { left.max(waits) } else { Duration::ZERO };
+        if delay != before {
+            let Some(mut lessor) = self.shared.lessor.try_lock_for(LESSOR_WAIT) else { return };
+            lessor.set_expiry_delay(delay);
         }
-        self.expiry_delay = (delay, now);
+        self.expiry.delay = (delay, now);
     }
 
-    /// Proposes to revoke expired leases. Returns whether there may be more than one pass takes.
+    /// Proposes to revoke expired leases. Returns whether there may be more.
     fn revoke_expired(&mut self) -> bool {
         if self.shared.cluster.read().has_alarm(pb::AlarmType::Corrupt) {
             // Apply would refuse each of these entries, and the next pass would propose them again.
@@ -79,27 +92,67 @@ impl<D: Disk> RaftThread<D> {
             // These leases are revoked when the disk has room for the tombstones of their keys.
             return false;
         }
-        let now = self.shared.now();
-        let mut expired = self.shared.lessor.lock().expired(now, etched_lease::EXPIRED_PER_PASS);
-        let has_more = expired.len() == etched_lease::EXPIRED_PER_PASS;
-        if !expired.is_empty() {
-            let replaced =
-                expiry::replaced(self.unapplied().filter(|data| !self.is_forbidden(data)));
-            expired.retain(|id| !replaced.contains(id));
+        let shared = Arc::clone(&self.shared);
+        let Some(mut lessor) = shared.lessor.try_lock_for(LESSOR_WAIT) else { return true };
+        let mut expired = lessor.expired(shared.now(), etched_lease::EXPIRED_PER_PASS);
+        if expired.is_empty() {
+            return false;
         }
-        for id in expired {
-            self.shared.metrics.lease_expired.inc();
+        let has_more = expired.len() == etched_lease::EXPIRED_PER_PASS;
+        self.retain_those_that_fit(&mut expired, &lessor);
+        drop(lessor);
+        let replaced = expiry::replaced(self.unapplied().filter(|data| !self.is_forbidden(data)));
+        for id in expired.into_iter().filter(|id| !replaced.contains(id)) {
+            shared.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
-            let (id, caller) = (self.shared.ids.next(), self.shared.auth.own_caller());
-            self.ready
-                .push((id, raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke)));
+            let (id, caller) = (shared.ids.next(), shared.auth.own_caller());
+            let data = raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke);
+            self.next_batch.push((id, data));
         }
         has_more
     }
 
+    /// Leaves out leases whose tombstones would not fit into the store's file. They would block every later change, even
+    /// a compaction. The lessor offers these leases again.
+    fn retain_those_that_fit(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
+        let space = self.shared.raft_status.deletion_space.load(Ordering::Acquire);
+        // Records can need twice their bytes in the file.
+        let space = space.saturating_sub(2 * self.unstored_bytes() as u64);
+        if space >= lease_reserve(lessor) {
+            return;
+        }
+        let (before, index) = self.expiry.unstored;
+        let before = if index > self.stored { before } else { 0 };
+        let (space, count, mut taken) = (space.max(FEW_TOMBSTONES_BYTES), expired.len(), before);
+        expired.retain(|id| {
+            let bytes: u64 = lessor.keys_of(*id).map(|key| tombstone_bytes(key.len())).sum();
+            let fits = taken + bytes <= space;
+            taken += if fits { bytes } else { 0 };
+            fits
+        });
+        if taken > before {
+            let proposed = (self.next_batch.len() + expired.len()) as u64;
+            self.expiry.unstored = (taken, self.node.last_index() + proposed);
+        }
+        if expired.len() < count {
+            tracing::warn!(
+                leases = count - expired.len(),
+                "what-to-do" =
+                    "make room on the disk of the data directory, or delete keys and compact",
+                "expired leases are not revoked yet: the disk has no room for the deletion of their keys"
+            );
+        }
+    }
+
+    /// The leases that an entry grants or revokes which is not applied yet. Empty if all entries up to `index` are
+    /// applied.
+    pub(super) fn changing_leases(&self, index: u64) -> Vec<i64> {
+        if index <= self.applied { Vec::new() } else { expiry::changed(self.node.unapplied()) }
+    }
+
     /// The entries that will be applied before the next proposal.
     fn unapplied(&self) -> impl Iterator<Item = Bytes> {
-        self.node.unapplied().chain(self.ready.iter().map(|(_, data)| data.clone()))
+        self.node.unapplied().chain(self.next_batch.iter().map(|(_, data)| data.clone()))
     }
 
     /// Whether an entry is a revocation that its user may not make. With these, any user could keep an expired lease.
@@ -118,8 +171,8 @@ impl<D: Disk> RaftThread<D> {
     /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.
     fn checkpoint_leases(&mut self) -> bool {
         let now = self.shared.now();
-        let mut due =
-            self.shared.lessor.lock().due_checkpoints(now, etched_lease::CHECKPOINTS_PER_PROPOSAL);
+        let Some(mut lessor) = self.shared.lessor.try_lock_for(LESSOR_WAIT) else { return true };
+        let mut due = lessor.due_checkpoints(now, etched_lease::CHECKPOINTS_PER_PROPOSAL);
         if due.is_empty() {
             return false;
         }
@@ -127,8 +180,9 @@ impl<D: Disk> RaftThread<D> {
         // Forbidden revocations count here too: a missing checkpoint can only make a lease longer.
         let replaced = expiry::replaced(self.unapplied());
         for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
-            self.shared.lessor.lock().skip_checkpoint(skipped.id, now);
+            lessor.skip_checkpoint(skipped.id, now);
         }
+        drop(lessor);
         if due.is_empty() {
             return has_more;
         }
@@ -143,15 +197,12 @@ impl<D: Disk> RaftThread<D> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
-    use std::time::Instant;
-
     use etched_authentication::NoCredentials;
     use etched_sim::SimDisk;
 
     use super::*;
     use crate::config::{Config, Feature};
-    use crate::leases::renew_one_here;
+    use crate::leases::here::renew_one;
     use crate::member_state::MemberState;
     use crate::testing;
 
@@ -188,7 +239,7 @@ mod tests {
         });
         testing::with_member(member(), async |shared, _| {
             assert!((1..=101).contains(&left(&shared, 7)), "{}", left(&shared, 7));
-            assert_eq!(renew_one_here(&shared, 7).await, Ok(600));
+            assert_eq!(renew_one(&shared, 7).await, Ok(600));
         });
         testing::with_member(member(), async |shared, _| {
             assert!(left(&shared, 7) > 500, "what a client was told holds: {}", left(&shared, 7));

@@ -6,9 +6,10 @@
 //! ```
 //! In a cluster the raft thread never waits for the disk. While the disk works, heartbeats, votes and entries for the
 //! other members go on, and the next appends collect for one write and one sync
-//! (`docs/decisions/0036-the-log-has-a-thread-in-a-cluster.md`). The log thread begins with its first job. From then on
-//! it does everything except the appends of a single member, in the order of the raft thread. So a commit index is
-//! synced after its entries, and the mark of a checkpoint after that.
+//! (`docs/decisions/0036-the-log-has-a-thread-in-a-cluster.md`).
+//!
+//! The flusher uses the log on its own thread for a checkpoint ([`CheckpointLog`]). It only names entries that are
+//! applied, and so are on disk already. So it need not wait for appends that came later.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,8 +22,10 @@ use etched_proto::etcdserverpb::AlarmType;
 use etched_wal::disk::Disk;
 use etched_wal::{IoTimes, SnapshotMark};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
+use crate::background::spawn_permanent;
+use crate::clock;
+use crate::flush::checkpoint_log::CheckpointLog;
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
 use crate::raft::inbox::Inbox;
@@ -34,8 +37,7 @@ const FULL_LOG_PAUSE: Duration = Duration::from_secs(1);
 /// Above this many waiting bytes, a leader takes no further proposals into its log, so that a blocked disk does not
 /// fill the memory. A follower needs no such limit, because its leader limits the entries that are on their way.
 const WAITING_BYTES_MAX: usize = 64 << 20;
-/// Above this many waiting bytes, the leader also drops proposals that other members forward. Their clients get a
-/// timeout.
+/// Above this many waiting bytes, the leader also holds back proposals that other members forward.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 /// Most bytes that the log needs for a request in addition to its own bytes.
 const REQUEST_HEAD_BYTES: u64 = 64 << 10;
@@ -48,14 +50,6 @@ const ENTRY_BYTES: usize = 128;
 /// A job of the log thread.
 enum Job {
     Append(Append),
-    /// See [`Event::SyncCommit`].
-    SyncCommit {
-        applied: u64,
-        done: oneshot::Sender<()>,
-        frees_room: bool,
-    },
-    /// A durable checkpoint covers the log up to here.
-    Checkpointed(SnapshotMark, u64),
     End,
 }
 
@@ -74,8 +68,7 @@ struct SharedLog<D: Disk> {
     waiting_bytes: AtomicUsize,
     /// See [`Log::batch_bytes_max`].
     batch_bytes_max: AtomicUsize,
-    /// The raft thread waits for this lock only when the member has just become alone and the log thread still finishes
-    /// older jobs.
+    /// The raft thread takes this lock only while the member is alone.
     writer: Mutex<LockedWriter<D>>,
 }
 
@@ -96,7 +89,7 @@ impl<D: Disk> Log<D> {
         let writer = LockedWriter {
             writer: Some(writer),
             times: IoTimes::default(),
-            next_reserve: Instant::now(),
+            next_reserve: clock::now(),
             largest: shared.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
         };
         let shared_log = SharedLog {
@@ -106,7 +99,10 @@ impl<D: Disk> Log<D> {
             batch_bytes_max: AtomicUsize::new(usize::MAX),
             writer: writer.into(),
         };
-        Self { shared_log: Arc::new(shared_log), thread: None }
+        let shared_log = Arc::new(shared_log);
+        let for_flusher = Arc::downgrade(&shared_log);
+        shared_log.shared.log.get_or_init(|| for_flusher);
+        Self { shared_log, thread: None }
     }
 
     /// Calls [`Node::advance_inline`], which writes on this thread.
@@ -133,17 +129,7 @@ impl<D: Disk> Log<D> {
         self.batch_bytes_max() > 0 || self.shared_log.waiting_bytes.load(Ordering::Relaxed) == 0
     }
 
-    /// Returns a function that runs a test while the log thread can neither write nor change the room.
-    #[cfg(test)]
-    pub(super) fn pause(&self) -> impl FnOnce(&mut dyn FnMut()) + use<D> {
-        let shared_log = Arc::clone(&self.shared_log);
-        move |test| {
-            let _locked = shared_log.writer.lock();
-            test();
-        }
-    }
-
-    /// Sets the bytes that there is room for, and the bytes that wait. They stay so only during [`Self::pause`].
+    /// Sets the bytes that there is room for, and the bytes that wait.
     #[cfg(test)]
     pub(super) fn set_room(&self, batch_bytes_max: usize, waiting_bytes: usize) {
         self.shared_log.batch_bytes_max.store(batch_bytes_max, Ordering::Relaxed);
@@ -151,10 +137,10 @@ impl<D: Disk> Log<D> {
     }
 
     /// Writes and syncs `append` after all earlier ones. After that, the inbox gets [`Event::Persisted`], or
-    /// [`Event::LogFailed`].
-    pub(super) fn append(&mut self, append: Append) {
+    /// [`Event::Failed`].
+    pub(super) fn append(&self, append: Append) {
         self.shared_log.waiting_bytes.fetch_add(bytes(&append), Ordering::Relaxed);
-        self.push(Job::Append(append));
+        self.shared_log.jobs.push(Job::Append(append));
     }
 
     /// Whether so much waits for the disk that a leader takes no further proposals.
@@ -162,59 +148,44 @@ impl<D: Disk> Log<D> {
         self.shared_log.waiting_bytes.load(Ordering::Relaxed) >= WAITING_BYTES_MAX
     }
 
-    /// Whether so much waits for the disk that proposals of other members are dropped.
-    pub(super) fn drops_forwarded_proposals(&self) -> bool {
+    /// Whether so much waits for the disk that a leader takes no proposals of other members.
+    pub(super) fn holds_forwarded_proposals(&self) -> bool {
         self.shared_log.waiting_bytes.load(Ordering::Relaxed) >= FORWARDED_BYTES_MAX
     }
 
-    /// Writes and syncs a commit index that is not below `applied`, then answers. With `inline` this thread does it, if
-    /// there is no log thread. For `frees_room` see [`Event::SyncCommit`].
-    pub(super) fn sync_commit(
-        &mut self,
-        applied: u64,
-        done: oneshot::Sender<()>,
-        frees_room: bool,
-        inline: bool,
-    ) -> Result<(), Error> {
-        self.run(Job::SyncCommit { applied, done, frees_room }, inline)
-    }
-
-    /// Called when a durable checkpoint covers the log up to `mark`. The last `kept` entries before it stay for other
-    /// members. For `inline` see [`Self::sync_commit`].
-    pub(super) fn checkpointed(
-        &mut self,
-        mark: SnapshotMark,
-        kept: u64,
-        inline: bool,
-    ) -> Result<(), Error> {
-        self.run(Job::Checkpointed(mark, kept), inline)
-    }
-
-    fn run(&mut self, job: Job, inline: bool) -> Result<(), Error> {
-        if inline && self.thread.is_none() {
-            return self.shared_log.run(job);
-        }
-        self.push(job);
-        Ok(())
-    }
-
-    fn push(&mut self, job: Job) {
+    /// Starts the log thread, unless it runs.
+    pub(super) fn start_thread(&mut self) {
         self.thread.get_or_insert_with(|| {
             let shared_log = Arc::clone(&self.shared_log);
-            std::thread::Builder::new()
-                .name("log".to_owned())
-                .spawn(move || shared_log.serve())
-                .expect("the system starts the few threads a server needs")
+            let shared = Arc::clone(&shared_log.shared);
+            spawn_permanent("log", move || Ok(shared_log.serve()?), move |error| shared.fail(error))
         });
-        self.shared_log.jobs.push(job);
+    }
+
+    /// Whether the log thread has something to do.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn has_work(&self) -> bool {
+        let retries = || self.shared_log.writer.lock().next_reserve <= clock::now();
+        !self.shared_log.jobs.is_empty()
+            || self.shared_log.shared.raft_status.log_is_full.load(Ordering::Relaxed) && retries()
+    }
+
+    /// Does one turn of the log thread on this thread.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn turn(&self) -> Result<(), Error> {
+        self.shared_log.write_waiting(&mut Vec::new())?;
+        self.shared_log.reserve(clock::now());
+        Ok(())
     }
 
     /// Writes all waiting appends, and closes the log.
     pub(super) fn close(mut self) -> Result<(), Error> {
         self.shared_log.jobs.push(Job::End);
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the log's thread panicked");
+        if let Some(thread) = self.thread.take() {
+            thread.join().expect("the thread catches its panics");
         }
+        // There are appends left if the thread has never run.
+        self.shared_log.write_waiting(&mut Vec::new())?;
         let writer = self.shared_log.writer.lock().writer.take();
         writer.map_or(Ok(()), Writer::close)
     }
@@ -229,22 +200,14 @@ impl<D: Disk> Drop for Log<D> {
 
 impl<D: Disk> SharedLog<D> {
     /// Runs the log thread.
-    fn serve(&self) {
-        let (mut jobs, mut appends) = (Vec::new(), Vec::new());
-        let mut retry_at = None;
-        self.writer.lock().largest = BATCH_BYTES_MAX;
+    fn serve(&self) -> Result<(), Error> {
+        let (mut jobs, mut retry_at) = (Vec::new(), None);
         loop {
-            self.jobs.take(&mut jobs, retry_at);
-            match self.run_jobs(&mut jobs, &mut appends) {
-                Ok(true) => {}
-                Ok(false) => return,
-                Err(error) => {
-                    // This ends all calls that wait for the log thread.
-                    self.jobs.close();
-                    return self.shared.inbox.push(Event::LogFailed(error.into()));
-                }
+            self.jobs.wait(retry_at);
+            if !self.write_waiting(&mut jobs).inspect_err(|_| self.jobs.close())? {
+                return Ok(());
             }
-            let now = Instant::now();
+            let now = clock::now();
             retry_at = Some(self.reserve(now)).filter(|at| *at > now);
         }
     }
@@ -265,51 +228,23 @@ impl<D: Disk> SharedLog<D> {
         self.batch_bytes_max.store(most, Ordering::Relaxed);
     }
 
-    /// Does a job, except an append.
-    fn run(&self, job: Job) -> Result<(), Error> {
-        let mut locked = self.writer.lock();
-        match job {
-            Job::SyncCommit { applied, done, frees_room } => {
-                locked.writer().sync_commit(applied)?;
-                if frees_room {
-                    locked.writer().finish_removal()?;
-                    locked.next_reserve = Instant::now();
-                    let now = locked.next_reserve;
-                    locked.reserve(&self.shared, now);
-                    self.limit_batches(&mut locked);
-                }
-                // The flusher may be gone.
-                let _ = done.send(());
-            }
-            Job::Checkpointed(mark, kept) => locked.writer().checkpointed(&mark, kept)?,
-            Job::Append(_) | Job::End => {}
+    /// Writes all waiting appends with one sync. `jobs` is an empty list for them. Returns false after the last job.
+    fn write_waiting(&self, jobs: &mut Vec<Job>) -> Result<bool, Error> {
+        self.jobs.take(jobs);
+        let goes_on = !jobs.iter().any(|job| matches!(job, Job::End));
+        jobs.retain(|job| matches!(job, Job::Append(_)));
+        if jobs.is_empty() {
+            return Ok(goes_on);
         }
-        Ok(())
-    }
-
-    /// Does `jobs` in their order, with neighbouring appends in one write. Returns false after the last job.
-    fn run_jobs(&self, jobs: &mut Vec<Job>, appends: &mut Vec<Append>) -> Result<bool, Error> {
-        for job in jobs.drain(..) {
-            match job {
-                Job::Append(append) => appends.push(append),
-                Job::End => {
-                    self.write(appends)?;
-                    return Ok(false);
-                }
-                job => {
-                    self.write(appends)?;
-                    self.run(job)?;
-                }
-            }
-        }
-        self.write(appends)?;
-        Ok(true)
-    }
-
-    fn write(&self, appends: &mut Vec<Append>) -> Result<(), Error> {
-        let written = appends.iter().map(bytes).sum();
+        let mut written = 0;
+        let appends = jobs.drain(..).filter_map(|job| match job {
+            Job::Append(append) => Some(append),
+            Job::End => None,
+        });
         let mut locked = self.writer.lock();
-        let number = locked.writer().write_all(appends.drain(..))?;
+        locked.largest = BATCH_BYTES_MAX;
+        let number =
+            locked.writer().write_all(appends.inspect(|append| written += bytes(append)))?;
         locked.observe(&self.shared);
         // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more room for a moment.
         self.limit_batches(&mut locked);
@@ -318,7 +253,38 @@ impl<D: Disk> SharedLog<D> {
         if let Some(number) = number {
             self.shared.inbox.push(Event::Persisted(number));
         }
-        Ok(())
+        Ok(goes_on)
+    }
+
+    /// Runs `work` for the flusher. Returns false if the log is closed or has failed.
+    fn for_flusher(&self, work: impl FnOnce(&mut LockedWriter<D>) -> Result<(), Error>) -> bool {
+        let mut locked = self.writer.lock();
+        let fail = |error: Error| self.shared.fail(error.into());
+        locked.writer.is_some() && work(&mut locked).map_err(fail).is_ok()
+    }
+}
+
+impl<D: Disk> CheckpointLog for SharedLog<D> {
+    fn sync_commit(&self, applied: u64) -> bool {
+        self.for_flusher(|locked| locked.writer().sync_commit(applied))
+    }
+
+    fn checkpointed(&self, mark: &SnapshotMark) {
+        let alone = self.shared.cluster.read().members.len() < 2;
+        let kept = self.shared.config.kept_entries(alone);
+        self.for_flusher(|locked| locked.writer().checkpointed(mark, kept));
+    }
+
+    fn free_space(&self) {
+        self.for_flusher(|locked| {
+            locked.writer().finish_removal()?;
+            locked.next_reserve = clock::now();
+            locked.reserve(&self.shared, locked.next_reserve);
+            self.limit_batches(locked);
+            Ok(())
+        });
+        // Proposals may have waited for this space.
+        self.shared.inbox.push(Event::Wake);
     }
 }
 

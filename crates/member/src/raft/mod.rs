@@ -1,155 +1,159 @@
-//! The raft thread: takes all waiting events, replicates the proposals as one batch, applies them, and answers.
+//! The raft thread: takes all waiting events, replicates the proposals as one batch, and passes committed entries to
+//! apply.
 //!
 //! ```text
-//! Inbox ──take all──> propose ──> Node (one write, one sync) ──> Applier ──> answers by network thread
-//!   ^                              └──> messages ──> Transport     └──> FlushQueue
+//! Inbox ──take all──> propose ──> Node (one write, one sync) ──> apply ──> answers by network thread
+//!   ^                              └──> messages ──> Network
 //!   └── messages of other members, by Transport
 //! ```
-//! A single member writes the log on this thread. In a cluster the log has a thread of its own, and the raft thread
-//! never waits for the disk.
+//! A single member writes the log and applies entries on this thread. In a cluster both have a thread of their own, and
+//! the raft thread uses no disk. Its work then runs on the thread of the transport (`run.rs`).
 //!
-//! [`RaftThread`] has the state of this thread. It gets events and the present time, and gives outcomes for each network
-//! thread. So tests can run it without the thread.
+//! [`RaftThread`] has the state of this thread. Its inputs are events and [`clock`]. So tests can run it without the
+//! thread (`stepped.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use etched_apply::answer::{Answer, Outcome};
 use etched_apply::applier::Applier;
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
-use etched_apply::quota;
 use etched_apply::raft_request::{self, Field};
-use etched_consensus::{ConfChange, Node, Output, Role, SoftState, Writer};
+use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState, Writer};
 use etched_storage::Applied;
 use etched_wal::disk::Disk;
-use rustc_hash::FxHashMap;
-use tokio::sync::oneshot;
 
+use crate::apply::Apply;
+use crate::apply::thread::{ApplyThread, Job};
 use crate::member_state::MemberState;
 use crate::peers::send_snapshot::SnapshotSender;
 use crate::raft::event::{Event, Waiter};
-use crate::{report, root_user};
+use crate::{clock, report, root_user};
 
-mod apply;
+mod committed;
+mod dropped;
 pub mod event;
 mod held_proposals;
 pub mod inbox;
 mod lease_expiry;
 mod log;
+pub(crate) mod lost_entries;
 mod own_removal;
 mod peers;
+mod proposals;
 mod read_index;
+mod run;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
 pub mod stepped;
+mod store_stall;
 #[cfg(test)]
 mod tests;
+pub(crate) mod waiters;
 
-use apply::PendingCompactions;
+use dropped::Dropped;
 use held_proposals::HeldProposals;
+use lease_expiry::LeaseExpiry;
 use log::Log;
 use own_removal::OwnRemoval;
 use peers::LeadershipCheck;
-use read_index::PendingReads;
+use read_index::{PendingReads, Reader};
+use store_stall::StoreStall;
+use waiters::{Answers, Waiters};
 
-/// Entries of other members are dropped when so many times
-/// [`waiting_bytes_max`](crate::flush::queue::FlushQueue::waiting_bytes_max) wait for the flusher. The leader sends
-/// them again.
-const FOREIGN_MEMORY_TIMES: usize = 4;
-
-/// Most bytes of proposals in one batch. The others wait for the next one. Otherwise a few hundred large values would
-/// be in memory twice, and the first of them would wait for the last.
-const BATCH_BYTES_MAX: usize = 16 << 20;
-
-/// The state of the raft thread: the raft node, its log, and the replicated state.
+/// The state of the raft thread: the raft node, and what waits for it.
 pub struct RaftThread<D: Disk> {
     node: Node,
+    disk: D,
     log: Log<D>,
-    applier: Applier,
-    compactions: PendingCompactions,
-    /// Whether this member's quota was used up when the last batch was applied.
-    quota_is_used_up: bool,
+    apply: ApplyThread,
     shared: Arc<MemberState>,
-    waiters: FxHashMap<u64, Waiter>,
+    waiters: Arc<Waiters>,
+    answers: Answers,
     /// Proposals for the next batch, with their ids. Empty between batches, and kept to use its memory again.
-    ready: Vec<(u64, Bytes)>,
+    next_batch: Vec<(u64, Bytes)>,
     /// Changes of the members for the next batch.
     changes: Vec<ConfChange>,
     /// Proposals with new data, and their ids. They wait for the next batch that has memory for them.
     waiting: Vec<(u64, Bytes)>,
-    answers: Vec<Vec<(oneshot::Sender<Outcome>, Outcome)>>,
-    applied: Applied,
-    /// Entries up to this index are older than this start. Their changes are not logged again.
-    replayed: u64,
+    /// Committed entries that apply does not have yet. The first one is a membership change.
+    committed: Vec<Entry>,
+    /// Index of the last committed entry that raft has returned.
+    last_committed: u64,
+    /// The applied index, as raft knows it. Apply may be further.
+    applied: u64,
+    /// The index of the store's file, as raft knows it.
+    stored: u64,
+    /// Whether the flusher was asked for a commit since `stored` has changed.
+    wants_commit: bool,
     next_tick: Instant,
-    next_expiry_pass: Instant,
-    next_sweep: Instant,
     next_purge: Instant,
-    /// By how much leases expire later, and since when, see [`Self::delay_lease_expiry`].
-    expiry_delay: (Duration, Instant),
+    expiry: LeaseExpiry,
     reads: PendingReads,
 
-    /// Proposals that other members forwarded while it was not clear who leads.
+    /// Proposals that other members forwarded while this member could not take them.
     forwarded: HeldProposals,
     /// Membership changes that other members proposed while one was under way.
     forwarded_changes: HeldProposals,
+    dropped: Dropped,
     /// Set while a leader that was paused does not know whether it still leads.
     leadership_check: Option<LeadershipCheck>,
+    store_stall: StoreStall,
     snapshots: SnapshotSender,
     own_removal: OwnRemoval,
     /// Whether the first election timeout may still be shortened.
     shortens_election: bool,
+    /// Set during the start. Entries are then applied on this thread, also in a cluster.
+    starting: bool,
     stopping: bool,
 }
 
 impl<D: Disk> RaftThread<D> {
     /// Makes the state of a raft thread whose store is at `applied`.
-    pub fn new(
+    pub(crate) fn new(
         node: Node,
+        disk: D,
         writer: Writer<D>,
         applier: Applier,
         shared: Arc<MemberState>,
         applied: Applied,
     ) -> Self {
-        let now = Instant::now();
-        let answers = shared.reply_queues.iter().map(|_| Vec::new()).collect();
-        let shortens_election = shared.config.initial_election_tick_advance;
+        let (now, waiters) = (clock::now(), Arc::<Waiters>::default());
+        let apply = Apply::new(applier, Arc::clone(&shared), Arc::clone(&waiters), applied);
         Self {
             node,
+            disk,
             log: Log::new(writer, Arc::clone(&shared)),
-            applier,
-            compactions: PendingCompactions::default(),
-            quota_is_used_up: false,
-            shared,
-            waiters: FxHashMap::default(),
-            ready: Vec::new(),
+            apply: ApplyThread::new(apply),
+            waiters,
+            answers: Answers::new(&shared.mailboxes),
+            next_batch: Vec::new(),
             changes: Vec::new(),
             waiting: Vec::new(),
-            answers,
-            applied,
-            replayed: 0,
+            committed: Vec::new(),
+            last_committed: applied.index,
+            applied: applied.index,
+            stored: 0,
+            wants_commit: false,
             next_tick: now,
-            next_expiry_pass: now,
-            next_sweep: now,
             next_purge: now,
-            expiry_delay: (Duration::ZERO, now),
-            reads: PendingReads::default(),
+            expiry: LeaseExpiry::new(now),
+            reads: PendingReads::new(shared.config.election_timeout / 2),
             forwarded: HeldProposals::default(),
             forwarded_changes: HeldProposals::default(),
+            dropped: Dropped::default(),
             leadership_check: None,
+            store_stall: StoreStall::new(now),
             snapshots: SnapshotSender::default(),
             own_removal: OwnRemoval::default(),
-            shortens_election,
+            shortens_election: shared.config.initial_election_tick_advance,
+            starting: false,
             stopping: false,
+            shared,
         }
-    }
-
-    /// Sets the index up to which entries are older than this start.
-    pub(crate) fn with_replayed(self, index: u64) -> Self {
-        Self { replayed: index, ..self }
     }
 
     /// Applies the entries that the store does not have yet. A single member becomes the leader and publishes itself. A
@@ -158,57 +162,36 @@ impl<D: Disk> RaftThread<D> {
     /// # Errors
     /// [`Fatal`]: the member cannot start.
     pub fn start(&mut self) -> Result<(), Fatal> {
-        self.advance(Instant::now())?;
-        if self.replayed > 0 {
+        self.starting = true;
+        self.advance(clock::now())?;
+        if self.shared.replayed > 0 {
             report::state(&self.shared);
         }
-        if !self.node.syncs_inline() {
-            self.shared.auth.forget_tokens();
-            return Ok(());
-        }
-        self.node.campaign()?;
         // The replay may have taken long, so the ticks begin now.
-        self.next_tick = Instant::now();
-        self.advance(self.next_tick)?;
-        let attributes = crate::publish::attributes(&self.shared);
-        self.propose_own(Field::ClusterMemberAttrSet, &attributes);
-        if let Some(request) = crate::version_monitor::initial_version(&self.shared) {
-            self.propose_own(Field::ClusterVersionSet, &request);
+        self.next_tick = clock::now();
+        if self.node.syncs_inline() {
+            self.lead_alone()?;
         }
-        self.advance(Instant::now())?;
-        // Only now the whole log is applied, because the last entries are committed by this member's own election.
+        // Only now the log of a single member is applied, because its own election commits the last entries.
         self.shared.auth.forget_tokens();
         // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
         // for that. `publish` also creates the user root.
         if self.node.syncs_inline() && !root_user::is_missing(&self.shared) {
             self.shared.published.send_replace(true);
         }
+        self.starting = false;
         Ok(())
     }
 
-    fn propose_own(&mut self, field: Field, message: &impl prost::Message) {
-        let id = self.shared.ids.next();
-        self.ready.push((id, raft_request::encode_message(id, field, message)));
-    }
-
-    /// Serves until [`Event::Stop`].
-    ///
-    /// # Errors
-    /// [`Fatal`]: the process must stop.
-    pub fn run(mut self) -> Result<(), Fatal> {
-        let result = self.serve();
-        self.shared.inbox.close();
-        result?;
-        Ok(self.log.close()?)
-    }
-
-    fn serve(&mut self) -> Result<(), Fatal> {
-        let mut events = Vec::new();
-        while !self.stopping {
-            self.shared.inbox.take(&mut events, self.next_deadline());
-            self.handle_events(&mut events)?;
+    fn lead_alone(&mut self) -> Result<(), Fatal> {
+        self.node.campaign()?;
+        self.advance(self.next_tick)?;
+        let attributes = crate::publish::attributes(&self.shared);
+        self.propose_own(Field::ClusterMemberAttrSet, &attributes);
+        if let Some(request) = crate::version_monitor::initial_version(&self.shared) {
+            self.propose_own(Field::ClusterVersionSet, &request);
         }
-        Ok(())
+        self.advance(clock::now())
     }
 
     /// Handles `events` and everything that follows from them, and empties the list.
@@ -217,13 +200,13 @@ impl<D: Disk> RaftThread<D> {
     /// [`Fatal`]: the process must stop.
     pub fn handle_events(&mut self, events: &mut Vec<Event>) -> Result<(), Fatal> {
         self.check_leadership_after_pause();
+        self.follow_apply();
         for event in events.drain(..) {
             self.on_event(event)?;
         }
-        let now = Instant::now();
-        self.advance(now)?;
-        if self.applier.is_sweeping() && now >= self.next_sweep {
-            self.sweep(now)?;
+        self.advance(clock::now())?;
+        if self.node.syncs_inline() {
+            self.apply.drain()?.apply.sweep_if_due()?;
         }
         Ok(())
     }
@@ -231,59 +214,57 @@ impl<D: Disk> RaftThread<D> {
     fn on_event(&mut self, event: Event) -> Result<(), Fatal> {
         match event {
             Event::Propose { id, data, waiter } => {
-                self.waiters.extend(waiter.map(|waiter| (id, waiter)));
+                self.waiters.proposals.lock().extend(waiter.map(|waiter| (id, waiter)));
                 if raft_request::adds_data(&data) || !self.has_leader() {
                     self.waiting.push((id, data));
                 } else {
-                    self.ready.push((id, data));
+                    self.next_batch.push((id, data));
                 }
             }
             Event::Reconfigure { change, waiter } => {
                 if self.is_own_removal(&change) {
                     self.own_removal.calls.push(change.id);
                 }
-                self.waiters.insert(change.id, waiter);
+                self.waiters.proposals.lock().insert(change.id, waiter);
                 self.changes.push(change);
             }
-            Event::Read(waiter) => self.reads.ask(waiter),
-            event @ (Event::Message(_)
-            | Event::Matched(_)
-            | Event::Unreachable(_)
-            | Event::SnapshotSent(..)
-            | Event::SnapshotReady(..)
-            | Event::Transfer(_)) => self.on_peer_event(event),
-            Event::Flushed(upto) => self.shared.flush.free_later(self.applier.flushed(upto)),
+            Event::Read(waiter) => self.reads.add(Reader::Read(waiter)),
+            Event::Renew(waiter) => self.reads.add(Reader::Renewal(waiter, clock::now())),
+            Event::Message(message) => self.step(*message)?,
+            Event::Matched(sender) => {
+                let peers = self.node.peers().into_iter();
+                let matched = peers.map(|peer| (peer.id, peer.matched)).collect();
+                // The receiver may be gone.
+                let _ = sender.send(self.node.is_leader().then_some(matched));
+            }
+            Event::Unreachable(id) => self.node.report_unreachable(id),
+            Event::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
+            Event::Transfer(to) => self.node.transfer_leader(to),
+            Event::Flushed(upto) => self.apply.push(Job::Flushed(upto)),
+            Event::HashDone => self.apply.push(Job::Sweep),
             Event::Persisted(number) => self.node.persisted(number),
-            Event::LogFailed(error) => return Err((*error).into()),
-            Event::SyncCommit { done, frees_room } => {
-                let inline = self.node.syncs_inline();
-                self.log.sync_commit(self.applied.index, done, frees_room, inline)?;
-            }
-            Event::Checkpointed(mark) => {
-                let alone = self.shared.cluster.read().members.len() < 2;
-                let kept = self.shared.config.kept_entries(alone);
-                self.log.checkpointed(mark, kept, self.node.syncs_inline())?;
-            }
+            Event::Failed(error) => return Err(*error),
             Event::RecordsRemoved(waiters) => {
                 let answered = waiters.len();
-                let revision = self.applier.revision();
                 for waiter in waiters {
-                    let result = Ok(Answer::Done);
-                    self.answer(waiter, Outcome { result, revision });
+                    self.answer(waiter, Ok(Answer::Done));
                 }
-                self.deliver();
                 let awaited = &self.shared.raft_status.removals_awaited;
                 awaited.fetch_sub(answered, Ordering::Relaxed);
             }
-            Event::Wake => self.next_sweep = Instant::now(),
-            Event::Unreadable(reason) => return Err(Fatal::Unreadable(reason)),
+            Event::Wake => {}
             Event::Stop => self.stopping = true,
         }
         Ok(())
     }
 
-    /// Proposes what waits, writes the log, applies what is committed, and answers.
+    /// Proposes what waits, writes the log, and passes committed entries to apply.
     fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
+        if self.node.syncs_inline() {
+            // Records that are in the file make memory free for new proposals.
+            drop(self.apply.drain()?);
+        }
+        self.follow_apply();
         self.on_time(now);
         self.propose()?;
         self.begin_reads(now);
@@ -295,172 +276,58 @@ impl<D: Disk> RaftThread<D> {
             self.advance_with_others()?;
         }
         self.update_status();
+        self.waiters.count(&self.shared.raft_status);
+        self.answers.deliver();
         Ok(())
     }
 
-    /// Handles the parts of an output that have to wait until its append is on disk.
-    fn handle_output(&mut self, output: Output) -> Result<(), Fatal> {
+    /// Handles the parts of an output that have to wait until its append is on disk. Returns whether raft may have more
+    /// output.
+    fn handle_output(&mut self, output: Output) -> Result<bool, Fatal> {
         self.send(output.messages);
         if let Some(soft_state) = output.soft_state {
             self.on_soft_state(soft_state);
         }
-        self.apply(output.committed)?;
-        // Later rounds have higher ids.
-        let confirms = |leadership_check: LeadershipCheck| {
-            output.read_states.iter().any(|state| state.id >= leadership_check.round)
-        };
-        if self.leadership_check.is_some_and(confirms) {
-            self.leadership_check = None;
+        let goes_on = self.hand_to_apply(output.committed)?;
+        for state in output.read_states {
+            // Later rounds have higher ids.
+            self.leadership_check.take_if(|check| state.id >= check.round);
+            let readers = self.reads.confirm(state.id);
+            self.answer_reads(state.index, readers);
         }
-        self.reads.confirm(&output.read_states, self.applied.index);
-        Ok(())
+        Ok(goes_on)
     }
 
-    fn propose(&mut self) -> Result<(), Fatal> {
-        if !self.has_leader() || self.log.has_too_many_waiting_bytes() {
-            // Proposals wait for a leader, as in etcd, or for the disk. Those whose clients have given up are dropped.
-            self.drop_abandoned();
-            self.drop_abandoned_changes();
-            return Ok(());
-        }
-        if self.shared.disk_is_full() {
-            self.refuse_new_data();
-        }
-        if self.has_room_for_data() {
-            let most = self.memory_left().min(self.log.batch_bytes_max());
-            self.take_waiting(most.min(BATCH_BYTES_MAX));
-        } else {
-            self.drop_abandoned();
-        }
-        self.propose_forwarded();
-        self.propose_changes()?;
-        if self.ready.is_empty() {
-            return Ok(());
-        }
-        self.shared.timings.taken(&self.ready);
-        if self.node.syncs_inline() {
-            self.node.propose(self.ready.drain(..).map(|(_, data)| data))?;
-        } else if self.node.propose(self.ready.iter().map(|(_, data)| data.clone()))? {
-            self.ready.clear();
-        } else {
-            // The leadership is being transferred. The next leader gets these proposals, except revocations of leases
-            // that have expired here: the next leader gives all leases their full time again.
-            self.drop_abandoned();
-            let waiters = &self.waiters;
-            self.ready
-                .retain(|(id, data)| waiters.contains_key(id) || !raft_request::revokes(data));
-        }
-        Ok(())
-    }
-
-    /// Moves proposals with new data to the next batch, up to `most` bytes of them. The first one is always moved,
-    /// because there is reserved room for it.
-    fn take_waiting(&mut self, most: usize) {
-        let mut bytes = 0;
-        let fits = |(_, data): &&(u64, Bytes)| {
-            let is_first = bytes == 0;
-            bytes += data.len();
-            is_first || bytes <= most
-        };
-        let count = self.waiting.iter().take_while(fits).count();
-        self.ready.extend(self.waiting.drain(..count));
-    }
-
-    /// Whether there is room for another proposal with new data. If not, the flusher or the log thread sends an event
-    /// when there is.
-    fn has_room_for_data(&self) -> bool {
-        self.memory_left() > 0 && self.log.has_room()
-    }
-
-    /// Bytes of records that may still be added to those that wait for the flusher.
-    fn memory_left(&self) -> usize {
-        self.shared.flush.waiting_bytes_max().saturating_sub(self.applier.memory_bytes())
-    }
-
-    /// Called while the disk is full. Proposals without new data go on. Clients of the others get the error of
-    /// [`MemberState::admit`]: alarm NOSPACE is about to be raised, so apply would refuse these proposals, and in the
-    /// log they would take the room that deletions need.
-    fn refuse_new_data(&mut self) {
-        let grows = |data: &Bytes| {
-            let decoded = raft_request::decode(data.clone());
-            decoded.is_ok_and(|decoded| decoded.request.as_ref().is_some_and(quota::adds_data))
-        };
-        let revision = self.applier.revision();
-        for (id, data) in std::mem::take(&mut self.waiting) {
-            if !grows(&data) {
-                self.ready.push((id, data));
-                continue;
-            }
-            match self.waiters.remove(&id) {
-                Some(waiter) => {
-                    self.answer(waiter, Outcome { result: Err(Error::NoSpace), revision });
+    /// Answers reads and renewals whose round was confirmed at `index`.
+    fn answer_reads(&self, index: u64, readers: Vec<Reader>) {
+        let mut changing = None;
+        for reader in readers {
+            match reader {
+                Reader::Read(read) => self.waiters.add_read(index, read, &self.shared.raft_status),
+                Reader::Renewal(renewal, _) => {
+                    let changing = changing.get_or_insert_with(|| self.changing_leases(index));
+                    // The receiver may be gone.
+                    let _ = renewal.send(changing.clone());
                 }
-                None => self.waiting.push((id, data)),
             }
         }
-        self.deliver();
     }
 
-    fn propose_changes(&mut self) -> Result<(), Fatal> {
-        // A change must not be made long after its client has seen a timeout.
-        self.drop_abandoned_changes();
-        let timeout = self.shared.config.request_timeout();
-        while self.node.takes_changes()
-            && let Some(message) = self.forwarded_changes.next(Instant::now(), timeout)
-        {
-            self.step_proposal(message);
+    fn begin_reads(&mut self, now: Instant) {
+        if self.shared.raft_status.is_sole_leader.load(Ordering::Relaxed) {
+            // This member has applied all acknowledged writes.
+            let readers = self.reads.take_all();
+            self.answer_reads(0, readers);
+        } else {
+            let node = &mut self.node;
+            self.reads.begin(now, || node.read_index());
         }
-        // There is one change at a time. The others wait until it is applied.
-        while self.node.takes_changes() && !self.changes.is_empty() {
-            let change = self.changes.remove(0);
-            if self.node.leaves_no_voter(&change) {
-                let (revision, result) = (self.applier.revision(), Err(Error::NotEnoughStarted));
-                if let Some(waiter) = self.waiters.remove(&change.id) {
-                    self.answer(waiter, Outcome { result, revision });
-                    self.deliver();
-                }
-            } else if !self.node.propose_conf_change(&change)? {
-                tracing::warn!("dropped a change of the members: nobody takes it");
-            }
-        }
-        Ok(())
     }
 
-    fn drop_abandoned_changes(&mut self) {
-        let waiters = &mut self.waiters;
-        self.changes.retain(|change| {
-            let waits = waiters.get(&change.id).is_some_and(|waiter| !waiter.sender.is_closed());
-            if !waits {
-                waiters.remove(&change.id);
-            }
-            waits
-        });
-    }
-
-    /// Drops waiting proposals whose clients have seen a timeout. These clients do not expect a write long after that.
-    fn drop_abandoned(&mut self) {
-        let waiters = &mut self.waiters;
-        let mut is_wanted = |(id, _): &(u64, Bytes)| {
-            let abandoned = waiters.get(id).is_some_and(|waiter| waiter.sender.is_closed());
-            if abandoned {
-                waiters.remove(id);
-            }
-            !abandoned
-        };
-        self.waiting.retain(&mut is_wanted);
-        self.ready.retain(&mut is_wanted);
-    }
-
-    fn answer(&mut self, waiter: Waiter, outcome: Outcome) {
-        self.answers[waiter.thread].push((waiter.sender, outcome));
-    }
-
-    fn deliver(&mut self) {
-        for (answers, queue) in self.answers.iter_mut().zip(&self.shared.reply_queues) {
-            if !answers.is_empty() {
-                queue.deliver(answers);
-            }
-        }
+    /// Answers a client at the end of this turn.
+    fn answer(&mut self, waiter: Waiter, result: Result<Answer, Error>) {
+        let revision = self.shared.reader.current_revision();
+        self.answers.add(waiter, Outcome { result, revision });
     }
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
@@ -469,24 +336,23 @@ impl<D: Disk> RaftThread<D> {
         if soft_state.leader == 0 && before != 0 {
             status.leaderless_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
         }
-        if soft_state.role != Role::Leader {
-            self.leadership_check = None;
-        }
         if soft_state.leader != 0 && soft_state.leader != before {
-            self.reads.leader_changed(Instant::now());
+            self.reads.leader_changed(clock::now());
+            self.store_stall = StoreStall::new(clock::now());
             status.led_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
             self.shared.metrics.leader_changes.inc();
         }
         self.report_leader(before, soft_state.leader);
-        // A new leader begins to expire leases later, in [`Self::promote_lessor`], when it has applied all acknowledged
-        // entries.
-        let mut lessor = self.shared.lessor.lock();
-        if soft_state.role != Role::Leader && lessor.is_primary() {
-            lessor.demote();
-            drop(lessor);
+        // A new leader begins to expire leases later, when it has applied the first entry of its term.
+        let term = if soft_state.role == Role::Leader { self.node.term() } else { 0 };
+        let led_in = status.leading_term.swap(term, Ordering::AcqRel);
+        if term == 0 && led_in != 0 {
+            self.leadership_check = None;
+            self.shared.lessor.lock().demote();
             // Clients that wait for the end of a lease ask the new leader now.
             self.shared.revoked.notify_waiters();
         }
+        self.shared.leader_changed.notify_waiters();
     }
 
     fn report_leader(&self, before: u64, now: u64) {
@@ -510,13 +376,10 @@ impl<D: Disk> RaftThread<D> {
         let status = &self.shared.raft_status;
         status.term.store(self.node.term(), Ordering::Release);
         status.commit.store(self.node.commit(), Ordering::Release);
-        status.applied.store(self.applied.index, Ordering::Release);
-        status.pending.store(self.waiters.len() as u64, Ordering::Relaxed);
-        status.is_sole_leader.store(self.node.is_sole_leader(), Ordering::Release);
-    }
-
-    fn log_bytes(&self) -> u64 {
-        self.shared.raft_status.wal_bytes.load(Ordering::Relaxed)
+        // A member that has just become alone must first apply what the others may have acknowledged.
+        let is_complete =
+            status.is_sole_leader.load(Ordering::Relaxed) || self.applied == self.node.commit();
+        status.is_sole_leader.store(self.node.is_sole_leader() && is_complete, Ordering::Release);
     }
 
     fn on_time(&mut self, now: Instant) {
@@ -526,29 +389,30 @@ impl<D: Disk> RaftThread<D> {
         } else if now >= self.next_tick {
             self.tick(now);
         }
-        if now >= self.next_expiry_pass {
-            self.next_expiry_pass = now + self.propose_due_leases();
+        if now >= self.expiry.next_pass {
+            self.expiry.next_pass = now + self.propose_due_leases(now);
         }
     }
 
     /// The time at which something is due even without an event. None if nothing is.
     fn next_deadline(&self) -> Option<Instant> {
-        let has_room = self.has_room_for_data();
-        let takes = self.has_leader() && !self.log.has_too_many_waiting_bytes();
-        let has_forwarded = !self.forwarded.is_empty() && self.takes_proposals();
-        if takes && (has_forwarded || !self.waiting.is_empty() && has_room) {
-            return Some(Instant::now());
+        let is_alone = self.node.syncs_inline();
+        let waits_for_apply = !self.committed.is_empty() || self.has_proposals();
+        if waits_for_apply && !is_alone {
+            self.apply.report_progress();
         }
-        let has_changes = !self.changes.is_empty() || !self.forwarded_changes.is_empty();
-        if takes && has_changes && self.node.takes_changes() {
-            return Some(Instant::now());
+        let applied = self.shared.raft_status.applied.load(Ordering::Acquire);
+        if waits_for_apply && applied != self.applied || self.can_propose() {
+            return Some(clock::now());
         }
         let tick = (!self.node.is_sole_leader()).then_some(self.next_tick);
-        let expiry = self.shared.lessor.lock().next_due().map(|at| {
-            let due = self.shared.started + at.max(Duration::ZERO);
-            due.max(self.next_expiry_pass)
-        });
-        let sweep = self.applier.is_sweeping().then_some(self.next_sweep);
+        let (expiry, sweep) = if is_alone {
+            let due = self.shared.lessor.lock().next_due().map(|at| self.shared.started + at);
+            (due.map(|due| due.max(self.expiry.next_pass)), self.apply.lock().apply.next_sweep())
+        } else {
+            // The apply thread may grant a lease at any time.
+            (self.node.is_leader().then_some(self.expiry.next_pass), None)
+        };
         [tick, expiry, sweep, self.reads.next_attempt()].into_iter().flatten().min()
     }
 }

@@ -12,13 +12,15 @@
 
 use std::time::{Duration, Instant};
 
-use etched_apply::answer::{Answer, Outcome};
+use etched_apply::answer::Answer;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_wal::disk::Disk;
 
 use super::RaftThread;
+use crate::clock;
 
-/// The longest time for which a removed member waits until another one knows of the removal.
+/// The longest time for which a removed member waits until another one knows of the removal. With a long election
+/// timeout, it waits for three of them.
 const UNHEARD_MAX: Duration = Duration::from_secs(30);
 
 /// What this member knows of its own removal.
@@ -39,9 +41,10 @@ impl<D: Disk> RaftThread<D> {
     /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
     pub(super) fn finish_own_removal(&mut self) {
         let is_known = *self.shared.removed.borrow();
-        let is_overdue = self.own_removal.applied.is_some_and(|at| at.elapsed() >= UNHEARD_MAX);
+        let limit = UNHEARD_MAX.max(3 * self.shared.config.election_timeout);
+        let is_overdue = self.own_removal.applied.is_some_and(|at| clock::since(at) >= limit);
         if !is_known && !is_overdue {
-            self.own_removal.calls.retain(|id| self.waiters.contains_key(id));
+            self.own_removal.calls.retain(|id| self.waiters.has(*id));
             return;
         }
         if !is_known {
@@ -50,13 +53,11 @@ impl<D: Disk> RaftThread<D> {
             );
         }
         for id in std::mem::take(&mut self.own_removal).calls {
-            let Some(waiter) = self.waiters.remove(&id) else { continue };
+            let Some(waiter) = self.waiters.take(id) else { continue };
             let mut members = self.shared.cluster.read().members.clone();
             members.remove(&self.shared.member_id);
-            let result = Ok(Answer::Members(members.into_values().collect()));
-            self.answer(waiter, Outcome { result, revision: self.applier.revision() });
+            self.answer(waiter, Ok(Answer::Members(members.into_values().collect())));
         }
-        self.deliver();
         self.shared.leave();
     }
 }

@@ -3,13 +3,15 @@
 use std::time::{Duration, Instant};
 
 use etched_cluster::conf_change::Change;
+use etched_consensus::InvalidMessage;
 use etched_failpoints::{Failpoint, hit};
 use etched_proto::raftpb::{self, MessageType};
 use etched_wal::disk::Disk;
 
-use super::{FOREIGN_MEMORY_TIMES, Fatal, RaftThread};
+use super::dropped::Reason;
+use super::{Fatal, RaftThread, lost_entries};
+use crate::clock;
 use crate::peers::{receive_snapshot, send_snapshot};
-use crate::raft::event::Event;
 
 /// The first election timeout is shortened only within so much time after the start, as in etcd.
 const SHORTEN_ELECTION_WITHIN: Duration = Duration::from_secs(5);
@@ -23,104 +25,49 @@ pub(super) struct LeadershipCheck {
     /// The leader still leads if this round of ReadIndex or a later one is confirmed.
     pub(super) round: u64,
     /// When the pause began.
-    since: Instant,
+    pub(super) since: Instant,
 }
 
 impl<D: Disk> RaftThread<D> {
-    pub(super) fn on_peer_event(&mut self, event: Event) {
-        match event {
-            Event::Message(message) => self.step(*message),
-            Event::Matched(asked) => {
-                let peers = self.node.peers().into_iter();
-                let matched = peers.map(|peer| (peer.id, peer.matched)).collect();
-                // The receiver may be gone.
-                let _ = asked.send(self.node.is_leader().then_some(matched));
+    /// Handles a message of another member.
+    pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
+        self.shared.incoming.remove(&message);
+        match message.r#type() {
+            MessageType::MsgProp => self.on_forwarded(message),
+            MessageType::MsgApp if !message.entries.is_empty() && self.store_is_behind() => {
+                // The leader sends them again.
+                self.dropped.count(Reason::StoreIsBehind);
             }
-            Event::Unreachable(id) => self.node.report_unreachable(id),
-            Event::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
-            Event::SnapshotReady(peer, view) => {
-                if let Some(mark) = self.snapshots.ready(peer, view)
-                    && !self.node.offer_snapshot(peer, &mark)
-                {
-                    self.snapshots.cancel(peer);
+            MessageType::MsgSnap => {
+                let mark = send_snapshot::announced_mark(&message).unwrap_or_default();
+                let installs = self.node.is_installing();
+                self.step_node(message)?;
+                if installs || !self.node.is_installing() {
+                    receive_snapshot::discard(&self.shared, self.disk.clone(), mark.index);
                 }
             }
-            Event::Transfer(to) => self.node.transfer_leader(to),
-            _ => {}
+            _ => self.step_node(message)?,
         }
+        Ok(())
     }
 
-    fn step(&mut self, message: raftpb::Message) {
-        self.shared.incoming.remove(&message);
-        if message.r#type() == MessageType::MsgProp && self.log.drops_forwarded_proposals() {
-            tracing::warn!(
-                "dropped what another member's clients propose: the log's disk is behind"
-            );
-            return;
+    fn step_node(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
+        match self.node.step(message) {
+            Ok(()) => {}
+            Err(InvalidMessage::CommitBeyondLog { commit, last }) => {
+                let (dir, own) = (self.shared.config.paths().wal, self.shared.member_id);
+                return Err(lost_entries::record(&self.disk, &dir, own, commit, last));
+            }
+            // These are usual after a change of the leader or of the members, and the sender tries again.
+            Err(
+                refused @ (InvalidMessage::UnknownPeer(_)
+                | InvalidMessage::NotLeader
+                | InvalidMessage::Busy
+                | InvalidMessage::Unasked),
+            ) => tracing::debug!(reason = %refused, "ignored a message of another member"),
+            Err(refused) => _ = self.dropped.count(Reason::Invalid(refused)),
         }
-        let has_writes = matches!(message.r#type(), MessageType::MsgApp | MessageType::MsgProp)
-            && !message.entries.is_empty();
-        if has_writes && self.applier.memory_bytes() >= self.foreign_memory_bytes_max() {
-            tracing::debug!("dropped entries of another member: the store's disk is behind");
-            return;
-        }
-        if message.r#type() == MessageType::MsgProp && !self.takes_proposals() {
-            // After a pause, the message may have waited since the pause began.
-            self.forwarded.hold(
-                message,
-                self.leadership_check
-                    .map_or_else(Instant::now, |leadership_check| leadership_check.since),
-            );
-            return;
-        }
-        if message.r#type() == MessageType::MsgProp {
-            return self.step_proposal(message);
-        }
-        let announced =
-            send_snapshot::is_snapshot(&message).then(|| send_snapshot::announced_mark(&message));
-        let installs = self.node.is_installing();
-        if let Err(refused) = self.node.step(message) {
-            tracing::debug!(reason = %refused, "ignored a message of another member");
-        }
-        if let Some(mark) = announced
-            && (installs || !self.node.is_installing())
-        {
-            receive_snapshot::discard(&self.shared, mark.unwrap_or_default().index);
-        }
-    }
-
-    fn foreign_memory_bytes_max(&self) -> usize {
-        FOREIGN_MEMORY_TIMES * self.shared.flush.waiting_bytes_max()
-    }
-
-    /// Whether this member knows the leader.
-    pub(super) fn has_leader(&self) -> bool {
-        self.node.leader() != 0 && self.leadership_check.is_none()
-    }
-
-    pub(super) fn takes_proposals(&self) -> bool {
-        self.has_leader() && self.node.takes_proposals()
-    }
-
-    /// Passes on the proposals that other members forwarded while there was no leader.
-    pub(super) fn propose_forwarded(&mut self) {
-        if !self.takes_proposals() {
-            return;
-        }
-        let timeout = self.shared.config.request_timeout();
-        for message in self.forwarded.take(Instant::now(), timeout) {
-            self.step_proposal(message);
-        }
-    }
-
-    pub(super) fn step_proposal(&mut self, message: raftpb::Message) {
-        let changes = |entry: &raftpb::Entry| entry.r#type() == raftpb::EntryType::EntryConfChange;
-        if !self.node.takes_changes() && message.entries.iter().any(changes) {
-            return self.forwarded_changes.hold(message, Instant::now());
-        }
-        if let Err(refused) = self.node.step(message) {
-            tracing::debug!(reason = %refused, "dropped a proposal of another member");
-        }
+        Ok(())
     }
 
     /// After a pause, this leader may have been replaced without knowing it, and would lose the proposals that it
@@ -131,7 +78,7 @@ impl<D: Disk> RaftThread<D> {
             return;
         }
         let (since, before) = (self.next_tick, self.leadership_check);
-        if since.elapsed() >= self.shared.config.election_timeout / 2 {
+        if clock::since(since) >= self.shared.config.election_timeout / 2 {
             let since = before.map_or(since, |leadership_check| leadership_check.since);
             self.leadership_check =
                 self.node.read_index().map(|round| LeadershipCheck { round, since });
@@ -145,7 +92,7 @@ impl<D: Disk> RaftThread<D> {
             if self.node.syncs_inline() {
                 // The last other member was removed.
                 let output = self.log.advance_inline(&mut self.node)?;
-                return self.handle_output(output);
+                return self.handle_output(output).map(drop);
             }
             let mut output = self.node.advance();
             self.send(std::mem::take(&mut output.messages));
@@ -160,45 +107,30 @@ impl<D: Disk> RaftThread<D> {
                 return Ok(());
             }
             for peer in std::mem::take(&mut output.snapshots_wanted) {
-                if let Some(mark) = self.snapshots.prepare(&self.shared, peer)
-                    && !self.node.offer_snapshot(peer, &mark)
-                {
-                    self.snapshots.cancel(peer);
-                }
+                self.snapshots.offer(&self.shared, &mut self.node, peer);
             }
-            let goes_on = !output.committed.is_empty();
-            self.handle_output(output)?;
-            if !goes_on {
+            if !self.handle_output(output)? {
                 return Ok(());
             }
         }
     }
 
-    pub(super) fn send(&mut self, messages: Vec<raftpb::Message>) {
+    pub(super) fn send(&mut self, mut messages: Vec<raftpb::Message>) {
         hit(match self.node.is_leader() {
             true => Failpoint::RaftBeforeLeaderSend,
             false => Failpoint::RaftBeforeFollowerSend,
         });
-        let Some(transport) = self.shared.transport.get().filter(|_| !messages.is_empty()) else {
+        let Some(network) = self.shared.network.get().filter(|_| !messages.is_empty()) else {
             return;
         };
-        let (snapshots, messages): (Vec<_>, Vec<_>) =
-            messages.into_iter().partition(send_snapshot::is_snapshot);
-        transport.send(messages);
+        let snapshots: Vec<_> =
+            messages.extract_if(.., |message| send_snapshot::is_snapshot(message)).collect();
+        network.send(messages);
         for message in snapshots {
-            let to = message.to();
-            if !self.snapshots.send(&self.shared, message) {
+            let (to, view) = (message.to(), self.snapshots.take(&message));
+            if !view.is_some_and(|view| network.send_snapshot(message, view)) {
                 self.node.report_snapshot(to, false);
             }
-        }
-    }
-
-    pub(super) fn begin_reads(&mut self, now: Instant) {
-        if self.node.is_sole_leader() {
-            self.reads.answer_all();
-        } else {
-            let node = &mut self.node;
-            self.reads.begin(now, || node.read_index());
         }
     }
 
@@ -219,6 +151,9 @@ impl<D: Disk> RaftThread<D> {
         let since = self.shared.started;
         self.node.tick(now.duration_since(since));
         self.next_tick = now + interval;
+        if self.node.is_leader() {
+            self.hand_over_if_store_hangs(now);
+        }
         self.delay_lease_expiry(now);
         if self.leadership_check.is_some() {
             // The messages of a round can be lost, so there is another one.
@@ -228,8 +163,8 @@ impl<D: Disk> RaftThread<D> {
         self.snapshots.drop_unsent(now);
         if now >= self.next_purge {
             self.drop_abandoned();
-            // Proposals that were lost on the way to a former leader never get an answer.
-            self.waiters.retain(|_, waiter| !waiter.sender.is_closed());
+            self.drop_abandoned_changes();
+            self.waiters.purge();
             self.reads.purge();
             self.next_purge = now + PURGE_INTERVAL;
         }

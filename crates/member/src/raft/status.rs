@@ -12,7 +12,14 @@ pub struct RaftStatus {
     /// When the leader was elected, in nanoseconds since the start.
     pub(crate) led_since: AtomicU64,
     pub commit: AtomicU64,
+    /// The term in which this member leads; 0 if it does not lead.
+    pub(crate) leading_term: AtomicU64,
+    /// Invariant: `stored <= applied <= commit`, and none of them goes back.
     pub applied: AtomicU64,
+    /// The store's file has all entries up to this index.
+    pub(crate) stored: AtomicU64,
+    /// Bytes of the committed entries that are not applied yet.
+    pub(crate) unapplied_bytes: AtomicUsize,
     pub pending: AtomicU64,
     pub(crate) wal_bytes: AtomicU64,
     /// This member has no vote.
@@ -27,6 +34,10 @@ pub struct RaftStatus {
     pub(crate) file_has_room: AtomicBool,
     /// Tombstones found no room either.
     pub(crate) file_is_used_up: AtomicBool,
+    /// Bytes of tombstones that fit into the store's file, as of its last commit. Set before `stored` is.
+    pub(crate) deletion_space: AtomicU64,
+    /// This member has proposed alarm NOSPACE, and no alarm was applied since then.
+    pub(crate) raises_nospace: AtomicBool,
     /// Unix time of the last finished compaction; 0 before any.
     pub(crate) compacted_at: AtomicI64,
     /// Physical compactions of this member's clients whose old records are not removed yet.

@@ -1,24 +1,26 @@
-//! A member of a cluster that a test runs step by step. The same steps always change its disk in the same order, so a
-//! test can repeat a crash at the same place.
+//! A member whose threads a test runs, one turn at a time. The same turns always change its disk in the same order, so
+//! a test can repeat a crash at the same place.
 //!
 //! ```text
-//! test ── message, flush, sweep ... ──> RaftThread, Flusher ──> disk of the test
-//!              └── returns when the log thread, the hashes and all events that follow are done
+//! test ── turn(Thread) ──> RaftThread, log, Apply, Flusher, single jobs ──> disk of the test
 //! ```
-//! Time stands still, so there is no election. The log's files must not be created on other threads, see
-//! [`Config::log_beside`](etched_server::Config::log_beside).
+//! The code is that of the server. Only the loops that wait for work are missing. The log's files must not be created
+//! on other threads, see [`Config::log_beside`](crate::config::Config::log_beside).
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use etched_apply::raft_request::{self, Field};
+use etched_consensus::Node;
 use etched_proto::raftpb;
 use etched_wal::disk::Disk;
+use etched_watch::CatchUp;
 use prost::Message;
-use tokio::sync::oneshot;
 
 use super::{Fatal, RaftThread};
+pub use crate::apply::Journal;
 use crate::bootstrap::MemberParts;
+use crate::clock;
 use crate::flush::Flusher;
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
@@ -26,50 +28,130 @@ use crate::raft::event::Event;
 /// Why a step failed: the disk crashed, or something is wrong.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// The raft thread and the flusher, run by a test.
-pub struct SteppedMember<D: Disk> {
-    pub shared: Arc<MemberState>,
-    raft_thread: RaftThread<D>,
-    flusher: Flusher,
-    now: Instant,
+/// A thread of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Thread {
+    Raft,
+    Log,
+    Apply,
+    Flusher,
+    /// The threads for single jobs, such as the hash of a compaction.
+    Jobs,
 }
 
-/// Tells the raft thread that work on another thread has ended, even by a panic.
-struct Bell<'s>(&'s MemberState);
+/// The parts of a member, run by a test.
+pub struct SteppedMember<D: Disk> {
+    pub shared: Arc<MemberState>,
+    pub catch_up: CatchUp,
+    pub(super) raft_thread: RaftThread<D>,
+    flusher: Flusher,
+    /// The time of [`Self::settle`].
+    settles_at: Instant,
+    _jobs: DeferredJobs,
+}
 
-impl Drop for Bell<'_> {
+/// Drops the jobs that have not run. They own the state that owns them.
+struct DeferredJobs(Arc<MemberState>);
+
+impl Drop for DeferredJobs {
     fn drop(&mut self) {
-        self.0.inbox.push(Event::Stop);
+        let jobs = self.0.threads.deferred.lock().take();
+        drop(jobs);
     }
 }
 
 impl<D: Disk> SteppedMember<D> {
-    /// A member that has just started.
+    /// Starts a member that is opened, and records what it applies.
+    pub fn start(booted: MemberParts<D>) -> Result<Self, Error> {
+        let mut member = Self::of(booted);
+        member.raft_thread.apply.lock().apply.journal = Some(Journal::default());
+        member.raft_thread.start()?;
+        member.flusher.measure_deletion_space()?;
+        Ok(member)
+    }
+
+    /// Takes a member that has just started, and [settles](Self::settle) it.
     pub fn new(booted: MemberParts<D>) -> Result<Self, Error> {
-        let MemberParts { shared, raft_thread, flusher, .. } = booted;
-        let flusher = flusher.expect("nobody took it");
-        let mut member = Self { shared, now: raft_thread.next_tick, raft_thread, flusher };
+        let mut member = Self::of(booted);
+        member.flusher.measure_deletion_space()?;
         member.settle()?;
         Ok(member)
     }
 
-    /// Receives a message of another member.
-    pub fn receive(&mut self, message: raftpb::Message) -> Result<(), Error> {
-        self.raft_thread.on_event(Event::Message(Box::new(message)))?;
-        Ok(self.settle()?)
+    fn of(booted: MemberParts<D>) -> Self {
+        let MemberParts { shared, raft_thread, flusher, catch_up } = booted;
+        shared.threads.join();
+        *shared.threads.deferred.lock() = Some(Vec::new());
+        let (flusher, _jobs) =
+            (flusher.expect("nobody took it"), DeferredJobs(Arc::clone(&shared)));
+        Self { shared, catch_up, settles_at: raft_thread.next_tick, raft_thread, flusher, _jobs }
     }
 
-    /// Proposes a request of a client, if this member leads. Does not wait for the answer.
+    /// Whether a thread would be awake now.
+    pub fn has_work(&mut self, thread: Thread) -> bool {
+        let raft_thread = &self.raft_thread;
+        match thread {
+            Thread::Raft => {
+                let is_due = |at| at <= clock::now();
+                !self.shared.inbox.is_empty() || raft_thread.next_deadline().is_some_and(is_due)
+            }
+            Thread::Log => raft_thread.log.has_work(),
+            Thread::Apply => raft_thread.apply.has_work(),
+            Thread::Flusher => self.flusher.has_work(),
+            Thread::Jobs => self.shared.threads.deferred.lock().iter().any(|jobs| !jobs.is_empty()),
+        }
+    }
+
+    /// Lets a thread do what it does between two waits.
+    pub fn turn(&mut self, thread: Thread) -> Result<(), Error> {
+        match thread {
+            Thread::Raft => {
+                let mut events = Vec::new();
+                self.shared.inbox.take(&mut events);
+                self.raft_thread.handle_events(&mut events)?;
+            }
+            Thread::Log => self.raft_thread.log.turn()?,
+            Thread::Apply => self.raft_thread.apply.drain()?.apply.sweep_if_due()?,
+            Thread::Flusher => _ = self.flusher.write_next_step(Some(self.shared.started))?,
+            Thread::Jobs => {
+                let jobs = self.shared.threads.deferred.lock().replace(Vec::new());
+                for job in jobs.into_iter().flatten() {
+                    // On a thread of its own, because a job may lower the priority of its thread.
+                    let ended = std::thread::spawn(job).join();
+                    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// What was applied since the last call. Only after [`Self::start`].
+    pub fn take_journal(&mut self) -> Journal {
+        let journal = self.raft_thread.apply.lock().apply.journal.replace(Journal::default());
+        journal.expect("the member records what it applies")
+    }
+
+    pub const fn node(&self) -> &Node {
+        &self.raft_thread.node
+    }
+
+    /// Receives a message of another member, and settles.
+    pub fn receive(&mut self, message: raftpb::Message) -> Result<(), Error> {
+        crate::peers::receive(&self.shared, message)?;
+        self.settle()
+    }
+
+    /// Proposes a request of a client if this member leads, and settles. Nobody gets the answer.
     pub fn propose(&mut self, field: Field, request: &impl Message) -> Result<(), Error> {
         let id = self.shared.ids.next();
         let data = raft_request::encode_message(id, field, request);
-        self.raft_thread.on_event(Event::Propose { id, data, waiter: None })?;
-        Ok(self.settle()?)
+        self.shared.inbox.push(Event::Propose { id, data, waiter: None });
+        self.settle()
     }
 
     /// Index of the last entry that is applied.
-    pub const fn applied(&self) -> u64 {
-        self.raft_thread.applied.index
+    pub fn applied(&self) -> u64 {
+        self.shared.raft_status.applied.load(std::sync::atomic::Ordering::Acquire)
     }
 
     /// Whether it has installed a snapshot, and has to restart on it.
@@ -79,13 +161,13 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Whether a compaction is in progress.
     pub fn is_sweeping(&self) -> bool {
-        self.raft_thread.applier.is_sweeping()
+        self.raft_thread.apply.lock().apply.next_sweep().is_some()
     }
 
     /// Removes one slice of old history.
     pub fn sweep(&mut self) -> Result<(), Error> {
         if self.is_sweeping() {
-            self.raft_thread.sweep(self.now)?;
+            self.raft_thread.apply.lock().apply.sweep()?;
         }
         Ok(())
     }
@@ -94,135 +176,71 @@ impl<D: Disk> SteppedMember<D> {
         &mut self.flusher
     }
 
-    /// Lets the flusher write the oldest waiting step.
+    /// Lets the flusher write the oldest waiting step, and settles.
     pub fn flush(&mut self) -> Result<(), Error> {
-        self.on_other_thread(|shared, flusher| {
-            flusher.write_next_step(Some(shared.started)).map(drop)
-        })
+        self.turn(Thread::Flusher)?;
+        self.settle()
     }
 
     /// Copies the store's file, with a commit of the flusher in between.
+    pub fn copy_store(&mut self) -> Result<(), Error> {
+        /// Some of the records.
+        const STEP_BYTES: usize = 1000;
+        let shared = Arc::clone(&self.shared);
+        let mut copy = shared.storage.begin_defragment()?;
+        copy.step(STEP_BYTES)?;
+        self.turn(Thread::Flusher)?;
+        while copy.step(STEP_BYTES)? {}
+        let mut old = copy.finish(|| shared.sync_commit(shared.storage.applied().index))?;
+        while !old.is_read() && old.shrink(u64::MAX) {}
+        Ok(())
+    }
+
+    /// [Copies the store's file](Self::copy_store), and settles.
     pub fn defragment(&mut self) -> Result<(), Error> {
-        self.on_other_thread(|shared, flusher| {
-            /// Some of the records.
-            const STEP_BYTES: usize = 1000;
-            let mut copy = shared.storage.begin_defragment()?;
-            copy.step(STEP_BYTES)?;
-            flusher.write_next_step(Some(shared.started))?;
-            while copy.step(STEP_BYTES)? {}
-            let mut old = copy.finish(|| shared.sync_commit())?;
-            while old.shrink(u64::MAX) {}
-            Ok(())
-        })
+        self.copy_store()?;
+        self.settle()
     }
 
     /// Stops the member without a crash.
     pub fn end(mut self) -> Result<(), Error> {
         self.shared.flush.stop();
-        if !self.must_restart() {
-            self.on_other_thread(|_, flusher| {
-                while flusher.write_next_step(None)? {}
-                Ok(())
-            })?;
-        }
+        while !self.must_restart() && self.flusher.write_next_step(None)? {}
         Ok(self.raft_thread.log.close()?)
     }
 
-    /// Handles all events that follow from a step.
-    fn settle(&mut self) -> Result<(), Fatal> {
-        let mut events = Vec::new();
+    /// Runs all threads but the flusher until they have nothing to do. For raft no time passes, so there is no election.
+    /// A compaction removes no old history.
+    pub fn settle(&mut self) -> Result<(), Error> {
+        self.settle_at(self.settles_at)
+    }
+
+    /// As [`Self::settle`], with this time for raft.
+    pub(super) fn settle_at(&mut self, now: Instant) -> Result<(), Error> {
         loop {
-            self.raft_thread.advance(self.now)?;
+            self.raft_turn_at(now)?;
             if self.must_restart() {
                 return Ok(());
             }
-            // These threads compute the hashes of compactions. A sweep waits for them.
-            self.shared.threads.join();
-            self.raft_thread.wait_for_log_thread()?;
-            self.shared.inbox.take(&mut events, Some(self.shared.started));
-            if events.is_empty() {
+            if self.has_work(Thread::Log) {
+                self.turn(Thread::Log)?;
+            }
+            drop(self.raft_thread.apply.drain()?);
+            self.turn(Thread::Jobs)?;
+            if self.shared.inbox.is_empty() && self.raft_thread.applied == self.applied() {
                 return Ok(());
             }
-            for event in events.drain(..) {
-                self.raft_thread.on_event(event)?;
-            }
         }
     }
 
-    /// Runs `work` on another thread. This thread takes the part of the raft thread, and answers the calls for a sync.
-    /// Only one of the two uses the disk at a time.
-    fn on_other_thread(
-        &mut self,
-        work: impl FnOnce(&MemberState, &mut Flusher) -> etched_storage::Result<()> + Send,
-    ) -> Result<(), Error> {
-        let Self { shared, raft_thread, flusher, .. } = self;
-        let (mut events, mut later) = (Vec::new(), Vec::new());
-        let mut synced = Ok(());
-        let done = std::thread::scope(|scope| {
-            let worker = scope.spawn(|| {
-                let _bell = Bell(shared);
-                work(shared, flusher)
-            });
-            while !later.iter().any(|event| matches!(event, Event::Stop)) {
-                shared.inbox.take(&mut events, None);
-                for event in events.drain(..) {
-                    let Event::SyncCommit { done, .. } = event else {
-                        later.push(event);
-                        continue;
-                    };
-                    // A log that has failed does not answer any more.
-                    if synced.is_ok() {
-                        synced = raft_thread.sync_commit();
-                    }
-                    if synced.is_ok() {
-                        let _ = done.send(());
-                    }
-                }
-            }
-            worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        synced?;
-        done?;
-        for event in later.into_iter().filter(|event| !matches!(event, Event::Stop)) {
-            raft_thread.on_event(event)?;
-        }
-        Ok(self.settle()?)
-    }
-}
-
-impl<D: Disk> RaftThread<D> {
-    /// Waits until the log thread has done all of its jobs.
-    pub(super) fn wait_for_log_thread(&mut self) -> Result<(), Fatal> {
-        // After its jobs, the log thread also reserves room for its next file, without an answer. So this asks it
-        // twice. The commit index 0 is never above the one in the log, so nothing is written.
-        for _ in 0..2 {
-            let (done, wait) = oneshot::channel();
-            self.log.sync_commit(0, done, false, false)?;
-            if wait.blocking_recv().is_err() {
-                return self.wait_for_failure();
-            }
-        }
-        Ok(())
-    }
-
-    /// Syncs the commit index, as the flusher asks before a checkpoint.
-    fn sync_commit(&mut self) -> Result<(), Fatal> {
-        let (done, wait) = oneshot::channel();
-        self.on_event(Event::SyncCommit { done, frees_room: false })?;
-        if wait.blocking_recv().is_err() {
-            return self.wait_for_failure();
-        }
-        self.wait_for_log_thread()
-    }
-
-    /// Called when the log thread has dropped a call without an answer. Returns the error that it reports after that.
-    fn wait_for_failure(&mut self) -> Result<(), Fatal> {
+    /// One turn of the raft thread at this time.
+    pub(super) fn raft_turn_at(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut events = Vec::new();
-        loop {
-            self.shared.inbox.take(&mut events, None);
-            for event in events.drain(..) {
-                self.on_event(event)?;
-            }
+        self.shared.inbox.take(&mut events);
+        self.raft_thread.follow_apply();
+        for event in events {
+            self.raft_thread.on_event(event)?;
         }
+        self.raft_thread.advance(now)
     }
 }

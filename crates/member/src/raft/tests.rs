@@ -1,5 +1,7 @@
 //! Tests of [`RaftThread`] without any thread. Each test chooses the time, and when the disk answers.
 
+use std::time::Duration;
+
 use etched_cluster::initial::InitialMember;
 use etched_cluster::member::Member;
 use etched_consensus::ConfChangeKind;
@@ -7,6 +9,7 @@ use etched_proto::authpb::UserAddOptions;
 use etched_proto::{etcdserverpb as pb, raftpb};
 use etched_sim::SimDisk;
 use prost::Message as _;
+use tokio::sync::oneshot;
 
 use super::*;
 use crate::bootstrap::MemberParts;
@@ -52,17 +55,15 @@ fn call(
     answer
 }
 
-/// The next event of the log thread. The raft thread does not have it yet.
+/// Writes what waits for the log, and returns the event for that. The raft thread does not have it yet.
 fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
     let mut events = Vec::new();
-    loop {
-        raft_thread.shared.inbox.take(&mut events, None);
-        let mut said = events.drain(..).filter(|event| matches!(event, Event::Persisted(_)));
-        if let Some(event) = said.next() {
-            said.for_each(|later| raft_thread.shared.inbox.push(later));
-            return event;
-        }
-    }
+    raft_thread.log.turn().expect("a working disk");
+    raft_thread.shared.inbox.take(&mut events);
+    events
+        .into_iter()
+        .rfind(|event| matches!(event, Event::Persisted(_)))
+        .expect("an append waited")
 }
 
 /// Runs the raft thread at `now` until `done`. When a write to the disk is done, there is always another one on its way.
@@ -77,16 +78,22 @@ fn write_until(
         raft_thread.advance(now).expect("a working disk");
         raft_thread.on_event(written).expect("a working disk");
         raft_thread.advance(now).expect("a working disk");
+        // A membership change follows when the entries before it are applied.
+        for _ in 0..2 {
+            drop(raft_thread.apply.drain().expect("a working disk"));
+            raft_thread.advance(now).expect("a working disk");
+        }
     }
 }
 
 #[test]
 fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led() {
     let mut raft_thread = member();
-    let mut now = Instant::now();
+    let mut now = clock::now();
     propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
+    drop(raft_thread.apply.drain().expect("a working disk"));
     put(&mut raft_thread);
     let until = now + MINUTE;
     while now < until {
@@ -106,7 +113,7 @@ fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led
 /// are left. `prepare` proposes entries before that.
 fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     let mut raft_thread = member();
-    let now = Instant::now();
+    let now = clock::now();
     for id in [7, 8] {
         propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 2 });
     }
@@ -122,10 +129,10 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     // Both leases expire before these requests are on disk.
     let later = raft_thread.shared.now() + Duration::from_millis(2500);
     assert_eq!(raft_thread.shared.lessor.lock().expired(later, 0), [0; 0]);
-    raft_thread.propose_due_leases();
+    raft_thread.propose_due_leases(now);
     raft_thread.advance(now).expect("a working disk");
     let last = raft_thread.node.last_index();
-    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied.index >= last);
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
     raft_thread.shared.lessor.lock().leases()
 }
 
@@ -142,7 +149,7 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
         ..testing::config()
     };
     let parts = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
-    let (mut raft_thread, now) = (parts.raft_thread, Instant::now());
+    let (mut raft_thread, now) = (parts.raft_thread, clock::now());
     let shared = Arc::clone(&raft_thread.shared);
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
     propose(&mut raft_thread, Field::LeaseGrant, &grant);
@@ -155,10 +162,10 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
     // The old lease has 100 seconds left, and is due for a checkpoint before these requests are on disk.
     shared.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
     shared.lessor.lock().promote(Duration::ZERO, Duration::ZERO);
-    raft_thread.propose_due_leases();
+    raft_thread.propose_due_leases(now);
     raft_thread.advance(now).expect("a working disk");
     let last = raft_thread.node.last_index();
-    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied.index >= last);
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
     let mut lessor = shared.lessor.lock();
     lessor.promote(Duration::ZERO, Duration::ZERO);
     let lease = lessor.time_to_live(7, Duration::ZERO, false).expect("the new lease");
@@ -184,7 +191,7 @@ fn a_user_who_may_not_revoke_an_expired_lease_cannot_keep_it_alive() {
 #[test]
 fn the_time_that_a_member_was_alone_under_load_does_not_count_as_a_stall_of_its_disk() {
     let mut raft_thread = member();
-    let began = Instant::now();
+    let began = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(began).expect("a working disk");
     change(&mut raft_thread, ConfChangeKind::RemoveNode, 9);
@@ -202,7 +209,7 @@ fn the_time_that_a_member_was_alone_under_load_does_not_count_as_a_stall_of_its_
 #[test]
 fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
     let mut raft_thread = member();
-    let now = Instant::now();
+    let now = clock::now();
     propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
@@ -211,33 +218,30 @@ fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
     propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
     put(&mut raft_thread);
     raft_thread.advance(now).expect("a working disk");
-    assert_eq!(raft_thread.ready.len(), 1, "the next leader gets the write alone");
+    assert_eq!(raft_thread.next_batch.len(), 1, "the next leader gets the write alone");
 }
 
 /// A new leader may have renewed the lease, and would get a proposal to revoke it.
-#[test]
-fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     let mut raft_thread = member();
     propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
     let checkpoints = vec![pb::LeaseCheckpoint { id: 7, remaining_ttl: 1 }];
     propose(&mut raft_thread, Field::LeaseCheckpoint, &pb::LeaseCheckpointRequest { checkpoints });
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
-    raft_thread.advance(Instant::now()).expect("a working disk");
+    raft_thread.advance(clock::now()).expect("a working disk");
+    drop(raft_thread.apply.drain().expect("a working disk"));
     let shared = Arc::clone(&raft_thread.shared);
     shared.lessor.lock().promote(shared.now(), Duration::ZERO);
     let runs_out = shared.lessor.lock().next_due().expect("it has a second");
-    while shared.now() <= runs_out {
-        std::thread::sleep(runs_out.saturating_sub(shared.now()));
-    }
-    let slept = shared.config.election_timeout;
-    raft_thread.next_tick = Instant::now().checked_sub(slept).expect("the machine runs for longer");
+    tokio::time::advance(runs_out + shared.config.election_timeout).await;
     raft_thread.handle_events(&mut Vec::new()).expect("a working disk");
     assert!(raft_thread.node.is_leader() && raft_thread.leadership_check.is_some());
-    assert!(raft_thread.ready.is_empty(), "the next leader would get its end");
+    assert!(raft_thread.next_batch.is_empty(), "the next leader would get its end");
     raft_thread.leadership_check = None;
-    raft_thread.next_expiry_pass = Instant::now();
-    raft_thread.on_time(Instant::now());
-    assert_eq!(raft_thread.ready.len(), 1, "it had run out");
+    raft_thread.expiry.next_pass = clock::now();
+    raft_thread.on_time(clock::now());
+    assert_eq!(raft_thread.next_batch.len(), 1, "it had run out");
 }
 
 /// The member of these clients may have a higher quota.
@@ -252,7 +256,7 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
         let mut events = vec![Event::Propose { id, data, waiter: None }];
         raft_thread.handle_events(&mut events).expect("a working disk");
         // Its alarm comes back through its own inbox.
-        raft_thread.shared.inbox.take(&mut events, Some(Instant::now()));
+        raft_thread.shared.inbox.take(&mut events);
         raft_thread.handle_events(&mut events).expect("a working disk");
         raft_thread.shared.cluster.read().has_alarm(pb::AlarmType::Nospace)
     };
@@ -285,7 +289,7 @@ fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
 fn changes_that_another_member_proposes_at_once_are_all_made() {
     let config = Config { max_learners: 3, ..testing::config() };
     let booted = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
-    let (mut raft_thread, now) = (booted.raft_thread, Instant::now());
+    let (mut raft_thread, now) = (booted.raft_thread, clock::now());
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     for node_id in [10, 11] {
@@ -294,8 +298,8 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
         raft_thread.on_event(Event::Message(Box::new(proposal))).expect("a working disk");
     }
     raft_thread.advance(now).expect("a working disk");
-    let end = raft_thread.applied.index + 10;
-    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied.index >= end);
+    let end = raft_thread.applied + 10;
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= end);
     let members = raft_thread.shared.cluster.read().members.keys().copied().collect::<Vec<_>>();
     assert!([9, 10, 11].iter().all(|id| members.contains(id)), "{members:?}");
 }
@@ -303,18 +307,26 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
 /// A leader closes its streams to a removed member, so the message with the commit index can be lost.
 #[tokio::test]
 async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_removed() {
-    let (mut raft_thread, now) = (member(), Instant::now());
+    let (mut raft_thread, now) = (member(), clock::now());
     let shared = Arc::clone(&raft_thread.shared);
-    tokio::spawn(Arc::clone(&shared.reply_queues[0]).run());
+    tokio::spawn(Arc::clone(&shared.mailboxes[0]).complete_requests());
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
     let _other = call(&mut raft_thread, ConfChangeKind::AddNode, 10);
     let answer = call(&mut raft_thread, ConfChangeKind::RemoveNode, shared.member_id);
     raft_thread.advance(raft_thread.next_tick).expect("a working disk");
-    assert_eq!(raft_thread.waiters.len(), 2, "nothing is committed without member 9");
+    assert_eq!(
+        raft_thread.waiters.proposals.lock().len(),
+        2,
+        "nothing is committed without member 9"
+    );
     shared.leave();
     raft_thread.advance(raft_thread.next_tick).expect("a working disk");
-    assert_eq!(raft_thread.waiters.len(), 1, "the result of the other change is not known");
+    assert_eq!(
+        raft_thread.waiters.proposals.lock().len(),
+        1,
+        "the result of the other change is not known"
+    );
     let Ok(Answer::Members(members)) = answer.await.expect("an answer").result else {
         panic!("the removal has succeeded");
     };
@@ -345,22 +357,20 @@ fn proposed_addition(from: u64, node_id: u64) -> raftpb::Message {
 
 #[test]
 fn held_proposals_wait_until_the_last_file_of_the_log_has_room() {
-    let (mut raft_thread, now) = (member(), Instant::now());
+    let (mut raft_thread, now) = (member(), clock::now());
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
-    raft_thread.wait_for_log_thread().expect("a working disk");
-    raft_thread.log.pause()(&mut || {
-        raft_thread.log.set_room(0, 1);
-        put(&mut raft_thread);
-        put(&mut raft_thread);
-        raft_thread.advance(now).expect("a working disk");
-        assert_eq!(raft_thread.waiting.len(), 2);
-        let deadline = raft_thread.next_deadline();
-        assert!(deadline.is_none_or(|at| at > now), "it waits for the log's thread");
-        raft_thread.log.set_room(0, 0);
-        raft_thread.advance(now).expect("a working disk");
-        assert_eq!(raft_thread.waiting.len(), 1, "the largest one fits alone");
-    });
+    raft_thread.log.turn().expect("a working disk");
+    raft_thread.log.set_room(0, 1);
+    put(&mut raft_thread);
+    put(&mut raft_thread);
+    raft_thread.advance(now).expect("a working disk");
+    assert_eq!(raft_thread.waiting.len(), 2);
+    let deadline = raft_thread.next_deadline();
+    assert!(deadline.is_none_or(|at| at > now), "it waits for the log's thread");
+    raft_thread.log.set_room(0, 0);
+    raft_thread.advance(now).expect("a working disk");
+    assert_eq!(raft_thread.waiting.len(), 1, "the largest one fits alone");
 }
 
 #[test]
@@ -368,7 +378,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_room_for_their_entries(
     let disk = SimDisk::new();
     let config = Config { log_segment_bytes: 16 << 20, log_beside: false, ..testing::config() };
     let parts = testing::start_as(&disk, config).expect("an empty disk");
-    let (mut raft_thread, now) = (parts.raft_thread, Instant::now());
+    let (mut raft_thread, now) = (parts.raft_thread, clock::now());
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     disk.set_capacity(Some(disk.reserved_bytes()));
@@ -377,7 +387,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_room_for_their_entries(
         let put = pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
         propose(&mut raft_thread, Field::Put, &put);
         raft_thread.advance(now).expect("a working disk");
-        raft_thread.wait_for_log_thread().expect("a working disk");
+        raft_thread.log.turn().expect("a working disk");
         if raft_thread.shared.raft_status.log_is_full.load(Ordering::Relaxed) {
             break;
         }

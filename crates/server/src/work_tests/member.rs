@@ -5,14 +5,14 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etched_api::state::Api;
 use etched_apply::raft_request::{self, Field};
 use etched_authentication::TokenProvider;
 use etched_member::bootstrap::initial_cluster::InitialCluster;
 use etched_member::bootstrap::open_storage::OpenedStorage;
-use etched_member::bootstrap::{MemberParts, boot};
+use etched_member::bootstrap::{MemberParts, Process, boot};
 use etched_member::config::Config;
 use etched_member::flush::Flusher;
 use etched_member::member_state::MemberState;
@@ -65,15 +65,8 @@ impl Member {
         let found = OpenedStorage { storage, boot: found, indexing: None };
         let tokens = TokenProvider::new(&config().auth).expect("no keys");
         let begins = InitialCluster::for_restart(&config());
-        let booted = boot(
-            config(),
-            begins.as_ref(),
-            PeerClient::default(),
-            CountedDisk(disk),
-            found,
-            tokens,
-            1,
-        );
+        let process = Process::new(PeerClient::default(), 1);
+        let booted = boot(config(), begins.as_ref(), process, CountedDisk(disk), found, tokens);
         let booted = booted.expect("a fresh member");
         let MemberParts { shared, mut raft_thread, flusher, .. } = booted;
         raft_thread.start().expect("a fresh member");
@@ -90,7 +83,7 @@ impl Member {
     pub(crate) async fn proposed(&mut self, proposals: usize) -> Vec<Event> {
         let (mut events, mut taken) = (Vec::new(), Vec::new());
         while events.len() < proposals {
-            self.shared.inbox.take(&mut taken, Some(Instant::now()));
+            self.shared.inbox.take(&mut taken);
             events.append(&mut taken);
             yield_now().await;
         }
@@ -126,14 +119,14 @@ impl Member {
     pub(super) fn flush(&mut self) {
         self.flusher.commit_waiting().expect("a working disk");
         let mut events = Vec::new();
-        self.shared.inbox.take(&mut events, Some(Instant::now()));
+        self.shared.inbox.take(&mut events);
         self.round(&mut events);
     }
 
     /// Lets the raft thread handle all waiting events.
     pub(super) fn turn(&mut self) {
         let mut events = Vec::new();
-        self.shared.inbox.take(&mut events, Some(Instant::now()));
+        self.shared.inbox.take(&mut events);
         if !events.is_empty() {
             self.round(&mut events);
         }

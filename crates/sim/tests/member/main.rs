@@ -150,10 +150,7 @@ async fn change_member(shared: &MemberState, kind: ConfChangeKind, node_id: u64)
     let member = Member { id: node_id, is_learner: true, ..Member::default() };
     let change = ConfChange { id: shared.ids.next(), kind, node_id, context: member.json() };
     let (sender, answer) = oneshot::channel();
-    etched_member::network_thread::propose(Event::Reconfigure {
-        change,
-        waiter: Waiter { thread: 0, sender },
-    });
+    shared.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
     answer.await.expect("a working disk").result.expect("a change that can be");
 }
 

@@ -61,7 +61,8 @@ pub(crate) fn check(
     let margin = if adds == 0 { Margin::None } else { commit.margin };
     let removes = (commit.removed.len() as u64 * PAGE_BYTES).min(writer.state.record_bytes);
     let spends = COMMIT_BYTES + adds + removes;
-    if !fits(storage, writer, spends, margin, durability)? {
+    let reserved = if margin == Margin::Data { commit.reserved_bytes } else { 0 };
+    if !fits(storage, writer, spends + reserved, margin, durability)? {
         return Err(Error::NoSpace { file: writer.file.guard.file(), usable: true });
     }
     writer.free_bytes = writer.free_bytes.saturating_sub(spends);
@@ -93,15 +94,24 @@ pub(crate) fn fits_without_walk(
     margin: Margin,
     durability: Durability,
 ) -> Result<bool> {
+    Ok(spare_bytes(storage, writer, margin, durability)?.is_some_and(|spare| spare >= spends))
+}
+
+/// The most bytes for which [`fits_without_walk`] is true. None if even the margin is not free.
+pub(crate) fn spare_bytes(
+    storage: &Storage,
+    writer: &Writer,
+    margin: Margin,
+    durability: Durability,
+) -> Result<Option<u64>> {
     let room = room(storage, writer)?;
-    let need = spends
-        + margin.bytes(&room)
+    let need = margin.bytes(&room)
         // The data of earlier commits that is still in redb's buffer. That is at most half of its memory.
         + writer.buffered_bytes.min(storage.options.cache_bytes as u64 / 2)
         + written_later(storage, writer)
         // The allocator state that a checkpoint writes: some bits for every page.
         + if durability == Durability::Checkpoint { room.taken / 4096 } else { 0 };
-    Ok(room.available.saturating_add(writer.free_bytes) >= need)
+    Ok(room.available.saturating_add(writer.free_bytes).checked_sub(need))
 }
 
 fn room(storage: &Storage, writer: &Writer) -> Result<DiskSpace> {

@@ -1,0 +1,136 @@
+package clusters
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	. "etched.local/compat-tests/harness"
+)
+
+// leaderSeenBy is the id of the leader that a member knows.
+func leaderSeenBy(t *testing.T, c *clientv3.Client, s *Server) uint64 {
+	t.Helper()
+	status, err := c.Status(soon(t), s.Client)
+	require.NoError(t, err)
+	return status.Leader
+}
+
+// Apply waits like this when it reads a store whose disk does not answer.
+func TestALeaderWhoseApplyHangsKeepsWritesAndLeasesGoingAndThenHandsOver(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
+	old := leader(t, members)
+	others, oldID := without(members, old), id(t, old)
+	follower := client(t, others[0])
+	lease := leased(t, follower)
+	get(t, client(t, old), "leased", "v")
+	goOn := hang(t, old, "apply")
+	writes := 0
+	Within(t, time.Minute, "another leader", func() bool {
+		put(t, follower, "key", "v")
+		renewed(t, []*clientv3.Client{follower}, lease)
+		writes++
+		now := leaderSeenBy(t, follower, others[0])
+		return now != 0 && now != oldID
+	})
+	goOn()
+	require.Greater(t, writes, 2, "writes and renewals go on under the old leader")
+	require.Contains(t, old.Log(), "apply has made no progress")
+	get(t, client(t, old), "leased", "v")
+	sameHash(t, members)
+}
+
+// A network thread waits like this when it reads a store whose disk does not answer.
+func TestALeaseStaysWhileItsRenewalWaitsInTheConnection(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	server := Start(t, Etched)
+	c := client(t, server)
+	lease, err := c.Grant(soon(t), 3)
+	require.NoError(t, err)
+	// The thread notices a first lease within a second.
+	var answer *clientv3.LeaseKeepAliveResponse
+	for began := time.Now(); time.Since(began) < time.Second; {
+		answer, err = c.KeepAliveOnce(soon(t), lease.ID)
+		require.NoError(t, err)
+	}
+	goOn := hang(t, server, "network-0")
+	done := make(chan error, 1)
+	go func() {
+		answer, err = c.KeepAliveOnce(soon(t), lease.ID)
+		done <- err
+	}()
+	// This is the slow disk. It takes longer than the lease lasts.
+	time.Sleep(5 * time.Second)
+	goOn()
+	require.NoError(t, <-done)
+	require.EqualValues(t, 3, answer.TTL)
+}
+
+func TestAMemberThatLacksEntriesItHasAcknowledgedEndsAndDoesNotStartAgain(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	// With a long election timeout, the leader stays. Another one would not know what the member has acknowledged.
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, "--election-timeout=5000").Members
+	first := leader(t, members)
+	back, writer := without(members, first)[0], client(t, first)
+	backID, older := id(t, back), t.TempDir()
+	back.Stop(t)
+	require.NoError(t, os.CopyFS(older, os.DirFS(back.DataDir)))
+	back.Restart(t)
+	// Without the third member, a write shows that the leader has the acknowledgement of this one.
+	third := without(without(members, first), back)[0]
+	third.Stop(t)
+	put(t, writer, "key", "v")
+	third.Restart(t)
+	back.Stop(t)
+	require.NoError(t, os.RemoveAll(back.DataDir))
+	require.NoError(t, os.CopyFS(back.DataDir, os.DirFS(older)))
+
+	log := back.Refused(t)
+	require.Equal(t, 1, back.Ended(t))
+	require.Contains(t, log, "but its raft log ends at")
+	require.Contains(t, log, fmt.Sprintf("etcdctl member remove %x", backID))
+	get(t, writer, "key", "v")
+
+	// No leader is left that could notice the loss.
+	first.Kill()
+	third.Kill()
+	require.Contains(t, back.Refused(t), "lost-entries records")
+	back.RestartWith(t, "--force-new-cluster")
+	put(t, client(t, back), "key", "alone")
+}
+
+func TestAlarmNoSpaceIsVisibleWhenAWriteIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, kind := range []Kind{Etcd, Etched} {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			members := StartCluster(t, []Kind{kind, kind, kind}, "--quota-backend-bytes", fmt.Sprint(1<<20)).Members
+			follower := without(members, leader(t, members))[0]
+			c, value := client(t, follower), strings.Repeat("v", 1<<20)
+			for range 10 {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+				_, err := c.Put(ctx, "key", value)
+				cancel()
+				require.ErrorIs(t, err, rpctypes.ErrNoSpace)
+				health, err := http.Get(follower.URL() + "/health?serializable=true")
+				require.NoError(t, err)
+				require.NoError(t, health.Body.Close())
+				require.Equal(t, http.StatusServiceUnavailable, health.StatusCode)
+				_, err = c.AlarmDisarm(soon(t), &clientv3.AlarmMember{})
+				require.NoError(t, err)
+			}
+		})
+	}
+}

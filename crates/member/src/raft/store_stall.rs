@@ -1,0 +1,68 @@
+//! Transfers the leadership when the leader's store hangs.
+//!
+//! The log of such a leader still works, so nobody starts an election. But it takes no more writes when its memory is
+//! full, and answers none while apply waits. It goes on leading until another member takes over, because the stores of
+//! all members may hang.
+
+use std::time::{Duration, Instant};
+
+use etched_consensus::DISK_STALL_MAX;
+use etched_wal::disk::Disk;
+
+use super::RaftThread;
+
+/// When apply and the flusher of this leader were last seen to work.
+#[derive(Debug)]
+pub(super) struct StoreStall {
+    apply: Progress,
+    flusher: Progress,
+    /// Transfers that no member has accepted. Each one goes to the next member.
+    attempts: usize,
+}
+
+/// An index, and the last time at which it had changed or had no reason to change.
+#[derive(Debug)]
+struct Progress(u64, Instant);
+
+impl Progress {
+    /// Returns for how long `index` has stayed below `goal` without a change.
+    fn stalled(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
+        if index != self.0 || index == goal {
+            *self = Self(index, now);
+        }
+        now.saturating_duration_since(self.1)
+    }
+}
+
+impl StoreStall {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self { apply: Progress(0, now), flusher: Progress(0, now), attempts: 0 }
+    }
+}
+
+impl<D: Disk> RaftThread<D> {
+    /// Called at each tick of a leader.
+    pub(super) fn hand_over_if_store_hangs(&mut self, now: Instant) {
+        let apply = self.store_stall.apply.stalled(self.applied, self.last_committed, now);
+        let flusher = self.store_stall.flusher.stalled(self.stored, self.applied, now);
+        // One entry may take seconds on every member. So apply gets as much time as a client waits.
+        let what = if apply >= self.shared.config.request_timeout() {
+            "apply"
+        } else if flusher >= DISK_STALL_MAX
+            && self.memory_left() == 0
+            && !self.shared.disk_is_full()
+        {
+            "the store's disk"
+        } else {
+            return;
+        };
+        let attempts = self.store_stall.attempts;
+        if !self.node.is_handing_over() && self.node.hand_over(attempts) {
+            let waited = apply.max(flusher);
+            tracing::error!(
+                "{what} has made no progress for {waited:?}: another member is to lead"
+            );
+            self.store_stall = StoreStall { attempts: attempts + 1, ..StoreStall::new(now) };
+        }
+    }
+}

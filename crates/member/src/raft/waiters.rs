@@ -1,0 +1,115 @@
+//! The clients that wait for apply. The raft thread adds them, and apply answers them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use etched_apply::answer::Outcome;
+use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
+use tokio::sync::oneshot;
+
+use crate::network_thread::Mailbox;
+use crate::raft::event::{ReadWaiter, Waiter};
+use crate::raft::status::RaftStatus;
+
+/// Clients that wait for an entry to be applied.
+#[derive(Debug, Default)]
+pub(crate) struct Waiters {
+    /// By the id of the request.
+    pub(crate) proposals: Mutex<FxHashMap<u64, Waiter>>,
+    /// Linearizable reads, each with the index that must be applied before it.
+    reads: Mutex<Vec<(u64, ReadWaiter)>>,
+}
+
+impl Waiters {
+    /// Takes out the client of a request.
+    pub(crate) fn take(&self, id: u64) -> Option<Waiter> {
+        self.proposals.lock().remove(&id)
+    }
+
+    /// Forgets the client of a request if it has given up. Returns whether it had.
+    pub(crate) fn forget_if_gone(&self, id: u64) -> bool {
+        let mut proposals = self.proposals.lock();
+        let is_gone = proposals.get(&id).is_some_and(|waiter| waiter.sender.is_closed());
+        is_gone && proposals.remove(&id).is_some()
+    }
+
+    /// Whether a client waits for a request.
+    pub(crate) fn has(&self, id: u64) -> bool {
+        self.proposals.lock().contains_key(&id)
+    }
+
+    /// Forgets all clients that have given up. A proposal that was lost with a leader is never answered.
+    pub(crate) fn purge(&self) {
+        self.proposals.lock().retain(|_, waiter| !waiter.sender.is_closed());
+        self.reads.lock().retain(|(_, reader)| !reader.is_closed());
+    }
+
+    /// Updates the number of waiting proposals in `status`.
+    pub(crate) fn count(&self, status: &RaftStatus) {
+        let proposals = self.proposals.lock();
+        status.pending.store(proposals.len() as u64, Ordering::Relaxed);
+    }
+
+    /// Lets a read go on as soon as `index` is applied.
+    pub(crate) fn add_read(&self, index: u64, reader: ReadWaiter, status: &RaftStatus) {
+        // Apply raises its index before it takes this lock, so no read is left behind.
+        let mut reads = self.reads.lock();
+        if index > status.applied.load(Ordering::Acquire) {
+            return reads.push((index, reader));
+        }
+        // The client may be gone.
+        let _ = reader.send(());
+    }
+
+    /// Lets the reads go on that waited for an index up to `applied`.
+    pub(crate) fn release_reads(&self, applied: u64) {
+        for (_, reader) in self.reads.lock().extract_if(.., |(index, _)| *index <= applied) {
+            let _ = reader.send(());
+        }
+    }
+}
+
+/// Collects outcomes, so that each network thread gets all of its own in one message.
+pub(crate) struct Answers {
+    threads: Vec<(Arc<Mailbox>, Vec<(oneshot::Sender<Outcome>, Outcome)>)>,
+}
+
+impl Answers {
+    pub(crate) fn new(mailboxes: &[Arc<Mailbox>]) -> Self {
+        Self {
+            threads: mailboxes.iter().map(|mailbox| (Arc::clone(mailbox), Vec::new())).collect(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, waiter: Waiter, outcome: Outcome) {
+        self.threads[waiter.thread].1.push((waiter.sender, outcome));
+    }
+
+    pub(crate) fn deliver(&mut self) {
+        for (mailbox, outcomes) in &mut self.threads {
+            if !outcomes.is_empty() {
+                mailbox.deliver(outcomes);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_goes_on_when_its_index_is_applied_and_not_before() {
+        let (waiters, status) = (Waiters::default(), RaftStatus::default());
+        status.applied.store(6, Ordering::Release);
+        let [mut old, mut next, mut later] = [6, 7, 8].map(|index| {
+            let (sender, receiver) = oneshot::channel();
+            waiters.add_read(index, sender, &status);
+            receiver
+        });
+        assert!(old.try_recv().is_ok() && next.try_recv().is_err());
+        waiters.release_reads(7);
+        assert!(next.try_recv().is_ok() && later.try_recv().is_err());
+    }
+}
