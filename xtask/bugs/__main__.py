@@ -1,9 +1,10 @@
 """Switches known bugs on in the server's code, one at a time, and checks that the tests find each of them.
 
-    cargo xtask bugs [NAME...]
+    cargo xtask bugs [--members] [NAME...]
 
 The bugs of `bugs.toml` are written into a copy of the repository, which is built once. The variable KNOWN_BUG switches
 one of them on. A test that fails runs again without the bug, and must then pass.
+With `--members`, only the simulation of whole members is built, optimised, and only its tests look for the bugs.
 The output is a table for docs/RELIABILITY.md.
 """
 
@@ -64,10 +65,12 @@ def write_copy(changed: dict[str, bytes]) -> None:
             path.write_bytes(content)
 
 
-def build() -> Programs:
-    """Builds the copy as `cargo xtask test` builds its tests."""
-    command = ["cargo", "test", "--no-run", "--workspace", "--tests", "--features=xtask/codegen",
-               "--message-format=json-render-diagnostics"]
+def build(only_members: bool) -> Programs:
+    """Builds the copy as `cargo xtask test` builds its tests, or as `cargo xtask sim` builds its own."""
+    what = ["--workspace", "--tests", "--features=xtask/codegen"]
+    if only_members:
+        what = ["--profile=sim", "--package=etched-sim", "--test=whole_members"]
+    command = ["cargo", "test", "--no-run", *what, "--message-format=json-render-diagnostics"]
     environment = {**os.environ, "CARGO_TARGET_DIR": str(WORK / "build"), "CARGO_INCREMENTAL": "0"}
     built = subprocess.run(command, cwd=COPY, env=environment, check=False, stdout=subprocess.PIPE, text=True)
     if built.returncode != 0:
@@ -117,14 +120,18 @@ def main() -> None:
     """Looks for the named bugs, or for all."""
     bugs = tomllib.loads((HERE / "bugs.toml").read_text(encoding="utf-8"))["bug"]
     known = [bug["name"] for bug in bugs]
-    names = sys.argv[1:] or known
+    only_members = sys.argv[1:2] == ["--members"]
+    names = sys.argv[1 + only_members:] or known
     if not set(names) <= set(known):
-        sys.exit(f"usage: cargo xtask bugs [NAME...], with these names: {', '.join(known)}")
+        sys.exit(f"usage: cargo xtask bugs [--members] [NAME...], with these names: {', '.join(known)}")
     write_copy(with_bugs(bugs))
-    programs, results = build(), []
+    programs, results = build(only_members), []
     print("| name | bug | found by |\n| --- | --- | --- |")
     for bug in (bug for bug in bugs if bug["name"] in names):
-        found = {finder: find(programs, finder, bug) for finder in bug["finders"]}
+        finders = [finder for finder in bug["finders"] if not only_members or finder in ("members", *programs.tests)]
+        if not finders:
+            continue
+        found = {finder: find(programs, finder, bug) for finder in finders}
         cells = "; ".join(how or f"NOT by `{finder}`" for finder, how in found.items())
         print(f"| {bug['name']} | {bug['what']} | {cells} |", flush=True)
         results.append(all(found.values()))

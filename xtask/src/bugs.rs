@@ -1,4 +1,4 @@
-//! `cargo xtask bugs [NAME...]`: checks that the tests find known bugs. The work is done by `xtask/bugs`.
+//! `cargo xtask bugs [--members] [NAME...]`: checks that the tests find known bugs. The work is done by `xtask/bugs`.
 
 use crate::tools;
 

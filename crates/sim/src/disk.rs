@@ -37,6 +37,18 @@ struct Shared {
     unlocked: Condvar,
 }
 
+/// What a store hears about the volume of its file.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) enum StoreVolume {
+    /// More is free than it can use.
+    #[default]
+    Endless,
+    /// So many bytes are free, whatever it writes.
+    Left(u64),
+    /// The volume has this size, and only the store's file is on it.
+    Size(u64),
+}
+
 #[derive(Debug, Default)]
 struct State {
     tree: Tree,
@@ -49,7 +61,11 @@ struct State {
     crash_at: Option<u64>,
     crashed: bool,
     capacity: Option<u64>,
-    left_for_store: Option<u64>,
+    /// As `capacity`, but the store's file is on another disk.
+    log_capacity: Option<u64>,
+    store_volume: StoreVolume,
+    /// Reads, writes and syncs of the store's file.
+    store_operations: u64,
     read_only: bool,
     /// Syncs that still succeed, if one is to fail.
     good_syncs: Option<u64>,
@@ -105,11 +121,27 @@ impl SimDisk {
 
     /// From now on a store hears that so many bytes are free beside its file; none: more than it can use.
     pub fn set_left_for_store(&self, bytes: Option<u64>) {
-        self.state().left_for_store = bytes;
+        self.state().store_volume = bytes.map_or(StoreVolume::Endless, StoreVolume::Left);
     }
 
-    pub(crate) fn left_for_store(&self) -> Option<u64> {
-        self.state().left_for_store
+    /// From now on a store hears that its file is alone on a volume of this size.
+    pub fn set_store_volume(&self, bytes: u64) {
+        self.state().store_volume = StoreVolume::Size(bytes);
+    }
+
+    pub(crate) fn store_volume(&self) -> StoreVolume {
+        self.state().store_volume
+    }
+
+    /// As [`Self::set_capacity`], but writes to the store's file go on.
+    pub fn set_log_capacity(&self, bytes: Option<u64>) {
+        self.state().log_capacity = bytes;
+    }
+
+    /// Reads, writes and syncs of the store's file so far.
+    #[must_use]
+    pub fn store_operations(&self) -> u64 {
+        self.state().store_operations
     }
 
     /// Bytes that files take now.
@@ -203,10 +235,10 @@ impl State {
     }
 
     /// Whether file `id` can grow to `end` bytes.
-    fn check_space(&mut self, id: Id, end: u64) -> io::Result<()> {
+    fn check_space(&mut self, id: Id, end: u64, is_store: bool) -> io::Result<()> {
         let grown = end.saturating_sub(self.tree.file(id).reserved);
-        let full = self
-            .capacity
+        let capacity = self.capacity.or(self.log_capacity.filter(|_| !is_store));
+        let full = capacity
             .is_some_and(|capacity| grown > 0 && self.tree.reserved_bytes() + grown > capacity);
         if full { Err(io::Error::from_raw_os_error(ENOSPC)) } else { Ok(()) }
     }
@@ -234,7 +266,7 @@ impl Disk for SimDisk {
         state.check_alive(state.boot)?;
         state.handles += 1;
         let (handle, boot) = (state.handles, state.boot);
-        Ok(SimFile { disk: self.clone(), id, handle, boot })
+        Ok(SimFile { disk: self.clone(), id, handle, boot, is_store: false })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -279,7 +311,7 @@ impl Disk for SimDisk {
         let state = self.state();
         state.check_alive(state.boot)?;
         let free = |capacity: u64| capacity.saturating_sub(state.tree.reserved_bytes());
-        Ok(state.capacity.map_or(u64::MAX, free))
+        Ok(state.capacity.or(state.log_capacity).map_or(u64::MAX, free))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -297,9 +329,27 @@ pub struct SimFile {
     id: Id,
     handle: u64,
     boot: u64,
+    is_store: bool,
 }
 
 impl SimFile {
+    /// Makes this the handle of a store's file.
+    pub(crate) fn of_store(mut self) -> Self {
+        self.is_store = true;
+        self
+    }
+
+    /// Bytes that the file takes on the disk.
+    pub(crate) fn taken_bytes(&self) -> io::Result<u64> {
+        self.with(|file| file.reserved)
+    }
+
+    /// Counts an operation of the store.
+    pub(crate) fn counted(&self) -> &Self {
+        self.disk.state().store_operations += 1;
+        self
+    }
+
     fn with<T>(&self, read: impl FnOnce(&Contents) -> T) -> io::Result<T> {
         let mut state = self.disk.state();
         state.check_alive(self.boot)?;
@@ -338,7 +388,7 @@ impl DiskFile for SimFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.change(|state| {
-            state.check_space(self.id, offset + bytes.len() as u64)?;
+            state.check_space(self.id, offset + bytes.len() as u64, self.is_store)?;
             state.tree.file(self.id).write(offset, bytes);
             Ok(())
         })
@@ -370,7 +420,7 @@ impl DiskFile for SimFile {
 
     fn allocate(&self, len: u64, reserved: u64) -> io::Result<()> {
         self.change(|state| {
-            state.check_space(self.id, reserved.max(len))?;
+            state.check_space(self.id, reserved.max(len), self.is_store)?;
             state.tree.file(self.id).allocate(len, reserved);
             Ok(())
         })

@@ -9,6 +9,7 @@ use etched_storage::{
 };
 use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode};
 
+use crate::disk::StoreVolume;
 use crate::{SimDisk, SimFile};
 
 /// Where a member has it.
@@ -48,7 +49,7 @@ impl SimMedium {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn StorageBackend>> {
-        Ok(Box::new(SimBackend(self.disk.open(path, mode)?)))
+        Ok(Box::new(SimBackend(self.disk.open(path, mode)?.of_store())))
     }
 
     fn sync_folder(&self) -> io::Result<()> {
@@ -94,11 +95,16 @@ impl Medium for SimMedium {
     }
 
     fn room(&self) -> io::Result<DiskSpace> {
-        let (available, taken) = match self.disk.left_for_store() {
-            None => (1 << 40, 1 << 30),
-            Some(left) => (left, self.disk.open(&self.main, OpenMode::Write)?.size()?),
+        let file = || self.disk.open(&self.main, OpenMode::Write);
+        let (available, taken, total) = match self.disk.store_volume() {
+            StoreVolume::Endless => (1 << 40, 1 << 30, 1 << 40),
+            StoreVolume::Left(left) => (left, file()?.size()?, 1 << 40),
+            StoreVolume::Size(size) => {
+                let taken = file()?.taken_bytes()?;
+                (size.saturating_sub(taken), taken, size)
+            }
         };
-        Ok(DiskSpace { available, taken, total: 1 << 40 })
+        Ok(DiskSpace { available, taken, total })
     }
 }
 
@@ -126,7 +132,7 @@ impl StorageBackend for SimBackend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        if self.0.read_at(offset, out)? < out.len() {
+        if self.0.counted().read_at(offset, out)? < out.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         Ok(())
@@ -137,10 +143,10 @@ impl StorageBackend for SimBackend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.0.counted().sync_data()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_at(offset, data)
+        self.0.counted().write_at(offset, data)
     }
 }

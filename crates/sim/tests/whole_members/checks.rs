@@ -1,16 +1,21 @@
 //! What must hold in every run, and the simple models: the history of all keys, and how long leases must live.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_mvcc::KvHash;
+use etched_apply::error::Error;
+use etched_consensus::{Entry, EntryKind};
+use etched_member::raft::stepped::Journal;
+use etched_mvcc::{KvHash, Record, Revision};
+use etched_proto::etcdserverpb::InternalRaftRequest;
 use etched_proto::mvccpb::{Event, KeyValue, event::EventType};
 use prost::Message as _;
 
-use crate::host::ELECTION_TIMEOUT;
-use crate::requests::TTL_MAX;
-use crate::state::{Effect, LeaseEffect};
+use crate::sum::Sum;
+
+/// Members give their own requests ids from this one on. The requests of simulated clients have lower ones.
+const OWN_IDS: u64 = 1 << 48;
 
 /// Totals of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -50,6 +55,10 @@ pub(crate) struct Outcome {
     pub(crate) defragmentations: u64,
     /// Membership changes.
     pub(crate) changes: u64,
+    /// Disks that got slow, hung or were full.
+    pub(crate) disk_faults: u64,
+    /// Requests that had to end within a bound.
+    pub(crate) timed: u64,
     /// Over all that happened.
     pub(crate) trace: u64,
 }
@@ -78,6 +87,8 @@ impl Outcome {
         self.snapshots += other.snapshots;
         self.defragmentations += other.defragmentations;
         self.changes += other.changes;
+        self.disk_faults += other.disk_faults;
+        self.timed += other.timed;
     }
 }
 
@@ -85,88 +96,123 @@ impl Outcome {
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     effects: BTreeMap<u64, u64>,
-    answers: BTreeMap<u64, u64>,
     states: BTreeMap<u64, u64>,
     hashes: BTreeMap<(i64, i64), u32>,
     /// The events of each revision.
     history: BTreeMap<i64, Vec<Event>>,
     pub(crate) compacted: i64,
-    /// Index of the last entry whose client got an answer.
+    /// All entries whose clients got an answer are at or below this index.
     pub(crate) acknowledged: u64,
     /// The highest revision that a client has seen.
     pub(crate) seen: i64,
-    /// The time before which each lease must not expire.
-    leases: BTreeMap<i64, Duration>,
-    /// Proposals to revoke expired leases.
-    pub(crate) expiries: BTreeSet<u64>,
+    leases: BTreeMap<i64, Lease>,
+    /// Whether whole states are compared at every eighth index. That takes too long with much data.
+    pub(crate) compares_states: bool,
+    /// Shorter TTLs are raised to this one.
+    pub(crate) min_ttl: i64,
     pub(crate) outcome: Outcome,
 }
 
+/// What is known of the leases with one id.
+#[derive(Debug, Clone, Copy, Default)]
+struct Lease {
+    /// The time before which it must not expire. None while there is no such lease.
+    until: Option<Duration>,
+    /// Its grants and revocations so far.
+    changes: u64,
+    /// When it was revoked, if its last change was an expiry.
+    expired: Option<Duration>,
+}
+
+/// A renewal that a client has sent.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SentRenewal {
+    id: i64,
+    at: Duration,
+    /// [`Lease::changes`] at that time.
+    changes: u64,
+}
+
 impl Checks {
-    /// Member `id` has applied the entry at `index`.
-    pub(crate) fn applied(&mut self, id: u64, index: u64, effect: &Effect, now: Duration) {
-        if let Some(answer) = effect.answer {
-            let first = *self.answers.entry(index).or_insert(answer);
-            assert_eq!(first, answer, "answers differ: member {id}, index {index}");
+    /// Member `id` has applied these entries.
+    pub(crate) fn applied(&mut self, id: u64, journal: Journal, now: Duration) {
+        for (entry, error, revision) in journal.entries {
+            let mut sum = Sum::new(&[entry.term, revision as u64]);
+            let (sum, known) = (sum.add(&entry.data).text(&error).value(), self.effects.len());
+            let first = *self.effects.entry(entry.index).or_insert(sum);
+            assert_eq!(first, sum, "members differ: member {id}, index {}", entry.index);
+            if self.effects.len() > known {
+                self.outcome.entries += 1;
+                self.outcome.trace = self.outcome.trace.rotate_left(5) ^ sum;
+                self.follow(&entry, error, now);
+            }
         }
-        let known = self.effects.len();
-        let first = *self.effects.entry(index).or_insert(effect.sum);
-        assert_eq!(first, effect.sum, "members differ: member {id}, index {index}");
-        if self.effects.len() == known {
-            return;
-        }
-        self.outcome.entries += 1;
-        self.outcome.trace = self.outcome.trace.rotate_left(5) ^ effect.sum;
-        for (revision, record) in &effect.records {
-            let kv = KeyValue::decode(record.bytes.clone()).expect("a record is a KeyValue");
-            let event = match record.tombstone {
-                false => Event { kv: Some(kv), ..Event::default() },
-                true => {
-                    let kv = KeyValue {
-                        key: kv.key,
-                        mod_revision: revision.main,
-                        ..KeyValue::default()
-                    };
-                    Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv: None }
-                }
-            };
-            self.history.entry(revision.main).or_default().push(event);
+        for records in journal.records.chunk_by(|one, other| one.0.main == other.0.main) {
+            let (revision, events) =
+                (records[0].0.main, records.iter().map(event).collect::<Vec<_>>());
+            let first = self.history.entry(revision).or_insert_with(|| events.clone());
+            assert!(*first == events, "records differ: member {id}, revision {revision}");
         }
         self.outcome.revisions = self.history.len() as u64;
-        if let Some(revision) = effect.compacted {
-            self.compacted = revision;
+    }
+
+    /// Updates the models with an entry that no member has applied before.
+    fn follow(&mut self, entry: &Entry, error: Option<Error>, now: Duration) {
+        if error.is_some() || entry.kind != EntryKind::Normal {
+            return;
+        }
+        let request = InternalRaftRequest::decode(entry.data.clone()).expect("a request");
+        if let Some(compaction) = request.compaction {
+            self.compacted = compaction.revision;
             self.outcome.compactions += 1;
         }
-        match effect.lease {
-            Some(LeaseEffect::Granted { id, ttl }) => self.renewed(id, ttl, now),
-            Some(LeaseEffect::Revoked { id }) => self.revoked(id, effect.id, now),
-            None => {}
+        if let Some(grant) = request.lease_grant {
+            let until = now + Duration::from_secs(grant.ttl.max(self.min_ttl) as u64);
+            let lease = self.leases.entry(grant.id).or_default();
+            *lease = Lease { until: Some(until), changes: lease.changes + 1, expired: None };
         }
-    }
-
-    /// A lease got its whole time again.
-    pub(crate) fn renewed(&mut self, id: i64, ttl: i64, now: Duration) {
-        let until = now + Duration::from_secs(ttl as u64);
-        let before = self.leases.entry(id).or_insert(until);
-        *before = until.max(*before);
-    }
-
-    fn revoked(&mut self, id: i64, request: u64, now: Duration) {
-        let until = self.leases.remove(&id).unwrap_or_default();
-        if self.expiries.contains(&request) {
-            self.outcome.expired += 1;
+        if let Some(revoke) = request.lease_revoke {
+            let has_expired = request.header.is_some_and(|header| header.id >= OWN_IDS);
+            let (id, lease) = (revoke.id, self.leases.entry(revoke.id).or_default());
+            let until = lease.until.expect("only a lease that exists is revoked");
             assert!(
-                now >= until,
+                !has_expired || now >= until,
                 "a live lease is revoked: {id} at {now:?}, it had time until {until:?}"
             );
+            *lease = Lease {
+                until: None,
+                changes: lease.changes + 1,
+                expired: has_expired.then_some(now),
+            };
+            self.outcome.expired += u64::from(has_expired);
         }
     }
 
-    /// The leases that should be gone at `now`, if the last leader began at `since`.
-    pub(crate) fn overdue(&self, since: Duration, now: Duration) -> Vec<i64> {
-        let slack = Duration::from_secs(TTL_MAX as u64 + 3) + ELECTION_TIMEOUT;
-        let is_over = |until: Duration| until.max(since) + slack < now;
-        self.leases.iter().filter(|(_, until)| is_over(**until)).map(|(id, _)| *id).collect()
+    /// A client sends a renewal.
+    pub(crate) fn send_renewal(&self, id: i64, at: Duration) -> SentRenewal {
+        SentRenewal { id, at, changes: self.leases.get(&id).map_or(0, |lease| lease.changes) }
+    }
+
+    /// The client gets this TTL as the answer.
+    pub(crate) fn renewed(&mut self, sent: SentRenewal, ttl: i64) {
+        let (id, until) = (sent.id, sent.at + Duration::from_secs(ttl as u64));
+        let lease = self.leases.entry(id).or_default();
+        if lease.changes == sent.changes {
+            assert_eq!(ttl > 0, lease.until.is_some(), "a renewal is stale: lease {id}, TTL {ttl}");
+            lease.until = lease.until.map(|before| before.max(until));
+        } else if let Some(at) = lease.expired.filter(|_| lease.changes == sent.changes + 1) {
+            assert!(
+                ttl == 0 || at >= until,
+                "a renewed lease is revoked: {id} at {at:?}, not at {until:?}"
+            );
+        }
+        self.outcome.renewals += u64::from(ttl > 0);
+    }
+
+    /// The leases whose time ended before `before`.
+    pub(crate) fn overdue(&self, before: Duration) -> Vec<i64> {
+        let is_over = |lease: &Lease| lease.until.is_some_and(|until| until < before);
+        self.leases.iter().filter(|(_, lease)| is_over(lease)).map(|(id, _)| *id).collect()
     }
 
     /// The sum over the state of member `id` at `index`.
@@ -186,7 +232,7 @@ impl Checks {
         );
     }
 
-    /// A client got the answer to the entry at `index`.
+    /// A client got an answer from a member that had applied `index`.
     pub(crate) fn answered(&mut self, index: u64, revision: i64) {
         self.acknowledged = self.acknowledged.max(index);
         self.seen = self.seen.max(revision);
@@ -213,4 +259,14 @@ impl Checks {
     pub(crate) fn last_revision(&self) -> i64 {
         self.history.last_key_value().map_or(1, |(revision, _)| *revision)
     }
+}
+
+/// The event of a record.
+fn event((revision, record): &(Revision, Record)) -> Event {
+    let kv = KeyValue::decode(record.bytes.clone()).expect("a record is a KeyValue");
+    if !record.tombstone {
+        return Event { kv: Some(kv), ..Event::default() };
+    }
+    let kv = KeyValue { key: kv.key, mod_revision: revision.main, ..KeyValue::default() };
+    Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv: None }
 }

@@ -6,133 +6,141 @@ use bytes::Bytes;
 use etched_cluster::conf_change::promotion;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
+use etched_member::raft::event::Event;
 use etched_proto::etcdserverpb as pb;
-use etched_sim::cluster::{FaultRates, Network};
+use etched_sim::cluster::FaultRates;
 use etched_watch::Budget;
-use prost::Message as _;
+use tokio::runtime::Runtime;
 
-use crate::bugs::Bug;
-use crate::checks::{Checks, Outcome};
-use crate::host::{self, Failed, Host, Question, RunningMember, STEP};
+use crate::checks::Outcome;
+use crate::host::{Failed, Host, Running, cluster_member};
+use crate::links::Call;
 use crate::plan::{Action, Kind};
-use crate::requests;
-use crate::snapshots::Body;
 use crate::watches::Watch;
+use crate::world::World;
+use crate::{progress, requests, state};
 
 /// Most members, with those that have left.
 const HOSTS_MAX: usize = 6;
-/// Steps that a repaired cluster may take until all is well.
-const CALM_STEPS: u64 = 400;
+/// Election timeouts that a repaired cluster may take until all is well, in addition to the time of its leases.
+const CALM_ELECTIONS: u32 = 60;
 /// Steps that a removed member may run on when another member knows of the removal.
-const LIVES_ON: u64 = 10;
+const LIVES_ON: u64 = 40;
 const WATCHES_MAX: usize = 6;
-
-/// Everything that is not part of one machine.
-pub(crate) struct World {
-    pub(crate) seed: u64,
-    pub(crate) step: u64,
-    pub(crate) network: Network<Body>,
-    pub(crate) checks: Checks,
-    pub(crate) catch_up_entries: usize,
-    pub(crate) bug: Option<Bug>,
-    /// When the newest leader began to expire leases.
-    pub(crate) led_since: Duration,
-    requests: u64,
-    draws: u64,
-}
-
-impl World {
-    pub(crate) fn now(&self) -> Duration {
-        STEP * self.step as u32
-    }
-
-    /// Numbers that depend on the step and the machine, but not on what happened elsewhere.
-    pub(crate) fn rng(&mut self, id: u64) -> Rng {
-        self.draws += 1;
-        Rng::new(self.seed ^ self.step << 32 ^ id << 24 ^ self.draws)
-    }
-
-    /// Reserves ids for `count` requests, and returns the first one.
-    pub(crate) fn next_request(&mut self, count: u64) -> u64 {
-        self.requests += count;
-        self.requests + 1 - count
-    }
-}
+/// The delay of a disk that hangs until it is repaired.
+pub(crate) const HANGS: Duration = Duration::from_hours(1);
 
 /// The machines and the clients.
-pub(crate) struct Cluster {
-    hosts: Vec<Host>,
+pub(crate) struct Cluster<'r> {
+    pub(crate) hosts: Vec<Host>,
     watches: Vec<Watch>,
+    /// HTTP requests and responses under way, each with the step of its arrival.
+    calls: Vec<(u64, Call)>,
     founders: u64,
-    world: World,
+    pub(crate) world: World,
+    /// Its clock is that of all members, and stands still between two steps.
+    runtime: &'r Runtime,
 }
 
 /// Runs the cluster of a seed through these actions.
 ///
 /// # Panics
 /// If anything does not hold that must.
-pub(crate) fn run(seed: u64, actions: &[Action], bug: Option<Bug>) -> Outcome {
-    let mut cluster = Cluster::new(seed, bug);
-    for action in actions {
-        while cluster.world.step < action.step {
-            cluster.step();
+pub(crate) fn run(seed: u64, actions: &[Action]) -> Outcome {
+    with_clock(|runtime| {
+        let mut rng = Rng::new(!seed);
+        let founders = rng.pick(&[1, 1, 2, 3, 3, 3, 3]);
+        let mut cluster = Cluster::new(World::new(seed, &mut rng), founders, runtime);
+        for action in actions {
+            while cluster.world.step < action.step {
+                cluster.step();
+            }
+            cluster.act(action);
         }
-        cluster.act(action);
-    }
-    cluster.calm();
-    cluster.world.checks.outcome
+        cluster.calm();
+        cluster.check_watches();
+        progress::check(&mut cluster, &mut rng);
+        cluster.world.checks().outcome
+    })
 }
 
-impl Cluster {
-    fn new(seed: u64, bug: Option<Bug>) -> Self {
-        let mut rng = Rng::new(!seed);
-        let founders = rng.pick(&[1, 1, 2, 3, 3, 3]);
-        let weather = FaultRates {
-            loss: rng.pick(&[0, 0, 5, 20]),
-            twice: rng.pick(&[0, 5]),
-            delay: rng.pick(&[0, 0, 2]),
-            late: rng.pick(&[0, 0, 5]),
-        };
-        let mut world = World {
-            seed,
-            step: 0,
-            network: Network::new(weather),
-            checks: Checks::default(),
-            catch_up_entries: rng.pick(&[0, 5, 20, 5000]),
-            bug,
-            led_since: Duration::ZERO,
-            requests: 0,
-            draws: 0,
-        };
-        let mut hosts: Vec<Host> =
-            (1..=founders).map(|id| Host::new(id, founders, &world)).collect();
+/// Runs `work` with a clock that stands still, unless a cluster with this runtime makes a step.
+pub(crate) fn with_clock<T>(work: impl FnOnce(&Runtime) -> T) -> T {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let runtime = runtime.expect("a runtime without network");
+    let _clock = runtime.enter();
+    work(&runtime)
+}
+
+impl<'r> Cluster<'r> {
+    pub(crate) fn new(mut world: World, founders: u64, runtime: &'r Runtime) -> Self {
+        let mut hosts: Vec<Host> = (1..=founders).map(|id| Host::new(id, founders)).collect();
         for host in &mut hosts {
             host.start(&mut world);
         }
-        Self { hosts, watches: Vec::new(), founders, world }
+        Self { hosts, watches: Vec::new(), calls: Vec::new(), founders, world, runtime }
     }
 
-    fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
+        let time = self.world.step_time();
+        self.runtime.block_on(async { tokio::time::sleep(time).await });
         self.world.step += 1;
         self.world.draws = 0;
-        let step = self.world.step;
-        for letter in self.world.network.arrived(step) {
-            let (to, from) = (letter.message.to(), letter.message.from());
-            let Some(host) = self.hosts.iter_mut().find(|host| host.id == to) else { continue };
-            if host.up.is_some() && host.sleeps_until > step {
-                self.world.network.put_off(letter, host.sleeps_until);
-            } else if host.up.as_ref().is_some_and(|up| !has_left(up, from)) {
-                host.receive(letter, &mut self.world);
-            }
-        }
         self.end_removed();
-        for host in &mut self.hosts {
-            if let Some(up) = host.awake(step) {
-                up.node.tick(STEP * step as u32);
-                host.work(&mut self.world);
+        self.deliver(self.world.step);
+        loop {
+            let arrives = self.world.step + self.world.distance;
+            for host in &mut self.hosts {
+                self.calls
+                    .extend(host.work(&mut self.world).into_iter().map(|call| (arrives, call)));
+            }
+            // The network takes one step at least. Without a distance, that step takes no time.
+            if self.world.distance > 0 || !self.deliver(self.world.step + 1) {
+                break;
             }
         }
         self.drop_watches();
+    }
+
+    /// Delivers what arrives up to step `upto`. Returns whether there was anything.
+    fn deliver(&mut self, upto: u64) -> bool {
+        let (step, mut any) = (self.world.step, false);
+        for packet in self.world.network.arrived(upto) {
+            let (to, from) = (packet.message.to(), packet.message.from());
+            let Some(host) = self.hosts.iter_mut().find(|host| host.id == to) else { continue };
+            if host.up.is_some() && host.sleeps_until > step {
+                self.world.network.put_off(packet, host.sleeps_until);
+            } else if host.up.as_ref().is_some_and(|up| !has_left(up, from)) {
+                host.receive(packet, &mut self.world);
+                any = true;
+            }
+        }
+        let network = &self.world.network;
+        let arrives =
+            |(at, call): &mut (u64, Call)| *at <= step && network.connects(call.from, call.to);
+        for (_, call) in self.calls.extract_if(.., arrives) {
+            if let Some(up) = self.hosts.get(call.to as usize - 1).and_then(|host| host.up.as_ref())
+            {
+                up.receive_call(call, &self.world);
+                any = true;
+            }
+        }
+        any
+    }
+
+    /// Runs until `is_done`, but for no longer than `limit`.
+    pub(crate) fn run_until(
+        &mut self,
+        limit: Duration,
+        what: &str,
+        mut is_done: impl FnMut(&mut Self) -> bool,
+    ) {
+        let until = self.world.now() + limit;
+        while !is_done(self) {
+            assert!(self.world.now() < until, "{what}: not within {limit:?}: {}", self.summary());
+            self.step();
+        }
     }
 
     /// A removed member ends soon after a voter that it can reach knows of its removal.
@@ -141,12 +149,9 @@ impl Cluster {
         for at in 0..self.hosts.len() {
             let id = self.hosts[at].id;
             let refuses = |other: &Host| {
-                let knows = |up: &RunningMember| {
-                    has_left(up, id) && host::is_voter(&up.node.conf_state(), other.id)
-                };
+                let knows = |up: &Running| has_left(up, id) && is_voter(up, other.id);
                 other.id != id
-                    && other.is_awake(step)
-                    && other.up.as_ref().is_some_and(knows)
+                    && other.awake(step).is_some_and(knows)
                     && self.world.network.connects(id, other.id)
             };
             if self.hosts[at].leaves_at == u64::MAX && self.hosts.iter().any(refuses) {
@@ -171,50 +176,43 @@ impl Cluster {
 
     fn act(&mut self, action: &Action) {
         let mut rng = Rng::new(action.seed);
-        let at = rng.below(self.hosts.len());
-        let step = self.world.step;
+        let (at, step) = (rng.below(self.hosts.len()), self.world.step);
+        let (host, world) = (&mut self.hosts[at], &mut self.world);
         match action.kind {
-            Kind::Crash => {
-                if self.hosts[at].up.is_some() {
-                    self.hosts[at].crash(rng.next_u64(), &mut self.world);
-                }
+            Kind::Crash if host.up.is_some() => host.crash(rng.next_u64(), world),
+            Kind::CrashSoon => {
+                let most = rng.pick(&[5, 50, 300]);
+                host.disk.crash_after(rng.below_u64(most));
             }
-            Kind::CrashSoon => host::crash_soon(&self.hosts[at].disk, &mut rng),
+            Kind::DiskFault => disk_fault(host, &mut rng, world),
+            Kind::RepairDisks => host.repair_disks(),
             Kind::Start => self.start_one(),
             Kind::Sleep => {
-                self.hosts[at].sleeps_until = step + rng.below_u64(30);
-                self.world.checks.outcome.pauses += 1;
+                host.sleeps_until = step + rng.below_u64(120);
+                world.checks().outcome.pauses += 1;
             }
             Kind::Part => {
                 let ids: Vec<u64> = self.hosts.iter().map(|host| host.id).collect();
                 self.world.network.part(&ids, &mut rng);
-                self.world.checks.outcome.partitions += 1;
+                self.world.checks().outcome.partitions += 1;
             }
-            Kind::Heal => self.world.network.heal(),
+            Kind::Heal => world.network.heal(),
             Kind::ChangeMember => self.change_member(at, &mut rng),
             Kind::Watch => self.watch(at, &mut rng),
             Kind::Receive => self.receive_events(&mut rng),
-            Kind::Read => {
-                (0..self.hosts.len()).for_each(|at| self.act_on(at, Kind::Read, &mut rng))
+            // A paused member gets them when it wakes up.
+            Kind::Read => self.running().for_each(|up| up.read(&self.world)),
+            Kind::Renew => host.up.iter().for_each(|up| up.renew(world)),
+            kind => {
+                let Some(up) = host.up.as_mut().filter(|_| host.sleeps_until <= step) else {
+                    return;
+                };
+                if let Err(error) = act_on(up, kind, &mut rng, world) {
+                    host.failed("it fails without a fault", &error, world);
+                }
             }
-            Kind::Renew => {
-                // Other members pass renewals on to the leader.
-                let leads = |host: &Host| host.up.as_ref().is_some_and(|up| up.node.is_leader());
-                let at = self.hosts.iter().position(leads).unwrap_or(at);
-                self.act_on(at, Kind::Renew, &mut rng);
-            }
-            kind => self.act_on(at, kind, &mut rng),
         }
         self.drop_watches();
-    }
-
-    /// An action that concerns one running member.
-    fn act_on(&mut self, at: usize, kind: Kind, rng: &mut Rng) {
-        let (host, world) = (&mut self.hosts[at], &mut self.world);
-        let Some(up) = host.awake(world.step) else { return };
-        if let Err(error) = act_on(up, kind, rng, world) {
-            host.failed("it fails without a fault", &error, world);
-        }
     }
 
     fn start_one(&mut self) {
@@ -229,27 +227,25 @@ impl Cluster {
     fn watch(&mut self, at: usize, rng: &mut Rng) {
         let place = rng.below(WATCHES_MAX);
         if place >= self.watches.len() {
-            self.watches.push(Watch::new(rng, &self.world.checks));
+            self.watches.push(Watch::new(rng, &self.world.checks()));
         }
         let place = place.min(self.watches.len() - 1);
         self.connect(place, at, rng.pick(&[200, 1000, 1 << 20]));
     }
 
-    fn connect(&mut self, place: usize, at: usize, room: usize) {
-        let host = &mut self.hosts[at];
-        let (id, life, bug) = (host.id, host.lives, self.world.bug);
+    fn connect(&mut self, place: usize, at: usize, outbox_bytes: usize) {
+        let host = &self.hosts[at];
         if let Some(up) = host.awake(self.world.step) {
-            self.watches[place].connect(id, life, &up.shared().hub, room, bug);
+            self.watches[place].connect(host.id, host.lives, &up.member.shared.hub, outbox_bytes);
         }
     }
 
     fn receive_events(&mut self, rng: &mut Rng) {
-        let bug = self.world.bug;
         for watch in &mut self.watches {
             if rng.chance(20) {
                 watch.ask_progress(rng.chance(50));
             }
-            watch.receive(rng.pick(&[1, 500, 1 << 20]), &mut self.world.checks, bug);
+            watch.receive(rng.pick(&[1, 500, 1 << 20]), &mut self.world.checks());
         }
     }
 
@@ -258,122 +254,106 @@ impl Cluster {
         let about = self.hosts[rng.below(self.hosts.len())].id;
         let new = self.hosts.len() as u64 + 1;
         let adds = self.hosts.len() < HOSTS_MAX && rng.chance(50);
+        let member = |id, is_learner| cluster_member(id, is_learner).json();
         let (kind, node_id, context) = match rng.below_u64(4) {
-            0 | 1 if adds => (ConfChangeKind::AddLearnerNode, new, host::member(new, true)),
-            _ if adds => (ConfChangeKind::AddNode, new, host::member(new, false)),
+            0 | 1 if adds => (ConfChangeKind::AddLearnerNode, new, member(new, true)),
+            _ if adds => (ConfChangeKind::AddNode, new, member(new, false)),
             0 | 1 => (ConfChangeKind::AddNode, about, promotion(about)),
             2 => (ConfChangeKind::RemoveNode, about, Bytes::new()),
-            _ => (ConfChangeKind::UpdateNode, about, host::member(about, false)),
+            _ => (ConfChangeKind::UpdateNode, about, member(about, false)),
         };
         let id = self.world.next_request(1);
         let Some(up) = self.hosts[at].awake(self.world.step) else { return };
-        let change = ConfChange { id, kind, node_id, context };
-        if !up.node.propose_conf_change(&change).expect("raft takes it or not") {
-            return;
-        }
-        up.requests.insert(id);
-        self.world.checks.outcome.changes += 1;
+        up.reconfigure(ConfChange { id, kind, node_id, context }, &self.world);
+        self.world.checks().outcome.changes += 1;
         if adds {
-            let mut joining = Host::new(new, self.founders, &self.world);
+            let mut joining = Host::new(new, self.founders);
             joining.start(&mut self.world);
             self.hosts.push(joining);
         }
     }
 
     /// Repairs everything. Then the cluster must work again, and all members must be equal.
-    fn calm(&mut self) {
+    pub(crate) fn calm(&mut self) {
         self.world.network.heal();
         self.world.network.weather = FaultRates::default();
         for host in &mut self.hosts {
             host.sleeps_until = 0;
+            host.repair_disks();
         }
-        let until = self.world.step + CALM_STEPS;
-        while !self.is_well() {
-            assert!(
-                self.world.step < until,
-                "the repaired cluster does not work: {}",
-                self.summary()
-            );
-            self.start_one();
-            if self.world.step.is_multiple_of(10) {
-                self.put_at_all();
-            }
-            self.step();
-        }
-        self.check_members();
-        self.check_watches();
-    }
-
-    fn put_at_all(&mut self) {
-        for host in &mut self.hosts {
-            let id = self.world.next_request(1);
-            let put = pb::PutRequest { key: "calm".into(), ..Default::default() };
-            let header = Some(pb::RequestHeader { id, ..Default::default() });
-            let entry = pb::InternalRaftRequest { header, put: Some(put), ..Default::default() };
-            let Some(up) = &mut host.up else { continue };
-            if let Err(error) = up.propose(id, vec![entry.encode_to_vec().into()]) {
-                host.failed("it takes no proposal", &error, &mut self.world);
+        let config = &self.world.config;
+        // Requests that are under way, and then the leases that they grant, must have time to end.
+        let last_lease =
+            Duration::from_secs(3 * requests::TTL_MAX as u64) + 2 * config.request_timeout();
+        let (limit, began) =
+            (config.election_timeout * CALM_ELECTIONS + last_lease, self.world.now());
+        self.run_until(limit, "the repaired cluster does not work", |cluster| {
+            cluster.start_one();
+            cluster.is_well(began)
+        });
+        for host in &self.hosts {
+            // A crash that has not come yet does not come any more.
+            host.disk.crash_after(u64::MAX / 2);
+            let Some(up) = host.up.as_ref().filter(|up| !up.member.node().is_installing()) else {
+                continue;
+            };
+            if !host.disk.has_crashed() {
+                let sum = state::sum(&up.member).expect("a working disk");
+                self.world.checks().state(host.id, up.member.applied(), sum);
             }
         }
     }
 
-    fn leader(&self) -> Option<&RunningMember> {
-        let running = self.hosts.iter().filter_map(|host| host.up.as_ref());
-        running.filter(|up| up.node.is_leader()).max_by_key(|up| up.node.term())
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Running> {
+        self.hosts.iter().filter_map(|host| host.up.as_ref())
     }
 
-    /// Whether all members have applied everything, and no lease is overdue.
-    fn is_well(&self) -> bool {
-        let Some(leader) = self.leader() else { return false };
-        let (now, index) = (self.world.now(), leader.state.applied.index);
-        let cluster = leader.shared().cluster.read();
+    pub(crate) fn leader(&self) -> Option<&Running> {
+        let leaders = self.running().filter(|up| up.member.node().is_leader());
+        leaders.max_by_key(|up| up.member.node().term())
+    }
+
+    /// Whether all members have applied everything, and no lease is left that had ended at `repaired`.
+    fn is_well(&self, repaired: Duration) -> bool {
+        let Some(leader) = self.leader().map(|up| &up.member) else { return false };
+        let (index, checks) = (leader.applied(), self.world.checks());
         let has_all = |id: &u64| {
-            let host = self.hosts.iter().find(|host| host.id == *id);
-            let up = host.and_then(|host| host.up.as_ref());
-            up.is_some_and(|up| up.state.applied.index == index)
+            let host = self.hosts.get(*id as usize - 1).filter(|host| !host.disk.has_crashed());
+            host.and_then(|host| host.up.as_ref()).is_some_and(|up| {
+                up.member.applied() == index && up.member.node().term() == leader.node().term()
+            })
         };
-        leader.node.committed_in_term()
-            && leader.node.last_index() == index
-            && index >= self.world.checks.acknowledged
-            && cluster.members.keys().all(has_all)
-            && self.world.checks.overdue(self.world.led_since, now).is_empty()
+        leader.node().committed_in_term()
+            && leader.node().last_index() == index
+            && index >= checks.acknowledged
+            && leader.shared.cluster.read().members.keys().all(has_all)
+            && checks.overdue(repaired).is_empty()
     }
 
     fn summary(&self) -> String {
-        let line = |host: &Host| match &host.up {
-            Some(up) => format!(
-                "{}: term {}, leader {}, last {}, applied {}",
+        let line = |host: &Host| match host.up.as_ref().map(|up| &up.member) {
+            Some(member) => format!(
+                "{}: term {}, leader {}, last {}, applied {}, {:?}",
                 host.id,
-                up.node.term(),
-                up.node.leader(),
-                up.node.last_index(),
-                up.state.applied.index
+                member.node().term(),
+                member.node().leader(),
+                member.node().last_index(),
+                member.applied(),
+                member.node().conf_state()
             ),
             None => format!("{}: down", host.id),
         };
-        let overdue = self.world.checks.overdue(self.world.led_since, self.world.now());
+        let overdue = self.world.checks().overdue(self.world.now());
         let hosts: Vec<String> = self.hosts.iter().map(line).collect();
         format!("{hosts:#?}, overdue leases {overdue:?}")
     }
 
-    fn check_members(&mut self) {
-        for host in &self.hosts {
-            let Some(up) = &host.up else { continue };
-            let sum = up.state.sum().expect("a working disk");
-            self.world.checks.state(host.id, up.state.applied.index, sum);
-        }
-    }
-
-    /// All watches get the rest of their events.
+    /// All watches get the rest of their events, and end.
     fn check_watches(&mut self) {
-        let bug = self.world.bug;
-        let leader = self.leader().expect("the cluster works");
-        let members = leader.node.conf_state();
-        let is_member = |id: u64| members.voters.contains(&id) || members.learners.contains(&id);
-        let leader = leader.node.leader();
-        let at = self.hosts.iter().position(|host| host.id == leader).expect("it runs");
+        let leader = &self.leader().expect("the cluster works").member.shared;
+        let (at, members) = (leader.member_id as usize - 1, leader.cluster.read().members.clone());
         for watch in &mut self.watches {
-            if watch.server().is_some_and(|(id, _)| !is_member(id)) {
+            if watch.server().is_some_and(|(id, _)| !members.contains_key(&id)) {
                 watch.disconnect();
             }
         }
@@ -385,48 +365,72 @@ impl Cluster {
                     self.connect(place, at, 1000);
                     goes_on = true;
                 }
-                goes_on |= self.watches[place].receive(usize::MAX, &mut self.world.checks, bug);
+                goes_on |= self.watches[place].receive(usize::MAX, &mut self.world.checks());
             }
-            for up in self.hosts.iter_mut().filter_map(|host| host.up.as_mut()) {
-                goes_on |= up.state.catch_up(&Budget::default()).expect("a working disk");
+            for host in self.hosts.iter_mut().filter(|host| members.contains_key(&host.id)) {
+                let up = host.up.as_mut().expect("all members run");
+                goes_on |= catch_up(up, &Budget::default()).expect("a working disk");
             }
         }
-        for watch in &self.watches {
-            watch.check_complete(&self.world.checks);
+        for watch in self.watches.drain(..) {
+            watch.check_complete(&self.world.checks());
         }
+    }
+
+    /// Proposes a request as the user root, at the leader.
+    pub(crate) fn propose_as_root(&mut self, request: pb::InternalRaftRequest) {
+        let id = self.world.next_request(1);
+        let Some(up) = self.leader() else { return };
+        let caller = up.member.shared.auth.own_caller();
+        let header =
+            pb::RequestHeader { id, username: caller.username, auth_revision: caller.revision };
+        let entry = pb::InternalRaftRequest { header: Some(header), ..request };
+        up.propose(id, prost::Message::encode_to_vec(&entry).into(), &self.world);
     }
 }
 
-fn has_left(up: &RunningMember, id: u64) -> bool {
-    up.shared().cluster.read().removed.contains(&id)
+fn has_left(up: &Running, id: u64) -> bool {
+    up.member.shared.cluster.read().removed.contains(&id)
 }
 
-fn act_on(
-    up: &mut RunningMember,
-    kind: Kind,
-    rng: &mut Rng,
-    world: &mut World,
-) -> Result<(), Failed> {
+pub(crate) fn is_voter(up: &Running, id: u64) -> bool {
+    up.member.shared.cluster.read().members.get(&id).is_some_and(|member| !member.is_learner)
+}
+
+/// Makes the disk of the log or that of the store slow, hang or full.
+fn disk_fault(host: &mut Host, rng: &mut Rng, world: &World) {
+    let delay = rng.pick(&[Duration::from_millis(100), Duration::from_millis(1300), HANGS]);
+    match rng.below(7) {
+        0 | 1 => host.delays.log = delay,
+        2 => host.delays.store_write = delay,
+        3 | 4 => (host.delays.store_write, host.delays.store_read) = (delay, delay),
+        5 => host.disk.set_left_for_store(Some(rng.pick(&[0, 6 << 20, 20 << 20]))),
+        _ => {
+            host.disk.set_log_capacity(Some(host.disk.reserved_bytes()));
+            host.log_is_full = true;
+        }
+    }
+    world.checks().outcome.disk_faults += 1;
+}
+
+/// Reads old events for watchers that are behind. Returns whether there was anything to do.
+fn catch_up(up: &mut Running, budget: &Budget) -> Result<bool, Failed> {
+    let round = up.member.catch_up.run(&up.member.shared.reader, budget)?;
+    round.wakes.wake_all();
+    Ok(round.worked)
+}
+
+/// An action that concerns one running member.
+fn act_on(up: &mut Running, kind: Kind, rng: &mut Rng, world: &mut World) -> Result<(), Failed> {
     match kind {
         Kind::Propose => {
             let id = world.next_request(1);
-            let request = requests::any(rng, id, up.shared());
-            up.propose(id, vec![request])?;
+            up.propose(id, requests::any(rng, id, &up.member.shared), world);
         }
         Kind::EnableAuth => {
             let first = world.next_request(requests::ENABLE_AUTH);
-            up.propose(first, requests::enable_auth(first))?;
-        }
-        Kind::Read if world.bug == Some(Bug::StaleRead) && up.node.is_leader() => {
-            let revision = up.shared().reader.current_revision();
-            world.checks.read(up.node.leader(), world.checks.seen, revision);
-        }
-        Kind::Read | Kind::Renew => {
-            let must_see = world.checks.seen;
-            let read = kind == Kind::Read;
-            let question = if read { Question::Read { must_see } } else { Question::Renew };
-            if let Some(round) = up.node.read_index() {
-                up.asked.insert(round, question);
+            for (data, id) in requests::enable_auth(first).into_iter().zip(first..) {
+                up.propose(id, data, world);
             }
         }
         Kind::CatchUp => {
@@ -436,24 +440,16 @@ fn act_on(
                 bytes: rng.pick(&[100, 4 << 20]),
                 sent: rng.pick(&[100, 2 << 20]),
             };
-            up.state.catch_up(&budget)?;
+            catch_up(up, &budget)?;
         }
-        Kind::Flush => up.state.flush(rng.pick(&[1, 10, usize::MAX]), None)?,
-        Kind::Checkpoint => {
-            let kept = world.catch_up_entries as u64;
-            up.state.flush(rng.pick(&[1, 10, usize::MAX]), Some((&mut up.writer, kept)))?;
+        // A copy is refused on a full disk.
+        Kind::Defragment if up.member.shared.storage.available_bytes() > 1 << 30 => {
+            up.member.copy_store()?;
+            world.checks().outcome.defragmentations += 1;
         }
-        Kind::Sweep => {
-            let id = up.node.leader();
-            for hash in up.state.sweep(rng.pick(&[1, 5, 1000]))? {
-                world.checks.compaction_hash(id, &hash);
-            }
+        Kind::TransferLeader => {
+            up.member.shared.inbox.push(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
         }
-        Kind::Defragment => {
-            up.state.defragment(&mut up.writer)?;
-            world.checks.outcome.defragmentations += 1;
-        }
-        Kind::TransferLeader => up.node.transfer_leader(1 + rng.below_u64(HOSTS_MAX as u64)),
         _ => {}
     }
     Ok(())

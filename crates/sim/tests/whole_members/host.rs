@@ -1,67 +1,80 @@
-//! One simulated machine: a disk, and the member that runs on it.
+//! One simulated machine: two disks, and the scheduler of the member that runs on it.
+//!
+//! A thread of the member runs when it has work and does not wait for a disk. The log thread and the flusher wait
+//! before their turn, so their results come late. Any other thread waits after a turn in which it has used a disk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future as _;
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use bytes::Bytes;
-use etched_apply::expiry;
-use etched_apply::state::ReplicatedState;
-use etched_cluster::initial::ClusterState;
-use etched_cluster::member::Member;
-use etched_consensus::{
-    ConfChange, ConfChangeKind, Config as RaftConfig, Entry, EntryKind, InitialState, Node, Output,
-    Role, Writer, mark_to_open_at,
-};
-use etched_fuzz::Rng;
-use etched_member::bootstrap::open_storage::open_storage;
-use etched_member::config::Config;
+use etched_cluster::member::Member as ClusterMember;
+use etched_member::bootstrap::Process;
+use etched_member::bootstrap::initial_cluster::InitialCluster;
+use etched_member::peers::ask::PeerClient;
 use etched_member::peers::received_snapshots::ReceivedSnapshots;
 use etched_member::peers::send_snapshot::announced_mark;
-use etched_proto::etcdserverpb as pb;
-use etched_proto::raftpb::{ConfState, Message, MessageType};
+use etched_member::raft::stepped::{SteppedMember, Thread};
+use etched_member::{leases, network_thread, peers, publish, testing};
 use etched_sim::cluster::Packet;
 use etched_sim::{Loss, SimDisk};
-use etched_storage::{OpenedState, View};
 use etched_wal::disk::Disk as _;
-use etched_wal::{HardState, Options, Wal};
-use prost::Message as _;
+use tokio::sync::watch;
+use tokio::task::LocalSet;
 
-use crate::bugs::Bug;
-use crate::cluster::World;
-use crate::requests::LEASES;
+use crate::links::{Call, Link, Outbox};
 use crate::snapshots::{self, Body};
-use crate::state::State;
+use crate::state;
+use crate::world::World;
 
 pub(crate) type Failed = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Member = SteppedMember<SimDisk>;
 
-/// A step is a heartbeat interval.
-pub(crate) const STEP: Duration = Duration::from_millis(100);
-const ELECTION_TICKS: usize = 5;
-pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// Steps between two looks for expired leases.
-const EXPIRY_STEPS: u64 = 5;
+pub(crate) const FOLDER: &str = "/data/member/snap";
+const URL_PREFIX: &str = "http://m";
 
 /// A member refuses a snapshot with these words if it has more than its message says.
 const IS_AHEAD: &str = "waiting for another snapshot";
 
-const LOG: &str = "/data/member/wal";
-pub(crate) const FOLDER: &str = "/data/member/snap";
+const THREADS: [Thread; 5] =
+    [Thread::Raft, Thread::Log, Thread::Apply, Thread::Flusher, Thread::Jobs];
+/// A member that needs more turns at one time never sleeps.
+const TURNS_MAX: usize = 10_000;
 
-static CONFIG: LazyLock<Config> = LazyLock::new(|| Config {
-    data_dir: "/data".into(),
-    cache_bytes: 1 << 20,
-    initial_cluster_state: ClusterState::Existing,
-    ..Config::default()
-});
+pub(crate) fn cluster_member(id: u64, is_learner: bool) -> ClusterMember {
+    ClusterMember {
+        id,
+        peer_urls: vec![format!("{URL_PREFIX}{id}")],
+        is_learner,
+        ..Default::default()
+    }
+}
+
+/// The member with this peer URL.
+pub(crate) fn member_id(url: &str) -> u64 {
+    url.strip_prefix(URL_PREFIX).and_then(|id| id.parse().ok()).expect("the URL of a member")
+}
+
+/// How long the disks of a machine take for the work of one turn.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Delays {
+    pub(crate) log: Duration,
+    pub(crate) store_write: Duration,
+    pub(crate) store_read: Duration,
+}
 
 /// A machine.
 pub(crate) struct Host {
     pub(crate) id: u64,
     pub(crate) disk: SimDisk,
-    received: ReceivedSnapshots,
-    pub(crate) up: Option<RunningMember>,
+    pub(crate) delays: Delays,
+    /// A member whose log finds no space may end.
+    pub(crate) log_is_full: bool,
+    begins: InitialCluster,
+    pub(crate) up: Option<Running>,
     pub(crate) lives: u64,
     pub(crate) sleeps_until: u64,
     /// When it ends for good, because another member knows of its removal.
@@ -69,424 +82,248 @@ pub(crate) struct Host {
 }
 
 /// A running member.
-pub(crate) struct RunningMember {
-    pub(crate) node: Node,
-    pub(crate) writer: Writer<SimDisk>,
-    pub(crate) state: State,
-    /// Requests whose clients wait here.
-    pub(crate) requests: BTreeSet<u64>,
-    /// Rounds of ReadIndex that are under way.
-    pub(crate) asked: BTreeMap<u64, Question>,
-    /// Questions that wait until an index is applied.
-    confirmed: Vec<(u64, Question)>,
-    /// For members that need a snapshot: the index that its message will have, and its data.
-    views: BTreeMap<u64, (u64, Arc<View>)>,
+pub(crate) struct Running {
+    /// Its network thread: the tasks of the member, and those of its clients.
+    pub(crate) tasks: LocalSet,
+    tasks_woken: Arc<Woken>,
+    pub(crate) member: Member,
+    /// For each of [`THREADS`]: the disk that it waits for, and since when.
+    waits: [Option<(Wait, Duration)>; THREADS.len()],
+    pub(crate) outbox: Outbox,
     /// Snapshots under way: when the transport reports about them, to whom, and whether they arrive.
-    sending: Vec<(u64, u64, bool)>,
+    pub(crate) snapshots_sent: Vec<(u64, u64, bool)>,
+    _stop: watch::Sender<bool>,
 }
 
-/// What a client asks the leader.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Question {
-    /// A read that must not be older than this revision.
-    Read { must_see: i64 },
-    /// A client renews all of its leases.
-    Renew,
-}
+/// Picks the delay of one disk.
+type Wait = fn(&Delays) -> Duration;
 
-fn log_options(world: &World, known: u64) -> Options {
-    let sync = world.bug != Some(Bug::AnswerBeforeSync);
-    Options { segment_bytes: 16 << 10, sync, known, ..Options::default() }
-}
+struct Woken(AtomicBool);
 
-pub(crate) fn member(id: u64, is_learner: bool) -> Bytes {
-    let peer_urls = vec![format!("http://m{id}")];
-    Member { id, peer_urls, is_learner, ..Member::default() }.json()
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Host {
     /// A machine with an empty disk. The log of a founder begins with all founders.
-    pub(crate) fn new(id: u64, founders: u64, world: &World) -> Self {
+    pub(crate) fn new(id: u64, founders: u64) -> Self {
         let disk = SimDisk::new();
         disk.create_dir(Path::new(FOLDER)).expect("an empty disk");
-        if id <= founders {
-            let entry = |id| {
-                let (kind, context) = (ConfChangeKind::AddNode, member(id, false));
-                let data = ConfChange { id: 0, kind, node_id: id, context }.encode();
-                Entry { term: 1, index: id, kind: EntryKind::ConfChange, data }
-            };
-            let entries: Vec<Entry> = (1..=founders).map(entry).collect();
-            let options = Options { sync: true, ..log_options(world, 0) };
-            let log = Wal::create(disk.clone(), Path::new(LOG), b"", &options);
-            let state = HardState { term: 1, vote: 0, commit: founders };
-            log.expect("an empty disk").save(Some(&state), &entries, true).expect("an empty disk");
+        let first = (1..=founders).filter(|_| id <= founders).map(|id| cluster_member(id, false));
+        let (first, remotes) = (first.collect(), Vec::new());
+        Self {
+            id,
+            disk,
+            delays: Delays::default(),
+            log_is_full: false,
+            begins: InitialCluster { member_id: id, cluster_id: 7, first, remotes },
+            up: None,
+            lives: 0,
+            sleeps_until: 0,
+            leaves_at: u64::MAX,
         }
-        let received = ReceivedSnapshots::default();
-        Self { id, disk, received, up: None, lives: 0, sleeps_until: 0, leaves_at: u64::MAX }
-    }
-
-    pub(crate) fn is_awake(&self, step: u64) -> bool {
-        self.up.is_some() && self.sleeps_until <= step
     }
 
     /// The running member, unless it is paused.
-    pub(crate) fn awake(&mut self, step: u64) -> Option<&mut RunningMember> {
-        self.up.as_mut().filter(|_| self.sleeps_until <= step)
+    pub(crate) fn awake(&self, step: u64) -> Option<&Running> {
+        self.up.as_ref().filter(|_| self.sleeps_until <= step)
     }
 
     pub(crate) fn start(&mut self, world: &mut World) {
+        self.start_with(&ReceivedSnapshots::default(), world);
+    }
+
+    fn start_with(&mut self, received: &ReceivedSnapshots, world: &mut World) {
         self.lives += 1;
-        match self.open(world) {
+        match self.open(received, world) {
             Ok(up) => self.up = Some(up),
             Err(error) => self.failed("it does not start", &error, world),
         }
     }
 
-    /// Only a crash of the disk may make a member fail.
-    pub(crate) fn failed(&mut self, what: &str, error: &Failed, world: &mut World) {
-        assert!(self.disk.has_crashed(), "{what}: member {}: {error}", self.id);
-        self.crash(world.rng(self.id).next_u64(), world);
-    }
-
-    fn open(&mut self, world: &World) -> Result<RunningMember, Failed> {
-        let received = std::mem::take(&mut self.received);
-        let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
-        let (opened, _) = open_storage(&CONFIG, &self.disk, &open, &received)?;
-        let (log, start) = self.open_log(&opened.boot, world)?;
-        let config = RaftConfig {
-            id: self.id,
-            election_ticks: ELECTION_TICKS,
-            pre_vote: !world.seed.is_multiple_of(4),
-            catch_up_entries: world.catch_up_entries,
-            flow: etched_consensus::FlowLimits::default(),
-            boot: self.lives,
+    fn open(&self, received: &ReceivedSnapshots, world: &World) -> Result<Running, Failed> {
+        let process = Process {
+            peer_client: PeerClient::default(),
+            network_threads: 1,
+            unix_time: world.now() + Duration::from_hours(self.lives),
             seed: Some(world.seed),
         };
-        Ok(RunningMember {
-            writer: Writer::new(log, start.hard_state),
-            node: Node::new(&config, start)?,
-            state: State::open(opened, world.bug)?,
-            requests: BTreeSet::new(),
-            asked: BTreeMap::new(),
-            confirmed: Vec::new(),
-            views: BTreeMap::new(),
-            sending: Vec::new(),
+        let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
+        let (config, begins) = (world.config.clone(), Some(&self.begins));
+        let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
+        let (shared, outbox) = (Arc::clone(&parts.shared), Outbox::default());
+        shared.network.get_or_init(|| Box::new(Link { id: self.id, outbox: outbox.clone() }));
+        let mut member = SteppedMember::start(parts)?;
+        world.checks().applied(self.id, member.take_journal(), world.now());
+        let (tasks, stop) = (LocalSet::new(), watch::Sender::new(false));
+        network_thread::enter::enter(&tasks, &shared, 0);
+        tasks.spawn_local(leases::pulse::run(Arc::clone(&shared), 0));
+        if !*shared.published.borrow() {
+            tasks.spawn_local(publish::run(shared, stop.subscribe()));
+        }
+        Ok(Running {
+            tasks,
+            tasks_woken: Arc::new(Woken(AtomicBool::new(true))),
+            member,
+            waits: Default::default(),
+            outbox,
+            snapshots_sent: Vec::new(),
+            _stop: stop,
         })
     }
 
-    fn open_log(
-        &self,
-        boot: &OpenedState,
-        world: &World,
-    ) -> Result<(Wal<SimDisk>, InitialState), Failed> {
-        let (dir, applied) = (Path::new(LOG), boot.applied.index);
-        let options = log_options(world, applied);
-        let conf_state = boot.conf_state.clone().unwrap_or_default();
-        if !etched_wal::exists(&self.disk, dir)? {
-            let log = Wal::create(self.disk.clone(), dir, b"", &options)?;
-            let (hard_state, entries) = Default::default();
-            return Ok((
-                log,
-                InitialState { hard_state, mark: (0, 0), entries, conf_state, applied },
-            ));
-        }
-        let marks = etched_wal::valid_snapshots(&self.disk, dir)?;
-        let mark = mark_to_open_at(marks, applied, world.catch_up_entries as u64);
-        let mark = mark.ok_or("the store is behind its log")?;
-        let (log, contents) = Wal::open(self.disk.clone(), dir, &mark, &options)?;
-        let etched_wal::Contents { hard_state, follows: mark, entries, .. } = contents;
-        Ok((log, InitialState { hard_state, mark, entries, conf_state, applied }))
+    /// Only a disk that has crashed or is full may make a member fail.
+    pub(crate) fn failed(&mut self, what: &str, error: &Failed, world: &mut World) {
+        assert!(self.disk.has_crashed() || self.log_is_full, "{what}: member {}: {error}", self.id);
+        self.crash(world.rng(self.id).next_u64(), world);
     }
 
     /// The machine loses its memory, and what a crash may take from its disk.
-    pub(crate) fn crash(&mut self, seed: u64, world: &mut World) {
-        self.up = None;
-        self.received = ReceivedSnapshots::default();
-        self.sleeps_until = 0;
+    pub(crate) fn crash(&mut self, seed: u64, world: &World) {
         let loss = match seed % 4 {
             0 => Loss::Process,
             1 => Loss::Unsynced,
             _ => Loss::Torn(seed),
         };
-        let outcome = &mut world.checks.outcome;
+        let outcome = &mut world.checks().outcome;
         outcome.crashes += 1;
         outcome.interrupted += u64::from(self.disk.has_crashed());
         outcome.power_losses += u64::from(matches!(loss, Loss::Unsynced));
         outcome.torn += u64::from(matches!(loss, Loss::Torn(_)));
         self.disk.restart(loss);
+        // From here on it reaches no file.
+        self.up = None;
+        self.sleeps_until = 0;
     }
 
-    pub(crate) fn receive(&mut self, letter: Packet<Body>, world: &mut World) {
-        if let Err(error) = self.try_receive(letter) {
-            self.failed("it does not take a snapshot", &error, world);
+    /// The disks are fast again, and have space.
+    pub(crate) fn repair_disks(&mut self) {
+        (self.delays, self.log_is_full) = (Delays::default(), false);
+        self.disk.set_log_capacity(None);
+        self.disk.set_left_for_store(None);
+    }
+
+    pub(crate) fn receive(&mut self, packet: Packet<Body>, world: &mut World) {
+        let Some(shared) = self.up.as_ref().map(|up| &up.member.shared) else { return };
+        let Packet { message, state } = packet;
+        if let Some(body) = state {
+            let mark = announced_mark(&message).expect("it comes with a snapshot");
+            match snapshots::take(&self.disk, &shared.received, &mark, &body) {
+                Ok(()) => {}
+                // The leader sends another one.
+                Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
+                    return;
+                }
+                Err(error) => return self.failed("it does not take a snapshot", &error, world),
+            }
         }
+        peers::receive(shared, message).expect("few messages wait");
     }
 
-    fn try_receive(&mut self, letter: Packet<Body>) -> Result<(), Failed> {
-        let Some(up) = &mut self.up else { return Ok(()) };
-        let Packet { message, state } = letter;
-        let Some(body) = state else {
-            // raft refuses what makes no sense any more.
-            let _ = up.node.step(message);
-            return Ok(());
+    /// Runs the member until all of its threads sleep. Returns its HTTP requests and responses.
+    pub(crate) fn work(&mut self, world: &mut World) -> Vec<Call> {
+        let Some(up) = self.up.as_mut().filter(|_| self.sleeps_until <= world.step) else {
+            return Vec::new();
         };
-        let mark = announced_mark(&message).expect("it comes with a snapshot");
-        match snapshots::take(&self.disk, &self.received, &mark, &body) {
-            // The leader sends another one.
-            Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
+        let worked = up.work(&self.disk, &self.delays, world).and_then(|()| up.send_all(world));
+        let must_restart = up.member.must_restart();
+        let worked = worked.and_then(|calls| match must_restart {
+            true => self.restart_on_snapshot(world).map(|()| calls),
+            false => Ok(calls),
+        });
+        worked.unwrap_or_else(|error| {
+            self.failed("it fails without a fault", &error, world);
+            Vec::new()
+        })
+    }
+
+    /// The member restarts on a received snapshot, in the same process.
+    fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
+        let Running { tasks, member, .. } = self.up.take().expect("it runs");
+        let received = member.shared.received.take();
+        drop(tasks);
+        member.end()?;
+        self.disk.restart(Loss::Process);
+        world.checks().outcome.snapshots += 1;
+        self.start_with(&received, world);
+        Ok(())
+    }
+}
+
+impl Running {
+    fn work(&mut self, disk: &SimDisk, delays: &Delays, world: &World) -> Result<(), Failed> {
+        for _ in 0..TURNS_MAX {
+            let mut worked = self.tasks_woken.0.swap(false, Ordering::Relaxed);
+            if worked {
+                let waker = Waker::from(Arc::clone(&self.tasks_woken));
+                let _ = Pin::new(&mut self.tasks).poll(&mut Context::from_waker(&waker));
+            }
+            for thread in 0..THREADS.len() {
+                worked |= self.run_thread(thread, disk, delays, world)?;
+                if self.member.must_restart() {
+                    return Ok(());
+                }
+            }
+            if !worked {
                 return Ok(());
             }
-            taken => taken?,
         }
-        let installs = up.node.is_installing();
-        let _ = up.node.step(message);
-        if installs || !up.node.is_installing() {
-            self.received.discard(&self.disk, mark.index, Path::new(FOLDER));
-        }
-        Ok(())
+        panic!("a member never sleeps: {}", self.member.shared.member_id);
     }
 
-    /// Everything that is due: leases, the log, apply, answers.
-    pub(crate) fn work(&mut self, world: &mut World) {
-        match self.try_work(world) {
-            Ok(true) => {
-                // A snapshot has come. The member restarts on it, in the same process.
-                self.up = None;
-                self.disk.restart(Loss::Process);
-                if world.bug == Some(Bug::SnapshotLost) {
-                    snapshots::remove_received(&self.disk);
-                }
-                world.checks.outcome.snapshots += 1;
-                self.start(world);
-            }
-            Ok(false) => {}
-            Err(error) => self.failed("it fails without a fault", &error, world),
-        }
-    }
-
-    fn try_work(&mut self, world: &mut World) -> Result<bool, Failed> {
-        let Some(up) = &mut self.up else { return Ok(false) };
-        if (world.step + self.id).is_multiple_of(EXPIRY_STEPS) {
-            up.propose_due_leases(world)?;
-        }
-        up.report_snapshots(world.step);
-        loop {
-            let output = match up.node.syncs_inline() {
-                true => up.node.advance_inline(&mut up.writer)?,
-                false => up.node.advance(),
-            };
-            let goes_on = output.append.is_some() || !output.committed.is_empty();
-            if up.take(self.id, output, world)? {
-                return Ok(true);
-            }
-            if !goes_on {
-                up.answer(self.id, world)?;
-                return Ok(false);
-            }
-        }
-    }
-}
-
-impl RunningMember {
-    pub(crate) fn shared(&self) -> &ReplicatedState {
-        &self.state.shared
-    }
-
-    /// Proposes entries. Their clients wait here.
-    pub(crate) fn propose(&mut self, first: u64, entries: Vec<Bytes>) -> Result<(), Failed> {
-        let ids = first..first + entries.len() as u64;
-        if self.node.propose(entries)? {
-            self.requests.extend(ids);
-        }
-        Ok(())
-    }
-
-    /// Returns whether a snapshot must replace the store.
-    fn take(&mut self, id: u64, output: Output, world: &mut World) -> Result<bool, Failed> {
-        if let Some(soft) = output.soft_state {
-            let keeps = world.bug == Some(Bug::FormerLeaderRevokes);
-            let mut lessor = self.state.shared.lessor.lock();
-            if soft.role != Role::Leader && lessor.is_primary() && !keeps {
-                lessor.demote();
-            }
-        }
-        for message in output.messages {
-            self.send(id, message, world)?;
-        }
-        if let Some(append) = output.append {
-            self.writer.write(&append)?;
-            self.node.persisted(append.number);
-        }
-        if output.snapshot.is_some() {
-            return Ok(true);
-        }
-        for peer in output.snapshots_wanted {
-            let older = self.state.stored_mark();
-            let (mark, view) = self.state.view()?;
-            // After a kill, an etcd leader may announce less than its database has.
-            let mark = if older.index > 0 && world.rng(id).chance(25) { older } else { mark };
-            if self.node.offer_snapshot(peer, &mark) {
-                self.views.insert(peer, (mark.index, view));
-            }
-        }
-        for entry in &output.committed {
-            self.apply(id, entry, world)?;
-        }
-        for state in output.read_states {
-            self.confirmed.extend(self.asked.remove(&state.id).map(|of| (state.index, of)));
-        }
-        Ok(false)
-    }
-
-    fn apply(&mut self, id: u64, entry: &Entry, world: &mut World) -> Result<(), Failed> {
-        let now = world.now();
-        // Some members answer, and some do not. What they write must be the same.
-        let answers = (entry.index + id).is_multiple_of(2);
-        let effect = self.state.apply(entry, &mut self.node, now, answers)?;
-        self.node.applied(entry.index);
-        world.checks.applied(id, entry.index, &effect, now);
-        if self.requests.remove(&effect.id) {
-            let revision = self.shared().reader.current_revision();
-            world.checks.answered(entry.index, revision);
-        }
-        if entry.index.is_multiple_of(8) {
-            world.checks.state(id, entry.index, self.state.sum()?);
-        }
-        if effect.begins_term && self.node.is_leader() && entry.term == self.node.term() {
-            let mut lessor = self.state.shared.lessor.lock();
-            if !lessor.is_primary() {
-                lessor.promote(now, ELECTION_TIMEOUT);
-                world.led_since = now;
-            }
-        }
-        Ok(())
-    }
-
-    fn send(&mut self, id: u64, message: Message, world: &mut World) -> Result<(), Failed> {
-        let (to, mut rng) = (message.to(), world.rng(id));
-        if message.r#type() != MessageType::MsgSnap {
-            let letter = Packet { message, state: None };
-            let arrives = world.network.send(letter, world.step, 0, &mut rng);
-            world.checks.outcome.lost_messages += u64::from(arrives.is_none());
-            if arrives.is_none() && rng.chance(30) {
-                self.node.report_unreachable(to);
-            }
-            return Ok(());
-        }
-        let index = announced_mark(&message).map(|mark| mark.index);
-        let view = self.views.remove(&to).filter(|(announced, _)| Some(*announced) == index);
-        let Some((announced, view)) = view else {
-            self.node.report_snapshot(to, false);
-            return Ok(());
+    /// Gives a thread a turn, if it can have one. Returns whether it had one.
+    fn run_thread(
+        &mut self,
+        number: usize,
+        disk: &SimDisk,
+        delays: &Delays,
+        world: &World,
+    ) -> Result<bool, Failed> {
+        let (thread, now) = (THREADS[number], world.now());
+        let before_turn: Option<Wait> = match thread {
+            Thread::Log => Some(|delays| delays.log),
+            Thread::Flusher => Some(|delays| delays.store_write),
+            Thread::Raft | Thread::Apply | Thread::Jobs => None,
         };
-        let is_ahead = view.applied().index > announced;
-        world.checks.outcome.snapshots_ahead += u64::from(is_ahead);
-        let body = Body::new(&view, rng.chance(50) && !is_ahead)?;
-        let takes = rng.below_u64(6);
-        let letter = Packet { message, state: Some(body) };
-        let arrives = world.network.send(letter, world.step, takes, &mut rng);
-        self.sending.push((arrives.unwrap_or(world.step + takes), to, arrives.is_some()));
-        Ok(())
-    }
-
-    fn report_snapshots(&mut self, step: u64) {
-        for (_, to, arrived) in self.sending.extract_if(.., |(at, ..)| *at <= step) {
-            self.node.report_snapshot(to, arrived);
+        let waits = &mut self.waits[number];
+        if waits.is_none() && before_turn.is_some() && self.member.has_work(thread) {
+            *waits = before_turn.map(|wait| (wait, now));
         }
+        if waits.is_some_and(|(wait, since)| now < since + wait(delays)) {
+            return Ok(false);
+        }
+        let has_waited = waits.take().is_some();
+        if !(if before_turn.is_some() { has_waited } else { self.member.has_work(thread) }) {
+            return Ok(false);
+        }
+        let (store, all) = (disk.store_operations(), disk.operations());
+        let result = self.member.turn(thread);
+        if before_turn.is_none() && disk.store_operations() > store {
+            self.waits[number] = Some((|delays| delays.store_read, now));
+        } else if thread == Thread::Raft && disk.operations() > all {
+            self.waits[number] = Some((|delays| delays.log, now));
+        }
+        self.check(thread, world)?;
+        result.map(|()| true)
     }
 
-    /// Answers the questions whose index is applied.
-    fn answer(&mut self, id: u64, world: &mut World) -> Result<(), Failed> {
-        let (applied, now) = (self.state.applied.index, world.now());
-        let mut clear = Vec::new();
-        let shared = &self.state.shared;
-        for (_, question) in self.confirmed.extract_if(.., |(index, _)| *index <= applied) {
-            match question {
-                Question::Read { must_see } => {
-                    world.checks.read(id, must_see, shared.reader.current_revision());
-                }
-                Question::Renew => {
-                    for lease in 1..=LEASES {
-                        let Ok(renewed) = shared.lessor.lock().renew(lease, now) else { continue };
-                        if renewed.clear_checkpoint {
-                            // The client gets its answer after that, by another renewal.
-                            clear.push(pb::LeaseCheckpoint { id: lease, remaining_ttl: 0 });
-                        } else {
-                            world.checks.renewed(lease, renewed.ttl, now);
-                            world.checks.outcome.renewals += 1;
-                        }
-                    }
-                }
+    /// Compares what the last turn has applied with the other members.
+    fn check(&mut self, thread: Thread, world: &World) -> Result<(), Failed> {
+        let (id, journal) = (self.member.shared.member_id, self.member.take_journal());
+        let is_eighth =
+            journal.entries.last().is_some_and(|(last, ..)| last.index.is_multiple_of(8));
+        let mut checks = world.checks();
+        checks.applied(id, journal, world.now());
+        if is_eighth && checks.compares_states && !self.member.node().is_installing() {
+            checks.state(id, self.member.applied(), state::sum(&self.member)?);
+        }
+        if thread == Thread::Jobs {
+            for hash in self.member.shared.reader.compaction_hashes() {
+                checks.compaction_hash(id, &hash);
             }
         }
-        if !clear.is_empty() {
-            let request = pb::LeaseCheckpointRequest { checkpoints: clear };
-            let entry = pb::InternalRaftRequest {
-                header: Some(pb::RequestHeader { id: world.next_request(1), ..Default::default() }),
-                lease_checkpoint: Some(request),
-                ..Default::default()
-            };
-            self.node.propose([entry.encode_to_vec().into()])?;
-        }
         Ok(())
     }
-
-    /// The leader proposes to revoke expired leases, and to store the remaining time of others.
-    fn propose_due_leases(&mut self, world: &mut World) -> Result<(), Failed> {
-        let (now, shared) = (world.now(), &self.state.shared);
-        let mut lessor = shared.lessor.lock();
-        // Otherwise, these proposals would go to the next leader.
-        let leads = self.node.is_leader() && !self.node.is_handing_over();
-        if !lessor.is_primary() || !leads && world.bug != Some(Bug::FormerLeaderRevokes) {
-            return Ok(());
-        }
-        let (mut expired, mut due) = (lessor.expired(now, 100), lessor.due_checkpoints(now, 100));
-        if !expired.is_empty() || !due.is_empty() {
-            let replaced = expiry::replaced(self.node.unapplied());
-            expired.retain(|id| !replaced.contains(id));
-            for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
-                lessor.skip_checkpoint(skipped.id, now);
-            }
-        }
-        drop(lessor);
-        let users = &shared.users;
-        let username = if users.is_enabled() { "root".to_owned() } else { String::new() };
-        let auth_revision = if users.is_enabled() { users.revision() } else { 0 };
-        let header = |id| Some(pb::RequestHeader { id, username: username.clone(), auth_revision });
-        let mut entries = Vec::new();
-        for id in expired {
-            let request = world.next_request(1);
-            world.checks.expiries.insert(request);
-            entries.push(pb::InternalRaftRequest {
-                header: header(request),
-                lease_revoke: Some(pb::LeaseRevokeRequest { id }),
-                ..Default::default()
-            });
-        }
-        if !due.is_empty() {
-            let point = |of: etched_lease::Checkpoint| pb::LeaseCheckpoint {
-                id: of.id,
-                remaining_ttl: of.remaining_ttl,
-            };
-            let checkpoints = due.into_iter().map(point).collect();
-            entries.push(pb::InternalRaftRequest {
-                header: header(world.next_request(1)),
-                lease_checkpoint: Some(pb::LeaseCheckpointRequest { checkpoints }),
-                ..Default::default()
-            });
-        }
-        self.node.propose(entries.iter().map(|entry| entry.encode_to_vec().into()))?;
-        Ok(())
-    }
-}
-
-/// Whether a member votes.
-pub(crate) fn is_voter(state: &ConfState, id: u64) -> bool {
-    state.voters.contains(&id)
-}
-
-/// Lets the disk fail soon.
-pub(crate) fn crash_soon(disk: &SimDisk, rng: &mut Rng) {
-    let most = rng.pick(&[5, 50, 300]);
-    disk.crash_after(rng.below_u64(most));
 }

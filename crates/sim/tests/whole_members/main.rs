@@ -1,47 +1,46 @@
-//! Whole members in one thread, by seed: raft, its log, apply, the store's file, leases, users, membership, snapshots,
-//! compactions, defragmentations and watches. The clock, the disks and the network are simulated.
+//! Whole members in one thread, by seed. They are those of the server: raft thread, log, apply, flusher, leases, users,
+//! membership, snapshots, compactions, defragmentations and watches. The clock, the disks and the network are simulated.
 //!
 //! ```text
-//! seed ──> actions ──> Cluster: Host (Node, Writer, State) ──messages──> Network ──> Host
-//!             ^                    └──> Checks: equal members, watches, leases, reads
+//! seed ──> actions ──> Cluster: Host (SteppedMember) ──messages──> Network ──> Host
+//!             ^                    └──> Checks: equal members, watches, leases, reads; then progress
 //!             └── fewer of them, as long as the same check fails: shrink
 //! ```
-//! At each index, all members must have changed the same and answered the same. At every eighth index, and at the end,
-//! their whole states must be equal. `cluster.rs` beside this folder tests raft alone, and runs many more seeds.
-//!
-//! The host does the work of the raft thread and of the flusher, in fewer lines and without threads. `apply`, `storage`,
-//! `watch`, `lease`, the start of a store and the reception of snapshots are those of the server.
+//! At each index, all members must have changed the same. At every eighth index, and at the end, their whole states must
+//! be equal. `cargo xtask bugs` shows which bugs this finds. `cluster.rs` beside this folder tests raft alone.
 
-mod bugs;
 mod checks;
+mod clients;
 mod cluster;
+mod faults;
+mod full_volume;
 mod host;
+mod links;
 mod plan;
+mod progress;
 mod requests;
 mod shrink;
 mod snapshots;
 mod state;
 mod sum;
 mod watches;
+mod world;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bugs::Bug;
 use checks::Outcome;
 
 /// Seeds that each run of the tests goes through.
 const FIXED_SEEDS: u64 = 25;
-/// Most seeds that find a known bug, if a change of the members makes its first seed find nothing.
-const BUG_SEEDS: u64 = 300;
 
 /// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
 fn run(seed: u64) -> Outcome {
     let actions = plan::actions(seed);
-    shrink::attempt(seed, &actions, None).unwrap_or_else(|failure| {
+    shrink::attempt(seed, &actions).unwrap_or_else(|failure| {
         println!("ETCHED_SEED={seed} fails, and that seed alone repeats it: {failure}");
         assert_ne!(number("ETCHED_SHRINK"), Some(0), "ETCHED_SEED={seed}: {failure}");
-        let (fewer, failure) = shrink::shrink(seed, actions, None, &failure);
+        let (fewer, failure) = shrink::shrink(seed, actions, &failure);
         panic!("ETCHED_SEED={seed}: {failure}\nafter these actions:\n{fewer:#?}");
     })
 }
@@ -114,47 +113,16 @@ fn check_enough_happens(all: &Outcome) {
         (all.snapshots_ahead, 1),
         (all.defragmentations, 5),
         (all.changes, 10),
+        (all.disk_faults, 10),
+        (all.timed, 500),
     ] {
         assert!(count >= least, "too little happens: {all:?}");
     }
 }
 
 #[test]
-fn seeds_that_have_failed_pass() {
-    // A leader revoked a new lease that had the id of an expired one.
-    for seed in [1_798_251_391_690_903_123, 1_798_251_451_814_371_639, 1_798_255_841_794_133_833] {
-        run(seed);
-    }
-    // Without pre-vote, a candidate did not learn the higher term of a member that did not know it.
-    run(1_798_281_548_278_486_080);
-    // The last voter ignored a removed member of an older term, and never learned of the removal.
-    run(1_798_282_881_360_154_774);
-}
-
-#[test]
 fn one_seed_gives_one_run_of_whole_members() {
     for seed in [3, 4, 5] {
         assert_eq!(run(seed), run(seed));
-    }
-}
-
-/// With `ETCHED_BUG_SEEDS`, looks for each bug with so many seeds, and prints the first one that finds it.
-#[test]
-fn known_bugs_are_found() {
-    let fails = |seed: u64, bug| shrink::attempt(seed, &plan::actions(seed), Some(bug)).err();
-    let Some(seeds) = number("ETCHED_BUG_SEEDS") else {
-        for (bug, seed) in Bug::ALL {
-            let mut seeds = std::iter::once(seed).chain(1..=BUG_SEEDS);
-            let found = seeds.any(|seed| fails(seed, bug).is_some());
-            assert!(found, "no seed finds {bug:?}");
-        }
-        return;
-    };
-    for (bug, _) in Bug::ALL {
-        let began = Instant::now();
-        let found = (1..=seeds).find_map(|seed| Some((seed, fails(seed, bug)?)));
-        let (seed, failure) = found.unwrap_or_else(|| (0, "not found".to_owned()));
-        let what = failure.lines().nth(1).unwrap_or(&failure).chars().take(120).collect::<String>();
-        println!("| {bug:?} | {seed} | {:?} | {what} |", began.elapsed());
     }
 }

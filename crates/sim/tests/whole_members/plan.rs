@@ -23,7 +23,7 @@ pub(crate) enum Kind {
     EnableAuth,
     /// A linearizable read.
     Read,
-    /// A client renews a lease.
+    /// A client renews all leases.
     Renew,
     /// A client begins a watch, or goes on with it at another member.
     Watch,
@@ -31,16 +31,13 @@ pub(crate) enum Kind {
     Receive,
     /// A member reads old events for slow watches.
     CatchUp,
-    /// Changes go to the store's file, but may be lost in a crash.
-    Flush,
-    /// Changes go to the store's file for good.
-    Checkpoint,
-    /// A part of a compaction.
-    Sweep,
     Defragment,
     Crash,
     /// The disk fails at one of its next operations.
     CrashSoon,
+    /// The disk of the log or that of the store gets slow, hangs or is full.
+    DiskFault,
+    RepairDisks,
     Start,
     /// The process is paused.
     Sleep,
@@ -52,7 +49,7 @@ pub(crate) enum Kind {
 }
 
 /// Each kind with its usual share.
-const SHARES: [(Kind, u64); 19] = [
+const SHARES: [(Kind, u64); 18] = [
     (Kind::Propose, 300),
     (Kind::EnableAuth, 3),
     (Kind::Read, 40),
@@ -60,12 +57,11 @@ const SHARES: [(Kind, u64); 19] = [
     (Kind::Watch, 20),
     (Kind::Receive, 60),
     (Kind::CatchUp, 40),
-    (Kind::Flush, 40),
-    (Kind::Checkpoint, 15),
-    (Kind::Sweep, 20),
     (Kind::Defragment, 4),
     (Kind::Crash, 6),
     (Kind::CrashSoon, 6),
+    (Kind::DiskFault, 6),
+    (Kind::RepairDisks, 12),
     (Kind::Start, 25),
     (Kind::Sleep, 4),
     (Kind::Part, 6),
@@ -83,7 +79,7 @@ pub(crate) fn actions(seed: u64) -> Vec<Action> {
         (kind, share * times)
     });
     let all: u64 = shares.iter().map(|(_, share)| share).sum();
-    let steps = 100 + rng.below_u64(200);
+    let steps = 400 + rng.below_u64(800);
     let mut actions: Vec<Action> = (0..100 + rng.below(400))
         .map(|_| {
             let mut at = rng.below_u64(all);

@@ -1,8 +1,8 @@
 //! Random requests, as members write them into the log.
 
 use bytes::Bytes;
-use etched_apply::state::ReplicatedState;
 use etched_fuzz::Rng;
+use etched_member::member_state::MemberState;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etched_proto::etcdserverpb::request_op::Request as Op;
@@ -14,7 +14,7 @@ const KEYS: u64 = 9;
 /// Leases have the ids up to this one.
 pub(crate) const LEASES: i64 = 6;
 
-pub(crate) fn any_lease(rng: &mut Rng) -> i64 {
+fn any_lease(rng: &mut Rng) -> i64 {
     1 + rng.below_u64(LEASES as u64) as i64
 }
 
@@ -54,7 +54,7 @@ fn delete_of(key: Bytes, range_end: Bytes, rng: &mut Rng) -> pb::DeleteRangeRequ
 }
 
 /// A request that a member with this state proposes as entry `id`.
-pub(crate) fn any(rng: &mut Rng, id: u64, state: &ReplicatedState) -> Bytes {
+pub(crate) fn any(rng: &mut Rng, id: u64, state: &MemberState) -> Bytes {
     let mut entry =
         InternalRaftRequest { header: Some(header(rng, id, state)), ..Default::default() };
     let current = state.reader.current_revision();
@@ -85,8 +85,8 @@ pub(crate) fn any(rng: &mut Rng, id: u64, state: &ReplicatedState) -> Bytes {
 }
 
 /// The caller is usually one who may do it.
-fn header(rng: &mut Rng, id: u64, state: &ReplicatedState) -> pb::RequestHeader {
-    let (users, username) = (&state.users, rng.pick(&["root", "root", "root", "ann", "ann", ""]));
+fn header(rng: &mut Rng, id: u64, state: &MemberState) -> pb::RequestHeader {
+    let (users, username) = (&state.auth, rng.pick(&["root", "root", "root", "ann", "ann", ""]));
     if !users.is_enabled() || username.is_empty() {
         return pb::RequestHeader { id, ..Default::default() };
     }

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
-use crate::bugs::Bug;
 use crate::checks::Outcome;
 use crate::cluster;
 use crate::plan::Action;
@@ -18,7 +17,7 @@ thread_local! {
 }
 
 /// Runs a cluster. A check that fails is an error with its message.
-pub(crate) fn attempt(seed: u64, actions: &[Action], bug: Option<Bug>) -> Result<Outcome, String> {
+pub(crate) fn attempt(seed: u64, actions: &[Action]) -> Result<Outcome, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let usual = panic::take_hook();
@@ -36,7 +35,7 @@ pub(crate) fn attempt(seed: u64, actions: &[Action], bug: Option<Bug>) -> Result
         }));
     });
     CAUGHT.set(Some(String::new()));
-    let result = panic::catch_unwind(AssertUnwindSafe(|| cluster::run(seed, actions, bug)));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| cluster::run(seed, actions)));
     let message = CAUGHT.take().unwrap_or_default();
     result.map_err(|_| message)
 }
@@ -49,12 +48,7 @@ fn kind_of(message: &str) -> String {
 }
 
 /// The fewest actions that still fail in the same way, as far as leaving some out can find them.
-pub(crate) fn shrink(
-    seed: u64,
-    mut actions: Vec<Action>,
-    bug: Option<Bug>,
-    failure: &str,
-) -> (Vec<Action>, String) {
+pub(crate) fn shrink(seed: u64, mut actions: Vec<Action>, failure: &str) -> (Vec<Action>, String) {
     let (kind, mut last) = (kind_of(failure), failure.to_owned());
     let (mut part, mut runs) = (actions.len().div_ceil(2), 0);
     while part > 0 && runs < RUNS_MAX {
@@ -63,7 +57,7 @@ pub(crate) fn shrink(
             let mut fewer = actions.clone();
             fewer.drain(at..(at + part).min(actions.len()));
             runs += 1;
-            match attempt(seed, &fewer, bug) {
+            match attempt(seed, &fewer) {
                 Err(message) if kind_of(&message) == kind => (actions, last) = (fewer, message),
                 _ => at += part,
             }

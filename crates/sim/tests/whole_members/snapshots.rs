@@ -8,7 +8,6 @@ use etched_member::peers::received_snapshots::ReceivedSnapshots;
 use etched_sim::SimDisk;
 use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::SnapshotMark;
-use etched_wal::disk::Disk as _;
 use tokio::sync::mpsc;
 
 use crate::host::{FOLDER, Failed};
@@ -65,14 +64,4 @@ pub(crate) fn take(
     let builder = StoreBuilder { disk, open: &open, goes_on: &|| true };
     let incoming = IncomingSnapshot { are_rows: body.are_rows, pieces };
     Ok(builder.build(received, Path::new(FOLDER), mark, incoming)?)
-}
-
-/// Removes received snapshots that no start has installed.
-pub(crate) fn remove_received(disk: &SimDisk) {
-    let folder = Path::new(FOLDER);
-    for name in disk.list(folder).unwrap_or_default() {
-        if name.ends_with(".snap.db") {
-            disk.remove(&folder.join(name)).expect("a working disk");
-        }
-    }
 }

@@ -9,7 +9,6 @@ use etched_proto::mvccpb::Event;
 use etched_watch::{Hub, Limits, Stream};
 use prost::Message as _;
 
-use crate::bugs::Bug;
 use crate::checks::Checks;
 use crate::requests::{any_end, any_key};
 
@@ -58,17 +57,13 @@ impl Watch {
     }
 
     /// Goes on at a member.
-    pub(crate) fn connect(&mut self, id: u64, life: u64, hub: &Hub, room: usize, bug: Option<Bug>) {
-        let limits = Limits { outbox_bytes: room, fragment_bytes: 2 << 20, group: 0 };
+    pub(crate) fn connect(&mut self, id: u64, life: u64, hub: &Hub, outbox_bytes: usize) {
+        let limits = Limits { outbox_bytes, fragment_bytes: 2 << 20, group: 0 };
         let stream = hub.open_stream(limits);
-        let mut start_revision = self.next.unwrap_or(0);
-        if bug == Some(Bug::FutureWatchGetsPast) && start_revision > hub.current_revision() {
-            start_revision = hub.current_revision().max(1);
-        }
         let request = WatchCreateRequest {
             key: self.key.clone(),
             range_end: self.end.clone(),
-            start_revision,
+            start_revision: self.next.unwrap_or(0),
             progress_notify: true,
             ..WatchCreateRequest::default()
         };
@@ -77,11 +72,7 @@ impl Watch {
     }
 
     /// Reads answers of about so many bytes. Returns whether there were any.
-    pub(crate) fn receive(&mut self, bytes: usize, checks: &mut Checks, bug: Option<Bug>) -> bool {
-        if self.at.is_some() && bug == Some(Bug::EarlyProgress) {
-            let revision = checks.seen;
-            self.progress(revision, checks);
-        }
+    pub(crate) fn receive(&mut self, bytes: usize, checks: &mut Checks) -> bool {
         let Some((_, _, stream)) = &self.at else { return false };
         let (mut replies, context) = (Vec::new(), Context::from_waker(Waker::noop()));
         let polled = stream.poll_replies(&context, &ResponseHeader::default(), bytes, &mut replies);

@@ -1,0 +1,68 @@
+//! Single requests of clients. Each one is a task on the network thread of its member, and ends with that member.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use etched_apply::answer::Outcome;
+use etched_consensus::ConfChange;
+use etched_member::leases::stream::Renewals;
+use etched_member::raft::event::{Event, Waiter};
+use tokio::sync::oneshot;
+
+use crate::host::Running;
+use crate::requests::LEASES;
+use crate::world::World;
+
+impl Running {
+    /// Proposes an entry as it is. So it may be a request that the API would refuse.
+    pub(crate) fn propose(&self, id: u64, data: Bytes, world: &World) {
+        self.send_event(|waiter| Event::Propose { id, data, waiter: Some(waiter) }, world);
+    }
+
+    pub(crate) fn reconfigure(&self, change: ConfChange, world: &World) {
+        self.send_event(|waiter| Event::Reconfigure { change, waiter }, world);
+    }
+
+    fn send_event(&self, event: impl FnOnce(Waiter) -> Event, world: &World) {
+        let (shared, observer) = (Arc::clone(&self.member.shared), world.observer.clone());
+        let (sender, outcome) = oneshot::channel::<Outcome>();
+        shared.mailbox().send(event(Waiter { thread: 0, sender }));
+        self.tasks.spawn_local(async move {
+            let waited = tokio::time::timeout(shared.config.request_timeout(), outcome).await;
+            if let Ok(Ok(outcome)) = waited {
+                let index = shared.raft_status.applied.load(Ordering::Acquire);
+                observer.checks.borrow_mut().answered(index, outcome.revision);
+            }
+        });
+    }
+
+    /// A linearizable read.
+    pub(crate) fn read(&self, world: &World) {
+        let (shared, observer) = (Arc::clone(&self.member.shared), world.observer.clone());
+        let must_see = world.checks().seen;
+        self.tasks.spawn_local(async move {
+            if shared.wait_for_linearizable_read().await.is_ok() {
+                let revision = shared.reader.current_revision();
+                observer.checks.borrow_mut().read(shared.member_id, must_see, revision);
+            }
+        });
+    }
+
+    /// Renews all leases in one stream.
+    pub(crate) fn renew(&self, world: &World) {
+        let (shared, observer) = (Arc::clone(&self.member.shared), world.observer.clone());
+        let ids: Vec<i64> = (1..=LEASES).collect();
+        let sent: Vec<_> =
+            ids.iter().map(|id| world.checks().send_renewal(*id, world.now())).collect();
+        self.tasks.spawn_local(async move {
+            let (mut renewals, mut answers) = (Renewals::new(shared), Vec::new());
+            renewals.add(&ids);
+            while !renewals.is_empty() && renewals.next(&mut answers).await.is_ok() {
+                for answer in answers.drain(..) {
+                    observer.checks.borrow_mut().renewed(sent[answer.id as usize - 1], answer.ttl);
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,85 @@
+//! Each fault of `progress` and `full_volume` by itself, in a new cluster. So each test run has all of them.
+
+use etched_fuzz::Rng;
+
+use crate::cluster::{Cluster, with_clock};
+use crate::full_volume;
+use crate::progress::{Fault, serve};
+use crate::world::{Timing, World};
+
+const LOOPBACK: Timing = (100, 10, 0);
+const ROUND_TRIP_150_MS: Timing = (100, 10, 3);
+const ROUND_TRIP_600_MS: Timing = (600, 10, 2);
+
+fn run(members: u64, timing: Timing, seed: u64, test: impl FnOnce(&mut Cluster<'_>, &mut Rng)) {
+    with_clock(|runtime| {
+        let mut rng = Rng::new(seed);
+        let mut world = World::new(seed, &mut rng);
+        world.set_timing(timing);
+        world.renews_singly = false;
+        world.checks().compares_states = false;
+        let config = &mut world.config;
+        (config.cache_bytes, config.commit_bytes, config.snapshot_catch_up_entries) = (0, 1500, 5);
+        let mut cluster = Cluster::new(world, members, runtime);
+        cluster.calm();
+        test(&mut cluster, &mut rng);
+        cluster.calm();
+    });
+}
+
+fn survives(timing: Timing, fault: Fault) {
+    run(3, timing, 1, |cluster, rng| serve(cluster, fault, rng));
+}
+
+#[test]
+fn expired_leases_do_not_end_the_other_leases_of_their_stream() {
+    survives(ROUND_TRIP_150_MS, Fault::None);
+}
+
+#[test]
+fn leases_are_kept_by_way_of_a_far_leader_that_renews_one_in_each_request() {
+    for seed in 1..=2 {
+        run(3, ROUND_TRIP_150_MS, seed, |cluster, rng| {
+            cluster.world.renews_singly = true;
+            serve(cluster, Fault::None, rng);
+        });
+    }
+}
+
+#[test]
+fn reads_are_answered_when_a_round_takes_longer_than_a_second() {
+    survives(ROUND_TRIP_600_MS, Fault::None);
+}
+
+#[test]
+fn a_leader_with_a_slow_log_keeps_the_leases() {
+    survives(LOOPBACK, Fault::SlowLeaderLog);
+}
+
+#[test]
+fn a_leader_with_a_slow_store_goes_on_leading() {
+    survives(LOOPBACK, Fault::SlowLeaderStore);
+}
+
+#[test]
+fn a_leader_whose_log_hangs_hands_over() {
+    survives(ROUND_TRIP_150_MS, Fault::HangingLeaderLog);
+}
+
+#[test]
+fn a_leader_whose_store_hangs_hands_over() {
+    survives(LOOPBACK, Fault::HangingLeaderFlusher);
+    survives(ROUND_TRIP_150_MS, Fault::HangingLeaderStore);
+}
+
+#[test]
+fn a_follower_gets_a_snapshot_while_the_flusher_of_its_leader_is_behind() {
+    survives(LOOPBACK, Fault::FollowerReturns);
+}
+
+#[test]
+fn the_end_of_a_lease_frees_the_volume_that_its_keys_have_filled() {
+    for is_revoked in [true, false] {
+        run(1, LOOPBACK, 1, |cluster, rng| full_volume::check(cluster, is_revoked, rng.next_u64()));
+    }
+}

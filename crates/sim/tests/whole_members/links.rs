@@ -1,0 +1,137 @@
+//! What members send to each other: raft messages, snapshots, and HTTP requests for renewals.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_member::leases::forward;
+use etched_member::peers::ask::{PeerRequest, PeerResponse};
+use etched_member::peers::network::{Network, Response};
+use etched_member::peers::send_snapshot::announced_mark;
+use etched_member::raft::event::Event;
+use etched_proto::etcdserverpb::LeaseKeepAliveRequest;
+use etched_proto::raftpb::Message;
+use etched_sim::cluster::Packet;
+use etched_storage::View;
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use crate::host::{Failed, Running, member_id};
+use crate::snapshots::Body;
+use crate::world::World;
+
+/// What a member has sent in its last turns.
+#[derive(Clone, Default)]
+pub(crate) struct Outbox(Arc<Mutex<Vec<Sent>>>);
+
+enum Sent {
+    Message(Message),
+    Snapshot(Message, Arc<View>),
+    Call(Call),
+}
+
+/// An HTTP request or its response, on its way to a member.
+pub(crate) struct Call {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+    content: Result<PeerResponse, PeerRequest>,
+    caller: oneshot::Sender<PeerResponse>,
+}
+
+/// The network, as one member sees it.
+pub(crate) struct Link {
+    pub(crate) id: u64,
+    pub(crate) outbox: Outbox,
+}
+
+impl Network for Link {
+    fn send(&self, messages: Vec<Message>) {
+        self.outbox.0.lock().extend(messages.into_iter().map(Sent::Message));
+    }
+
+    fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
+        self.outbox.0.lock().push(Sent::Snapshot(message, view));
+        true
+    }
+
+    fn ask<'a>(&'a self, url: &'a str, request: PeerRequest, wait: Duration) -> Response<'a> {
+        let (caller, response) = oneshot::channel();
+        let call = Call { from: self.id, to: member_id(url), content: Err(request), caller };
+        self.outbox.0.lock().push(Sent::Call(call));
+        Box::pin(async move { tokio::time::timeout(wait, response).await.ok()?.ok() })
+    }
+}
+
+impl Running {
+    /// Puts what this member has sent into the network. Returns its HTTP requests and responses.
+    pub(crate) fn send_all(&mut self, world: &mut World) -> Result<Vec<Call>, Failed> {
+        let (sent, mut calls) = (std::mem::take(&mut *self.outbox.0.lock()), Vec::new());
+        for sent in sent {
+            match sent {
+                Sent::Message(message) => self.send(message, world),
+                Sent::Snapshot(message, view) => self.send_snapshot(message, &view, world)?,
+                Sent::Call(call) => calls.push(call),
+            }
+        }
+        for (_, to, arrived) in self.snapshots_sent.extract_if(.., |(at, ..)| *at <= world.step) {
+            self.member.shared.inbox.push(Event::SnapshotSent(to, arrived));
+        }
+        Ok(calls)
+    }
+
+    fn send(&self, message: Message, world: &mut World) {
+        let (to, mut rng) = (message.to(), world.rng(message.from()));
+        let (packet, takes) = (Packet { message, state: None }, world.distance.saturating_sub(1));
+        if world.network.send(packet, world.step, takes, &mut rng).is_none() {
+            world.checks().outcome.lost_messages += 1;
+            if rng.chance(30) {
+                self.member.shared.inbox.push(Event::Unreachable(to));
+            }
+        }
+    }
+
+    fn send_snapshot(
+        &mut self,
+        mut message: Message,
+        view: &View,
+        world: &mut World,
+    ) -> Result<(), Failed> {
+        let (to, mut rng) = (message.to(), world.rng(message.from()));
+        let index = announced_mark(&message).expect("the message of a snapshot").index;
+        // After a kill, an etcd leader may announce less than its database has.
+        let is_ahead = world.network.weather.loss > 0 && index > 1 && rng.chance(25);
+        if is_ahead && let Some(at) = message.snapshot.as_mut().and_then(|of| of.metadata.as_mut())
+        {
+            at.index = Some(index - 1);
+            world.checks().outcome.snapshots_ahead += 1;
+        }
+        let state = Some(Body::new(view, rng.chance(50) && !is_ahead)?);
+        let takes = world.distance + rng.below_u64(8);
+        let arrives = world.network.send(Packet { message, state }, world.step, takes, &mut rng);
+        self.snapshots_sent.push((arrives.unwrap_or(world.step + takes), to, arrives.is_some()));
+        Ok(())
+    }
+
+    /// Takes an HTTP request or a response.
+    pub(crate) fn receive_call(&self, call: Call, world: &World) {
+        let Call { from, to, content, caller } = call;
+        let mut body = match content {
+            Ok(response) => return drop(caller.send(response)),
+            Err(request) => request.body,
+        };
+        if world.renews_singly {
+            let first = LeaseKeepAliveRequest::decode(body).expect("etcd can read the request");
+            body = first.encode_to_vec().into();
+        }
+        let (shared, outbox) = (Arc::clone(&self.member.shared), self.outbox.clone());
+        self.tasks.spawn_local(async move {
+            let (status, body) = match forward::answer(&shared, body).await {
+                Ok(answer) => (StatusCode::OK, answer.into()),
+                Err((status, reason)) => (status, reason.into()),
+            };
+            let content = Ok(PeerResponse { status, headers: HeaderMap::new(), body });
+            outbox.0.lock().push(Sent::Call(Call { from: to, to: from, content, caller }));
+        });
+    }
+}

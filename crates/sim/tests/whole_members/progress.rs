@@ -1,0 +1,359 @@
+//! Checks that a cluster makes progress while a quorum can talk, although one of its members has a fault.
+//!
+//! ```text
+//! repaired cluster ──> one Fault ──> clients read, write and renew ──> repaired again
+//! ```
+//! Each read and write must end within a bound that follows from the round trip. Leases that are renewed must stay. A
+//! follower must catch up. If the leader has to be replaced, requests may fail until that is overdue.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use etched_apply::raft_request::Field;
+use etched_authentication::NoCredentials;
+use etched_consensus::DISK_STALL_MAX;
+use etched_fuzz::Rng;
+use etched_member::leases::stream::Renewals;
+use etched_member::member_state::MemberState;
+use etched_proto::etcdserverpb::alarm_request::AlarmAction;
+use etched_proto::etcdserverpb::{self as pb, InternalRaftRequest};
+use etched_watch::{Limits, Stream};
+use prost::Message as _;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{Cluster, HANGS, is_voter};
+use crate::full_volume;
+use crate::host::{Delays, Running};
+use crate::world::Observer;
+
+/// The leases that one client keeps alive, and their TTL.
+const KEPT: std::ops::Range<i64> = 100..200;
+const KEPT_TTL: i64 = 10;
+/// Leases that this client renews only once, when they have just expired.
+const EXPIRING: std::ops::Range<i64> = 200..205;
+/// etcd's client sends the renewals that are due at this interval, until they are answered.
+const RESEND: Duration = Duration::from_millis(500);
+
+/// Bytes of a value. A few of them fill [`MEMORY_BYTES`].
+const VALUE_BYTES: usize = 1000;
+/// The memory of a member whose store hangs.
+const MEMORY_BYTES: usize = 4000;
+
+/// What is wrong with one member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    None,
+    SlowLeaderLog,
+    SlowLeaderStore,
+    HangingLeaderLog,
+    /// Only writes of the store's file hang.
+    HangingLeaderFlusher,
+    HangingLeaderStore,
+    HangingFollower,
+    /// A follower is down for a while, and the leader's flusher is behind when it returns.
+    FollowerReturns,
+}
+
+/// The rules for the requests of clients.
+#[derive(Clone)]
+struct Bounds {
+    fault: Fault,
+    /// The time of each request.
+    request: Duration,
+    /// Requests that begin before this time may fail.
+    from: Duration,
+    /// No request begins after this time.
+    until: Duration,
+    observer: Observer,
+}
+
+impl Bounds {
+    fn goes_on(&self) -> bool {
+        self.observer.now() < self.until
+    }
+
+    async fn check<T, E: std::fmt::Debug>(
+        &self,
+        what: &str,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<Option<T>, String> {
+        let began = self.observer.now();
+        let (result, took) = (request.await, self.observer.now() - began);
+        if began >= self.from {
+            self.observer.checks.borrow_mut().outcome.timed += 1;
+            if result.is_err() || took > self.request {
+                let (fault, bound, error) = (self.fault, self.request, result.err());
+                return Err(format!(
+                    "a {what} is late: {fault:?}, {took:?} for {bound:?}, {error:?}"
+                ));
+            }
+        }
+        Ok(result.ok())
+    }
+}
+
+/// A client, and why it has failed.
+pub(crate) type Client = JoinHandle<Result<(), String>>;
+
+pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
+    prepare(cluster);
+    cluster.world.checks().compares_states = false;
+    let leader = cluster.leader().expect("the cluster works");
+    let voters = cluster.hosts.iter().filter(|host| is_voter(leader, host.id)).count();
+    if leader.member.shared.cluster.read().members.len() == 1 && rng.chance(30) {
+        full_volume::check(cluster, rng.chance(50), rng.next_u64());
+    } else {
+        let fault = rng.pick(&[
+            Fault::None,
+            Fault::SlowLeaderLog,
+            Fault::SlowLeaderStore,
+            Fault::HangingLeaderLog,
+            Fault::HangingLeaderFlusher,
+            Fault::HangingLeaderStore,
+            Fault::HangingFollower,
+            Fault::FollowerReturns,
+        ]);
+        serve(cluster, if voters < 3 { Fault::None } else { fault }, rng);
+    }
+    cluster.calm();
+}
+
+/// Switches authentication and all alarms off, and waits until no earlier request can change the cluster any more.
+fn prepare(cluster: &mut Cluster<'_>) {
+    let (config, began) = (cluster.world.config.clone(), cluster.world.now());
+    let quiet_at = began + config.request_timeout();
+    cluster.run_until(10 * config.request_timeout(), "an alarm stays", |cluster| {
+        let Some(shared) = cluster.leader().map(|up| Arc::clone(&up.member.shared)) else {
+            return false;
+        };
+        let alarms = shared.cluster.read().alarms.clone();
+        if cluster.world.step.is_multiple_of(20) {
+            if shared.auth.is_enabled() {
+                let auth_disable = Some(pb::AuthDisableRequest {});
+                cluster.propose_as_root(InternalRaftRequest { auth_disable, ..Default::default() });
+            }
+            alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
+        }
+        alarms.is_empty() && !shared.auth.is_enabled() && cluster.world.now() >= quiet_at
+    });
+    cluster.calm();
+}
+
+pub(crate) fn disarm(cluster: &mut Cluster<'_>, member_id: u64, alarm: i32) {
+    let alarm = Some(pb::AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm });
+    cluster.propose_as_root(InternalRaftRequest { alarm, ..Default::default() });
+}
+
+/// Runs clients while one member has `fault`.
+pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
+    let leader = &cluster.leader().expect("the cluster works").member;
+    let (term, members) = (leader.node().term(), leader.shared.cluster.read().members.clone());
+    let (leader, all) = (leader.shared.member_id, members.into_keys().collect::<Vec<_>>());
+    let follower = all.iter().copied().find(|id| *id != leader).unwrap_or(leader);
+    let faulty = match fault {
+        Fault::None => 0,
+        Fault::HangingFollower | Fault::FollowerReturns => follower,
+        _ => leader,
+    };
+    let healthy: Vec<u64> = all.iter().copied().filter(|id| *id != faulty).collect();
+    grant_leases(cluster);
+    let bounds = bounds(cluster, fault);
+    let is_replaced = bounds.from > cluster.world.now();
+    let up = |id: u64| cluster.hosts[id as usize - 1].up.as_ref().expect("all members run");
+    let watches: Vec<Stream> = all.iter().map(|id| watch(up(*id))).collect();
+    // A slow leader renews the leases of its own clients too.
+    let is_slow = matches!(fault, Fault::SlowLeaderLog | Fault::SlowLeaderStore);
+    let keeper = up(rng.pick(if is_slow { &all } else { &healthy }));
+    let mut clients = vec![spawn(keeper, |shared| keep_alive(shared, bounds.clone()))];
+    for id in &healthy {
+        let seed = rng.next_u64();
+        clients.push(spawn(up(*id), |shared| write_and_read(shared, bounds.clone(), seed)));
+    }
+    begin(cluster, fault, leader, follower);
+    if fault == Fault::FollowerReturns {
+        return_follower(cluster, follower);
+    }
+    let limit = bounds.until - cluster.world.now() + 2 * cluster.world.config.request_timeout();
+    cluster.run_until(limit, "a client hangs", |_| {
+        watches.iter().for_each(drop_events);
+        clients.retain_mut(|client| !has_ended(client));
+        clients.is_empty()
+    });
+    let now = cluster.leader().map(|up| up.member.node().term());
+    assert!(is_replaced || now == Some(term), "there was an election: {fault:?}");
+}
+
+fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
+    let (world, config) = (&cluster.world, &cluster.world.config);
+    // Two round trips for a request at a follower. Each thread may have to wait for the next step.
+    let request = 2 * world.round_trip() + config.heartbeat_interval;
+    let handover = 2 * config.election_timeout + 2 * request;
+    let outage = match fault {
+        Fault::HangingLeaderLog => DISK_STALL_MAX + handover,
+        Fault::HangingLeaderFlusher => DISK_STALL_MAX + handover + 4 * request,
+        // Apply hangs at its first read, and the flusher may notice first.
+        Fault::HangingLeaderStore => config.request_timeout() + handover + 4 * request,
+        _ => Duration::ZERO,
+    };
+    let from = world.now() + outage;
+    let until = (from + 8 * request).max(world.now() + Duration::from_secs(2 * KEPT_TTL as u64));
+    Bounds { fault, request, from, until, observer: world.observer.clone() }
+}
+
+fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
+    let [leader, follower] = [leader, follower].map(|id| id as usize - 1);
+    let (slow, mut delays) = (Duration::from_secs(3), Delays::default());
+    match fault {
+        Fault::None => {}
+        Fault::SlowLeaderLog => delays.log = Duration::from_millis(1300),
+        Fault::SlowLeaderStore => (delays.store_write, delays.store_read) = (slow, slow),
+        Fault::HangingLeaderLog => delays.log = HANGS,
+        Fault::HangingLeaderFlusher => delays.store_write = HANGS,
+        Fault::HangingLeaderStore => (delays.store_write, delays.store_read) = (HANGS, HANGS),
+        Fault::HangingFollower => {
+            cluster.hosts[follower].delays =
+                Delays { log: HANGS, store_write: HANGS, store_read: HANGS };
+        }
+        Fault::FollowerReturns => {
+            delays.store_write = slow;
+            cluster.hosts[follower].crash(0, &cluster.world);
+        }
+    }
+    let leader = &mut cluster.hosts[leader];
+    leader.delays = delays;
+    if delays.store_write == HANGS {
+        leader.up.as_ref().expect("it runs").member.shared.flush.limit_memory(MEMORY_BYTES);
+    }
+}
+
+/// Starts a follower after a while. It must get the entries or a snapshot soon.
+fn return_follower(cluster: &mut Cluster<'_>, follower: u64) {
+    let back_at = cluster.world.now() + Duration::from_secs(7);
+    cluster.run_until(HANGS, "time stands still", |cluster| cluster.world.now() >= back_at);
+    let missed = cluster.leader().expect("the leader stays").member.node().commit();
+    let at = follower as usize - 1;
+    cluster.hosts[at].start(&mut cluster.world);
+    let limit = 8 * (cluster.world.config.heartbeat_interval + cluster.world.round_trip());
+    cluster.run_until(limit, "a follower does not catch up", |cluster| {
+        cluster.hosts[at].up.as_ref().is_some_and(|up| up.member.applied() >= missed)
+    });
+}
+
+fn grant_leases(cluster: &mut Cluster<'_>) {
+    for id in KEPT.chain(EXPIRING) {
+        let ttl = if KEPT.contains(&id) { KEPT_TTL } else { 1 };
+        let lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
+        cluster.propose_as_root(InternalRaftRequest { lease_grant, ..Default::default() });
+    }
+    cluster.run_until(cluster.world.config.request_timeout(), "no lease is granted", |cluster| {
+        cluster.leader().is_some_and(|up| up.member.shared.lessor.lock().exists(EXPIRING.end - 1))
+    });
+}
+
+pub(crate) fn spawn<F>(up: &Running, client: impl FnOnce(Arc<MemberState>) -> F) -> Client
+where
+    F: Future<Output = Result<(), String>> + 'static,
+{
+    up.tasks.spawn_local(client(Arc::clone(&up.member.shared)))
+}
+
+/// Whether a client has ended.
+///
+/// # Panics
+/// If it has failed.
+pub(crate) fn has_ended(client: &mut Client) -> bool {
+    let polled = std::pin::Pin::new(client).poll(&mut Context::from_waker(Waker::noop()));
+    let std::task::Poll::Ready(ended) = polled else { return false };
+    match ended {
+        Ok(Ok(())) => true,
+        // Its member has restarted on a snapshot.
+        Err(error) if error.is_cancelled() => true,
+        Ok(Err(failure)) => panic!("{failure}"),
+        Err(error) => panic!("{error}"),
+    }
+}
+
+/// A watch as Kubernetes has it. Apply reads the previous value of each key for it.
+fn watch(up: &Running) -> Stream {
+    let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 2 << 20, group: 0 };
+    let stream = up.member.shared.hub.open_stream(limits);
+    let (key, range_end) = ("load/".into(), "load0".into());
+    let request = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
+    stream.create(&request).expect("a valid request");
+    stream
+}
+
+fn drop_events(stream: &Stream) {
+    let (header, context) = (pb::ResponseHeader::default(), Context::from_waker(Waker::noop()));
+    let _ = stream.poll_replies(&context, &header, usize::MAX, &mut Vec::new());
+}
+
+async fn write_and_read(shared: Arc<MemberState>, bounds: Bounds, seed: u64) -> Result<(), String> {
+    let mut rng = Rng::new(seed);
+    while bounds.goes_on() {
+        let (key, value) =
+            (format!("load/{}", rng.below(20)).into(), rng.bytes(VALUE_BYTES).into());
+        let put = pb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
+        let write = async {
+            let outcome = shared.propose(NoCredentials, Field::Put, &put).await?;
+            outcome.result.map(|_| outcome.revision)
+        };
+        if let Some(revision) = bounds.check("write", write).await? {
+            bounds.observer.checks.borrow_mut().answered(0, revision);
+        }
+        let must_see = bounds.observer.checks.borrow().seen;
+        if bounds.check("read", shared.wait_for_linearizable_read()).await?.is_some() {
+            let revision = shared.reader.current_revision();
+            bounds.observer.checks.borrow_mut().read(shared.member_id, must_see, revision);
+        }
+        sleep(2 * shared.config.heartbeat_interval).await;
+    }
+    Ok(())
+}
+
+/// Keeps leases alive as etcd's client does: after a third of the TTL, it sends a renewal until that is answered.
+async fn keep_alive(shared: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
+    let (observer, ttl) = (&bounds.observer, Duration::from_secs(KEPT_TTL as u64));
+    let began = observer.now();
+    // When each lease was last renewed.
+    let mut renewed: BTreeMap<i64, Duration> = KEPT.map(|id| (id, began)).collect();
+    let mut expire_at = Some(began + Duration::from_secs(observer.checks.borrow().min_ttl as u64));
+    let (mut renewals, mut answers) = (Renewals::new(Arc::clone(&shared)), Vec::new());
+    while bounds.goes_on() {
+        let now = observer.now();
+        if let Some((id, at)) = renewed.iter().find(|(_, at)| now > **at + ttl) {
+            return Err(format!(
+                "a client gives its lease up: {:?}, {id} since {at:?}",
+                bounds.fault
+            ));
+        }
+        let mut ids: Vec<i64> =
+            expire_at.take_if(|at| *at <= now).into_iter().flat_map(|_| EXPIRING).collect();
+        ids.extend(renewed.iter().filter(|(_, at)| now >= **at + ttl / 3).map(|(id, _)| *id));
+        renewals.add(&ids);
+        let receive = async {
+            while renewals.next(&mut answers).await.is_ok() {
+                for answer in answers.drain(..).filter(|answer| KEPT.contains(&answer.id)) {
+                    if answer.ttl == 0 {
+                        return Err(format!(
+                            "a renewed lease has ended: {:?}, {}",
+                            bounds.fault, answer.id
+                        ));
+                    }
+                    renewed.insert(answer.id, observer.now());
+                }
+            }
+            Ok(())
+        };
+        if let Ok(ended) = timeout(RESEND, receive).await {
+            ended?;
+            // The stream has ended with an error. The client opens another one.
+            sleep(RESEND).await;
+            renewals = Renewals::new(Arc::clone(&shared));
+        }
+    }
+    Ok(())
+}

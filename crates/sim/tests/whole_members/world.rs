@@ -1,0 +1,145 @@
+//! Everything that is not part of one machine: the clock, the settings of the seed, the network and the checks.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use etched_fuzz::Rng;
+use etched_member::clock;
+use etched_member::config::{Config, Feature};
+use etched_sim::cluster::{FaultRates, Network};
+
+use crate::checks::Checks;
+use crate::snapshots::Body;
+
+/// Steps in a heartbeat interval.
+pub(crate) const HEARTBEAT_STEPS: u32 = 4;
+
+/// The heartbeat interval in milliseconds, the heartbeats in an election timeout, and the steps of a message.
+pub(crate) type Timing = (u64, u32, u64);
+
+/// The round trips are 0, 50, 150, 300 and 600 ms. Some clusters have the default timeouts in spite of their distance.
+const TIMINGS: [Timing; 8] = [
+    (100, 5, 0),
+    (100, 10, 0),
+    (100, 5, 1),
+    (100, 10, 3),
+    (100, 10, 6),
+    (300, 5, 2),
+    (300, 10, 2),
+    (600, 5, 2),
+];
+
+/// What clients report to.
+#[derive(Clone)]
+pub(crate) struct Observer {
+    pub(crate) checks: Rc<RefCell<Checks>>,
+    began: Instant,
+}
+
+impl Observer {
+    /// The time since the run began.
+    pub(crate) fn now(&self) -> Duration {
+        clock::since(self.began)
+    }
+}
+
+pub(crate) struct World {
+    pub(crate) seed: u64,
+    pub(crate) step: u64,
+    pub(crate) network: Network<Body>,
+    /// Steps that a message takes at least.
+    pub(crate) distance: u64,
+    /// Whether a leader renews only one lease for each request, as etcd does.
+    pub(crate) renews_singly: bool,
+    /// The settings of all members.
+    pub(crate) config: Config,
+    pub(crate) observer: Observer,
+    requests: u64,
+    pub(crate) draws: u64,
+}
+
+impl World {
+    pub(crate) fn new(seed: u64, rng: &mut Rng) -> Self {
+        let weather = FaultRates {
+            loss: rng.pick(&[0, 0, 5, 20]),
+            twice: rng.pick(&[0, 5]),
+            delay: rng.pick(&[0, 0, 6]),
+            late: rng.pick(&[0, 0, 5]),
+        };
+        let (timing, config) = (rng.pick(&TIMINGS), config(rng));
+        let mut checks = Checks::default();
+        checks.compares_states = true;
+        let mut world = Self {
+            seed,
+            step: 0,
+            network: Network::new(weather),
+            distance: 0,
+            renews_singly: rng.chance(20),
+            config,
+            observer: Observer { checks: Rc::new(RefCell::new(checks)), began: clock::now() },
+            requests: 0,
+            draws: 0,
+        };
+        world.set_timing(timing);
+        world
+    }
+
+    /// Only before any member runs.
+    pub(crate) fn set_timing(&mut self, (heartbeat, ticks, distance): Timing) {
+        let heartbeat = Duration::from_millis(heartbeat);
+        (self.config.heartbeat_interval, self.config.election_timeout) =
+            (heartbeat, heartbeat * ticks);
+        self.distance = distance;
+        self.checks().min_ttl = etched_lease::min_ttl(heartbeat, heartbeat * ticks);
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.observer.now()
+    }
+
+    pub(crate) fn step_time(&self) -> Duration {
+        self.config.heartbeat_interval / HEARTBEAT_STEPS
+    }
+
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.step_time() * 2 * self.distance as u32
+    }
+
+    pub(crate) fn checks(&self) -> std::cell::RefMut<'_, Checks> {
+        self.observer.checks.borrow_mut()
+    }
+
+    /// Numbers that depend on the step and the machine, but not on what happened elsewhere.
+    pub(crate) fn rng(&mut self, id: u64) -> Rng {
+        self.draws += 1;
+        Rng::new(self.seed ^ self.step << 32 ^ id << 24 ^ self.draws)
+    }
+
+    /// Reserves ids for `count` requests, and returns the first one.
+    pub(crate) fn next_request(&mut self, count: u64) -> u64 {
+        self.requests += count;
+        self.requests + 1 - count
+    }
+}
+
+/// Settings with limits so small that a short run reaches them.
+fn config(rng: &mut Rng) -> Config {
+    let gate = |name| Feature { name, beta: false, enabled: true };
+    Config {
+        pre_vote: rng.chance(75),
+        snapshot_catch_up_entries: rng.pick(&[0, 5, 20, 5000]),
+        initial_cluster_state: etched_cluster::initial::ClusterState::Existing,
+        max_learners: 2,
+        features: vec![gate("LeaseCheckpoint"), gate("LeaseCheckpointPersist")],
+        lease_checkpoint_interval: Duration::from_secs(3),
+        // Without a cache, apply reads the disk for each old value.
+        cache_bytes: rng.pick(&[0, 1 << 20]),
+        log_beside: false,
+        commit_bytes: rng.pick(&[200, 1500, 1 << 20]),
+        checkpoint_log_bytes: rng.pick(&[1000, 6000, 1 << 20]),
+        compaction_batch: rng.pick(&[1, 5, 1000]),
+        compaction_pause: Duration::from_millis(100),
+        ..etched_member::testing::config()
+    }
+}
