@@ -2,6 +2,7 @@
 
 use std::{
     fmt, io,
+    ops::Bound::Unbounded,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -20,6 +21,7 @@ use crate::{
     guard::Guard,
     medium::Medium,
     pages::{CheckedPages, as_writer},
+    trees,
     types::{Durability, FORMAT_VERSION, Options, Table},
 };
 
@@ -65,8 +67,13 @@ impl OpenFile {
             return Ok(None);
         };
         guard.run(|| {
-            let file =
-                recognise(guard, backend.as_ref()).and_then(|()| Self::on(backend, guard, options));
+            let file = recognise(guard, backend.as_ref())
+                .and_then(|()| match options.sums {
+                    // This process has just written the file.
+                    Some(_) => Ok(()),
+                    None => verify(guard, backend.as_ref(), !medium.is_read_only()),
+                })
+                .and_then(|()| Self::on(backend, guard, options));
             if !medium
                 .is_main()
                 .map_err(|error| guard.io("look whether it is there still", error))?
@@ -234,6 +241,25 @@ fn recognise(guard: &Guard, backend: &dyn StorageBackend) -> Result<()> {
         _ => "its first bytes are unknown",
     };
     Err(Error::Foreign { file: guard.file(), what: what.to_owned() })
+}
+
+/// Verifies the [`trees`] before redb relies on them. redb has not locked the file yet, and a file that another process
+/// writes may only seem damaged.
+fn verify(guard: &Guard, backend: &dyn StorageBackend, allocator: bool) -> Result<()> {
+    let in_use = || Err(Error::InUse { file: guard.file() });
+    if matches!(backend.query_lock_range(Unbounded, Unbounded), Ok(true)) {
+        return in_use();
+    }
+    if trees::verify(backend, allocator).is_ok() {
+        return Ok(());
+    }
+    if matches!(backend.try_lock_range(Unbounded, Unbounded), Ok(false)) {
+        return in_use();
+    }
+    let locked = trees::verify(backend, allocator);
+    // This releases the lock. Dropping the file would do so too.
+    let _ = backend.close();
+    locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|()| in_use())
 }
 
 /// Writes the format version, so that older versions of etched refuse the file.

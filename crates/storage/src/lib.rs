@@ -34,6 +34,7 @@
 //! | `medium` | where the file lies |
 //! | `pages` | a checksum of every page in memory, so that nothing vanishes unseen |
 //! | `pages/write_behind` | writes a new file in large pieces, on a thread of its own |
+//! | `trees` | redb's checksums of branches and of its lists of free pages, verified at an open |
 //! | `read_only` | opens a file without changing it |
 //! | `guard` | errors and panics of redb as one line |
 
@@ -51,6 +52,7 @@ mod read_only;
 mod retired;
 mod scan;
 mod storage;
+mod trees;
 mod types;
 mod view;
 

@@ -120,6 +120,11 @@ pub trait Medium: Debug + Send + Sync + 'static {
         Ok(true)
     }
 
+    /// Whether writes never reach the main file.
+    fn is_read_only(&self) -> bool {
+        false
+    }
+
     /// Creates an empty copy, and removes one that a crash left behind.
     ///
     /// # Errors

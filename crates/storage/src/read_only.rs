@@ -76,6 +76,10 @@ impl Medium for ReadOnlyMedium {
         }
     }
 
+    fn is_read_only(&self) -> bool {
+        true
+    }
+
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }

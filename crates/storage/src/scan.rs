@@ -19,7 +19,10 @@ use std::{
 
 use etched_mvcc::{RawRecord, Revision, VisitPart};
 
-use crate::{error::Result, view::View};
+use crate::{
+    error::Result,
+    view::{Misses, View},
+};
 
 /// Main revisions that a thread claims at a time. A thread may still have to read so many after another one has ended.
 const CLAIM: i64 = 1024;
@@ -132,7 +135,10 @@ impl View {
         while let Some(Range { claimed: from, until }) = plan.next(thread) {
             let (from, until) = (Revision::start_of(from), Revision::start_of(until));
             let mut claimed = from.main;
-            let read = self.scan(from, until, &mut |revision, record: RawRecord<'_>| {
+            let read = self.scan_with(Misses::Counted, from, until, &mut |revision,
+                                                                          record: RawRecord<
+                '_,
+            >| {
                 if revision.main >= claimed {
                     match plan.claim(thread, revision.main) {
                         Some(until) => claimed = until,

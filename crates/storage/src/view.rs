@@ -3,7 +3,13 @@
 //! A view has a read transaction of redb, so all its data belongs to one index. While a view exists, the file cannot
 //! reuse the pages that it can read. So keep it only as long as an answer takes.
 
-use std::{ops::ControlFlow, sync::Arc};
+use std::{
+    ops::{
+        Bound::{self, Excluded, Unbounded},
+        ControlFlow, Range,
+    },
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
@@ -23,6 +29,15 @@ const NEAR_MAX: i64 = 20;
 /// Bytes of a page that a row needs in addition to its record.
 const ROW_BYTES: u64 = 24;
 const PAGE_BYTES: u64 = 4096;
+
+/// How a scan finds out that it has missed records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Misses {
+    /// By a look-up for each leaf.
+    Searched,
+    /// The caller reads all records, and counts them.
+    Counted,
+}
 
 /// The file at one commit.
 pub struct View {
@@ -117,9 +132,25 @@ impl View {
     /// Calls `visit` for every record in `from..until`, in order, until it breaks. Does not copy the records.
     ///
     /// # Errors
-    /// As [`get`](Self::get). The records before the damaged one were visited.
+    /// As [`get`](Self::get), and [`Error::Damaged`] if the scan would miss a record. The records before the damaged
+    /// or missed one were visited.
     pub fn scan(
         &self,
+        from: Revision,
+        until: Revision,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.scan_with(Misses::Searched, from, until, visit)
+    }
+
+    /// As [`scan`](Self::scan).
+    ///
+    /// A leaf that was overwritten by another leaf has valid records, and a walk would jump to their revisions. So
+    /// whenever the walk enters a leaf, the record before it is looked up from the root, and must be the one that the
+    /// walk has left. For the same reason, the walk begins one record before `from` and ends one after the last.
+    pub(crate) fn scan_with(
+        &self,
+        misses: Misses,
         from: Revision,
         until: Revision,
         visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
@@ -130,24 +161,49 @@ impl View {
         let guard = &self.file.guard;
         guard.run(|| {
             let failed = |error| guard.redb("read", error);
-            let (mut last, mut room) = (None, Vec::new());
-            for row in self.records.range(from..until).map_err(failed)? {
+            let mut last = self.before(Excluded(from))?;
+            let start = last.map_or(Unbounded, Excluded);
+            let (mut last_end, mut room) = (None, Vec::new());
+            for row in self.records.range::<Revision>((start, Unbounded)).map_err(failed)? {
                 let (key, stored) = row.map_err(failed)?;
                 let (revision, stored) = (key.value(), stored.value());
                 // A damaged tree may lead to right records in a wrong place.
-                if revision < from || revision >= until || last >= Some(revision) {
+                if revision < from || last >= Some(revision) {
                     let Revision { main, sub } = revision;
                     return Err(guard.damaged(format!("record {main}.{sub} is out of order")));
+                }
+                // The values of a leaf lie next to each other in memory.
+                let Range { start, end } = stored.as_ptr_range();
+                if misses == Misses::Searched && last_end.replace(end) != Some(start) {
+                    self.check_before(Excluded(revision), last)?;
+                }
+                if revision >= until {
+                    return Ok(());
                 }
                 last = Some(revision);
                 let (tombstone, bytes) = codec::record_of(revision, stored, &mut room)
                     .map_err(|what| guard.damaged(what))?;
                 if visit(revision, RawRecord { tombstone, bytes }).is_break() {
-                    break;
+                    return Ok(());
                 }
             }
-            Ok(())
+            self.check_before(Unbounded, last)
         })
+    }
+
+    /// The highest record below `end`. Call inside [`Guard::run`].
+    fn before(&self, end: Bound<Revision>) -> Result<Option<Revision>> {
+        let failed = |error| self.file.guard.redb("read", error);
+        let row = self.records.range::<Revision>((Unbounded, end)).map_err(failed)?.next_back();
+        Ok(row.transpose().map_err(failed)?.map(|(key, _)| key.value()))
+    }
+
+    fn check_before(&self, end: Bound<Revision>, met: Option<Revision>) -> Result<()> {
+        if self.before(end)? == met {
+            return Ok(());
+        }
+        let Revision { main, sub } = met.unwrap_or_default();
+        Err(self.file.guard.damaged(format!("a scan misses records after {main}.{sub}")))
     }
 
     /// Calls `visit` with the place in `revisions`, which ascend, and the record of each one that is

@@ -4,7 +4,11 @@
 mod common;
 
 use std::{
-    sync::{Once, mpsc},
+    sync::{
+        Arc, Once,
+        atomic::{AtomicUsize, Ordering},
+        mpsc,
+    },
     thread,
     time::Duration,
 };
@@ -181,6 +185,115 @@ fn writing_to_a_damaged_file_never_turns_into_wrong_data() {
             Err(error) => one_line(&error),
         }
     });
+}
+
+/// A file with branch pages, and with pages that redb has yet to free.
+fn with_branches() -> (Vec<u8>, Model) {
+    let (medium, mut workload) = filled();
+    let (storage, _) = medium.open().expect("a sound file");
+    workload.fill(&storage, 3, 60);
+    // The reader keeps redb from freeing what these commits replace.
+    let view = storage.view();
+    storage.commit(&workload.commit(5), Durability::Checkpoint).expect("a sound file");
+    // As after a kill.
+    let bytes = medium.main_bytes();
+    drop(view);
+    (bytes, workload.model)
+}
+
+/// Offsets of the pages that begin with this byte: 1 for leaves, 2 for branches. A debug build of redb pads with 0xff.
+fn pages_of(bytes: &[u8], kind: u8) -> impl Iterator<Item = usize> {
+    (4096..bytes.len())
+        .step_by(4096)
+        .filter(move |page| bytes[*page] == kind && matches!(bytes[page + 1], 0 | 0xff))
+}
+
+/// Whether a leaf has records, whose keys are revisions.
+fn has_records(leaf: &[u8], model: &Model) -> bool {
+    let count = usize::from(u16::from_le_bytes([leaf[2], leaf[3]]));
+    let main = leaf
+        .get(4 + 4 * count..)
+        .and_then(<[u8]>::first_chunk)
+        .map(|main| i64::from_be_bytes(*main));
+    model.records.keys().any(|revision| Some(revision.main) == main)
+}
+
+#[test]
+fn a_file_that_passes_the_start_with_a_flipped_bit_outside_its_records_loses_none_later() {
+    let (bytes, model) = with_branches();
+    let leaves = pages_of(&bytes, 1).filter(|page| !has_records(&bytes[*page..], &model));
+    let pages = leaves.chain(pages_of(&bytes, 2));
+    let in_pages = pages.flat_map(|page| [26, 90].map(|place| page + place));
+    let tried: Vec<usize> = (9..32).chain(in_pages).collect();
+    let refused = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&refused);
+    for_each_place(tried, move |place| {
+        let mut bytes = bytes.clone();
+        bytes[place] ^= 0x02;
+        let started = MemMedium::with_main(bytes).open().and_then(|(storage, _)| {
+            Model::read(&storage)?;
+            Ok(storage)
+        });
+        let Ok(storage) = started.inspect_err(one_line) else {
+            counted.fetch_add(1, Ordering::Relaxed);
+            return;
+        };
+        let mut workload = Workload::after(model.clone(), 3);
+        for _ in 0..3 {
+            storage.commit(&workload.commit(15), Durability::Checkpoint).expect("it has started");
+        }
+        assert!(right_or_error(&storage, &workload.model), "records were destroyed");
+    });
+    assert!(refused.load(Ordering::Relaxed) > 0, "the flips hit nothing that is used");
+}
+
+#[test]
+fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
+    let (bytes, model) = with_branches();
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("db");
+    // A list has a key of 16 bytes, its length, and places for 200 or 400 pages. This finds the end of the first list.
+    let ends = pages_of(&bytes, 1).filter_map(|page| {
+        let end = u32::from_le_bytes(*bytes[page + 4..].first_chunk()?) as usize;
+        let length = end.checked_sub(4 + 20 * usize::from(bytes[page + 2]))?;
+        [2 + 8 * 200, 2 + 8 * 400].contains(&length).then_some(page + end)
+    });
+    let rescued = ends.filter(|end| {
+        let mut bytes = bytes.clone();
+        // In a place that is not used, where only the checksum tells.
+        bytes[end - 1] ^= 1;
+        std::fs::write(&path, &bytes).unwrap();
+        let (storage, _) = Storage::open_read_only(&path, Default::default()).unwrap();
+        model.expect(&storage);
+        matches!(MemMedium::with_main(bytes).open(), Err(Error::Damaged { .. }))
+    });
+    assert!(rescued.count() > 0, "no damaged list stops a start");
+}
+
+#[test]
+fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() {
+    let (bytes, model) = with_branches();
+    let is_small = |page: &usize| bytes[page + 2] > 1 && has_records(&bytes[*page..], &model);
+    let leaves: Vec<usize> = pages_of(&bytes, 1).filter(is_small).collect();
+    let keys: Vec<Revision> = model.records.keys().copied().collect();
+    let mut failed = 0;
+    for (nth, page) in leaves.iter().enumerate().step_by(leaves.len() / 12) {
+        let mut bytes = bytes.clone();
+        let other = leaves[(nth + leaves.len() / 2) % leaves.len()];
+        bytes.copy_within(other..other + 4096, *page);
+        let Ok((storage, _)) = MemMedium::with_main(bytes).open() else { continue };
+        for part in keys.chunks(7) {
+            let (from, until) = (part[0], part[part.len() - 1]);
+            match scan(&storage, from, until) {
+                Ok(found) => {
+                    let expected = model.records.range(from..until);
+                    assert!(found.iter().map(|(at, record)| (at, record)).eq(expected), "{page}");
+                }
+                Err(_) => failed += 1,
+            }
+        }
+    }
+    assert!(failed > 0, "no leaf that is used was overwritten");
 }
 
 #[test]

@@ -1,0 +1,213 @@
+//! Verifies, when a file is opened, the pages that no other check covers.
+//!
+//! ```text
+//! header ──> tree of our tables ──> each table: branches only        (leaves have our checksums and counts)
+//!        └─> tree of redb's tables ──> each table: all pages         (free pages, pages to be freed)
+//! ```
+//! redb stores the checksum of each page in its parent, but compares them only in a repair, which reads the whole file
+//! three times. With a damaged list of free pages, a later commit would overwrite live records. With a damaged branch, a
+//! look-up would miss records that a full scan finds. So this module reads redb's file format 3 by itself. It reads
+//! about a hundredth of a large file.
+//!
+//! Invariant: a page is followed only after its checksum has matched. So the walk ends, whatever the file contains.
+
+use std::io;
+
+use redb::StorageBackend;
+use twox_hash::XxHash3_128;
+
+use crate::pages::BLOCK;
+
+/// Places in the header: its flags, the two numbers that give the size of a region, and the two commits.
+const FLAGS: usize = 9;
+const REGION_HEAD_PAGES: usize = 16;
+const REGION_DATA_PAGES: usize = 20;
+const COMMITS: [usize; 2] = [64, 192];
+/// Flags: the second commit is the last one; the last one was synced before the header named it.
+const SECOND_COMMIT: u8 = 1;
+const TWO_PHASES: u8 = 4;
+/// Places in a commit: whether a tree has a root, and that root.
+const OUR_TABLES: (usize, usize) = (1, 8);
+const REDBS_TABLES: (usize, usize) = (2, 40);
+/// Places in the description of a table: whether it has a root, and that root; the widths of its keys and values.
+const TABLE_ROOT: (usize, usize) = (9, 10);
+const KEY_WIDTH: usize = 42;
+const VALUE_WIDTH: usize = 47;
+
+/// The first byte of a page.
+const LEAF: u8 = 1;
+const BRANCH: u8 = 2;
+
+/// Verifies the trees of the last commit. `allocator` adds redb's own tables, which matter only for writing.
+///
+/// # Errors
+/// [`io::ErrorKind::InvalidData`] for a damaged page; the errors of `file`.
+pub(crate) fn verify(file: &dyn StorageBackend, allocator: bool) -> io::Result<()> {
+    let (mut header, length) = ([0; BLOCK], file.len()?);
+    if length >= BLOCK as u64 {
+        file.read(0, &mut header)?;
+    }
+    if header[FLAGS] & TWO_PHASES == 0 {
+        // redb refuses such a file, or verifies all of it and makes new lists of free pages.
+        return Ok(());
+    }
+    let pages = |at| number::<4>(&header, at).expect("it is in the header") as u64;
+    let (head_pages, data_pages) = (pages(REGION_HEAD_PAGES), pages(REGION_DATA_PAGES));
+    let trees = Trees { file, length, head_pages, data_pages };
+    let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
+    trees.tables(root(commit, OUR_TABLES), Leaves::First(None))?;
+    if allocator { trees.tables(root(commit, REDBS_TABLES), Leaves::All) } else { Ok(()) }
+}
+
+/// A page as its parent names it.
+#[derive(Clone, Copy)]
+struct Child {
+    page: u64,
+    checksum: u128,
+}
+
+/// The widths of the keys and values of a table, if they are fixed.
+#[derive(Clone, Copy, Default)]
+struct Widths {
+    key: Option<usize>,
+    value: Option<usize>,
+}
+
+/// Which leaves of a tree are read.
+#[derive(Clone, Copy)]
+enum Leaves {
+    All,
+    /// Only the first one, to learn the depth that all of them have.
+    First(Option<usize>),
+}
+
+struct Trees<'f> {
+    file: &'f dyn StorageBackend,
+    length: u64,
+    /// Pages of a region: before its data, and of its data.
+    head_pages: u64,
+    data_pages: u64,
+}
+
+impl Trees<'_> {
+    /// Verifies a tree of tables, and each table in it.
+    fn tables(&self, tree: Option<Child>, leaves: Leaves) -> io::Result<()> {
+        let Some(tree) = tree else { return Ok(()) };
+        self.walk(tree, 0, Widths::default(), &mut Leaves::All, &mut |leaf| {
+            for table in values(leaf) {
+                let Some(root) = root(table, TABLE_ROOT) else { continue };
+                let width = |at| flagged(table, at).then(|| number::<4>(table, at + 1)).flatten();
+                let widths = Widths { key: width(KEY_WIDTH), value: width(VALUE_WIDTH) };
+                self.walk(root, 0, widths, &mut { leaves }, &mut |_| Ok(()))?;
+            }
+            Ok(())
+        })
+    }
+
+    fn walk(
+        &self,
+        child: Child,
+        depth: usize,
+        widths: Widths,
+        leaves: &mut Leaves,
+        visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if matches!(*leaves, Leaves::First(Some(known)) if known == depth) {
+            return Ok(());
+        }
+        let page = self.read(child, widths)?;
+        if page[0] == BRANCH {
+            return children(&page)
+                .try_for_each(|child| self.walk(child, depth + 1, widths, leaves, visit));
+        }
+        if let Leaves::First(known) = leaves {
+            *known = Some(depth);
+        }
+        visit(&page)
+    }
+
+    /// Reads a page and compares its checksum.
+    fn read(&self, child: Child, widths: Widths) -> io::Result<Vec<u8>> {
+        const MASK: u64 = (1 << 20) - 1;
+        let (order, region) = (child.page >> 59, child.page >> 20 & MASK);
+        let first = region * (self.head_pages + self.data_pages) + self.head_pages;
+        let block = 1 + first + ((child.page & MASK >> order) << order);
+        let (offset, bytes) = (block.saturating_mul(BLOCK as u64), (BLOCK as u64) << order);
+        let damaged = || {
+            let what = format!("the page at offset {offset} does not match redb's checksum");
+            io::Error::new(io::ErrorKind::InvalidData, what)
+        };
+        if offset.saturating_add(bytes) > self.length {
+            return Err(damaged());
+        }
+        let mut page = vec![0; bytes as usize];
+        self.file.read(offset, &mut page)?;
+        let used = used_bytes(&page, widths).and_then(|end| page.get(..end));
+        match used.map(XxHash3_128::oneshot) == Some(child.checksum) {
+            true => Ok(page),
+            false => Err(damaged()),
+        }
+    }
+}
+
+/// A little-endian number of at most four bytes.
+fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<usize> {
+    let digits = bytes.get(at..at + BYTES)?.iter().rev();
+    Some(digits.fold(0, |number, digit| number << 8 | usize::from(*digit)))
+}
+
+fn flagged(bytes: &[u8], at: usize) -> bool {
+    bytes.get(at).is_some_and(|flag| *flag != 0)
+}
+
+fn child(bytes: &[u8], page: usize, checksum: usize) -> Option<Child> {
+    Some(Child {
+        page: u64::from_le_bytes(*bytes.get(page..)?.first_chunk()?),
+        checksum: u128::from_le_bytes(*bytes.get(checksum..)?.first_chunk()?),
+    })
+}
+
+fn root(bytes: &[u8], (flag, at): (usize, usize)) -> Option<Child> {
+    flagged(bytes, flag).then(|| child(bytes, at, at + 8)).flatten()
+}
+
+/// The number of keys in a page.
+fn keys(page: &[u8]) -> usize {
+    number::<2>(page, 2).unwrap_or(0)
+}
+
+/// A branch has 8 bytes of head, the checksums of its children, and then their numbers.
+fn children(branch: &[u8]) -> impl Iterator<Item = Child> {
+    let count = keys(branch) + 1;
+    (0..count).filter_map(move |nth| child(branch, 8 + 16 * count + 8 * nth, 8 + 16 * nth))
+}
+
+/// The values of a leaf without fixed widths. It has 4 bytes of head, the ends of its keys, and the ends of its values.
+fn values(leaf: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let count = keys(leaf);
+    (count..2 * count)
+        .filter_map(|nth| leaf.get(number::<4>(leaf, 4 * nth)?..number::<4>(leaf, 4 + 4 * nth)?))
+}
+
+/// The bytes of a page that its checksum covers: up to the last key of a branch, or the last value of a leaf. The ends of
+/// keys and values are listed unless they have a fixed width.
+fn used_bytes(page: &[u8], widths: Widths) -> Option<usize> {
+    let count = keys(page);
+    let last = count.checked_sub(1)?;
+    let list = |width: Option<usize>| if width.is_some() { 0 } else { 4 * count };
+    let end = |list_at: usize, start: usize, width: Option<usize>| match width {
+        Some(width) => Some(start + width * count),
+        None => number::<4>(page, list_at + 4 * last),
+    };
+    match page[0] {
+        BRANCH => {
+            let head = 8 + 24 * (count + 1);
+            end(head, head, widths.key)
+        }
+        LEAF => {
+            let keys_end = end(4, 4 + list(widths.key) + list(widths.value), widths.key)?;
+            end(4 + list(widths.key), keys_end, widths.value)
+        }
+        _ => None,
+    }
+}
