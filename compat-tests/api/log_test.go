@@ -127,7 +127,7 @@ func TestAClientOfTheWrongSchemeIsToldAndLogged(t *testing.T) {
 
 func TestEachStartLogsItsVersionsAndSettingsAsEtcdDoes(t *testing.T) {
 	flags := []string{"--heartbeat-interval=200", "--election-timeout=2000", "--auto-compaction-retention=1h", "--quota-backend-bytes=3000000000",
-		"--cors=http://a.example:1", "--max-txn-ops=99", "--feature-gates=LeaseCheckpoint=true"}
+		"--cors=http://a.example:1", "--max-txn-ops=99", "--feature-gates=LeaseCheckpoint=true", "--v2-deprecation=gone"}
 	lines := map[Kind]LogLine{}
 	for _, kind := range []Kind{Etcd, Etched} {
 		server := Start(t, kind, flags...)

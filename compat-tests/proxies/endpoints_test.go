@@ -3,6 +3,7 @@ package proxies
 import (
 	"crypto/tls"
 	"net"
+	"regexp"
 	"strconv"
 	"testing"
 	"time"
@@ -101,6 +102,19 @@ func TestAProxyFollowsTheMembersOfItsCluster(t *testing.T) {
 			if count := len(answer.Events); count > 0 && answer.Events[count-1].Kv.ModRevision == revision {
 				return
 			}
+		}
+	})
+}
+
+func TestAProxyLogsTheEndpointsThatItLearns(t *testing.T) {
+	each(t, func(t *testing.T, kind Kind) {
+		server := Start(t, kind)
+		relay := StartRelay(t, server.Client)
+		proxy := StartProxy(t, kind, "grpc-proxy", "--endpoints="+relay.Address, "--endpoints-auto-sync-interval=200ms", "--debug")
+		for _, message := range []string{"Resolver state updated", "set etcd endpoints by autoSync"} {
+			Eventually(t, message, func() bool {
+				return regexp.MustCompile(message + ".*" + server.Client).MatchString(proxy.Log())
+			})
 		}
 	})
 }

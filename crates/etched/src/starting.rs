@@ -181,6 +181,8 @@ impl Fields {
         let user = settings.clustering.discovery.user.split(':').next();
         self.add("discovery-user", user.unwrap_or_default());
         self.flags(values, ["downgrade-check-time", "max-learners"]);
+        // The stage that is in effect, whatever the flag says.
+        self.add("v2-deprecation", "write-only");
     }
 
     /// What etcd does not say.

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{
     AlertDescription, CertificateError, Error as RustlsError, InvalidMessage, OtherError,
     PeerIncompatible,
@@ -106,9 +106,23 @@ fn hex(numbers: &[u16]) -> String {
     format!("[{}]", numbers.join(" "))
 }
 
+/// Marks an error of [`bad_certificate`]. No host has this name.
+const OWN_REASON: &str = "reason.invalid";
+
+/// Refuses a certificate for a reason of our own, with the alert that Go sends: "bad certificate". rustls chooses the
+/// alert by the error, and of the errors with that alert only this one has a place for a text.
+pub(crate) fn bad_certificate(reason: String) -> RustlsError {
+    let expected = ServerName::try_from(OWN_REASON).expect("it is a name");
+    CertificateError::NotValidForNameContext { expected, presented: vec![reason] }.into()
+}
+
 /// Why a handshake failed, on either side.
 pub fn reason(error: &RustlsError) -> String {
     match error {
+        RustlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
+            expected,
+            presented,
+        }) if expected.to_str() == OWN_REASON => presented.concat(),
         RustlsError::NoCertificatesPresented => {
             "tls: client didn't provide a certificate".to_owned()
         }

@@ -27,6 +27,7 @@ use webpki::{
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::time::ASN1Time;
 
+use crate::go_errors::bad_certificate;
 use crate::revoked::{self, Revoked};
 use crate::roots::{self, Roots};
 use crate::x509_v1::{self, ConvertedCertificate};
@@ -99,7 +100,7 @@ enum NotAllowed {
 
 impl From<NotAllowed> for RustlsError {
     fn from(reason: NotAllowed) -> Self {
-        Self::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(reason))))
+        bad_certificate(reason.to_string())
     }
 }
 

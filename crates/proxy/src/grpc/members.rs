@@ -120,7 +120,7 @@ pub(super) fn follow(proxy: &Rc<Proxy>) {
         loop {
             sleep(interval).await;
             match timeout(SYNC_TIMEOUT, client_urls(&proxy)).await {
-                Ok(Ok(urls)) if !urls.is_empty() => proxy.upstream.set_endpoints(&urls),
+                Ok(Ok(urls)) if !urls.is_empty() => use_endpoints(&proxy, &urls),
                 Ok(Ok(_)) => {}
                 Ok(Err(status)) => {
                     tracing::warn!(error = status.message(), "Auto sync endpoints failed.");
@@ -134,6 +134,17 @@ pub(super) fn follow(proxy: &Rc<Proxy>) {
             }
         }
     });
+}
+
+/// Logs the endpoints with the texts of etcd's client and of its gRPC library, and uses them.
+fn use_endpoints(proxy: &Proxy, urls: &[String]) {
+    let fields = format!("\"endpoints\":{}", serde_json::Value::from(urls));
+    let before = proxy.upstream.endpoints();
+    proxy.upstream.set_endpoints(urls);
+    if proxy.upstream.endpoints() != before {
+        tracing::info!(fields, "Resolver state updated");
+    }
+    tracing::debug!(fields, "set etcd endpoints by autoSync");
 }
 
 /// The client URLs of the members that serve clients.
