@@ -120,9 +120,10 @@ func StartInVain(t testing.TB, kind Kind, flags ...string) *Server {
 	return s
 }
 
-// Launch starts a prepared member, and does not wait until it serves.
-func (s *Server) Launch(t testing.TB) {
+// Launch starts a prepared member with these further flags, and does not wait until it serves.
+func (s *Server) Launch(t testing.TB, flags ...string) {
 	t.Helper()
+	s.flags = append(s.flags, flags...)
 	if err := s.begin(); err != nil {
 		t.Fatal(err)
 	}

@@ -1,7 +1,7 @@
 //! Connections to peers: TCP or a Unix socket, with TLS or without, and HTTP/1.1 on them.
 //!
-//! Each stream, message and snapshot has a connection of its own, as with etcd's streams. Only requests that are safe
-//! to repeat, such as lease renewals, reuse a connection.
+//! Each stream and snapshot has a connection of its own, as with etcd's streams. Requests that are safe to repeat, such
+//! as lease renewals, reuse a connection. So do messages that are posted, because raft copes with a lost one.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -9,39 +9,35 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http::header::HOST;
 use http::{Request, Response};
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
-use tokio_rustls::TlsConnector;
+use tokio::time::{Instant, timeout_at};
 
 use crate::Error;
+use crate::client_tls::ClientTls;
 use crate::idle::{IO_TIMEOUT, Idle};
 use crate::request_body::RequestBody;
 use crate::resolver::Resolver;
 use crate::url::{Address, PeerUrl};
 
-/// The client's side of TLS between members.
-#[derive(Clone)]
-pub struct ClientTls {
-    /// Returns the settings for the next connection. It is called for each one, because certificate files may change.
-    pub config: Arc<dyn Fn() -> io::Result<Arc<rustls::ClientConfig>> + Send + Sync>,
-    /// Describes why a handshake failed.
-    pub reason: fn(&rustls::Error) -> String,
-}
+/// Bytes of an answer to [`Dialer::ask`]: as many as an answer to a client may have, because a follower passes on the
+/// keys of a lease. A larger one is an error.
+pub const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
+/// For so many bytes of an answer, its request gets one more second. So a large answer arrives over a line of a megabit.
+const ANSWER_BYTES_PER_SECOND: u32 = 100_000;
 
-/// Bytes of an answer to [`Dialer::ask`]. The largest is a list of members.
-pub const ANSWER_BYTES_MAX: usize = 4 << 20;
-
-/// How long a connection is kept for the next request. etcd's peer port closes it after [`IO_TIMEOUT`].
-const KEPT_FOR: Duration = Duration::from_secs(4);
+/// How long a connection is kept for the next request. etcd's peer port closes it after [`IO_TIMEOUT`], of which a round
+/// trip is over when a request arrives there.
+const KEPT_FOR: Duration = Duration::from_secs(3);
 /// Idle connections that are kept to one URL.
 const KEPT_MAX: usize = 16;
 
@@ -75,13 +71,17 @@ type IdleConnection = (SendRequest<RequestBody>, Instant);
 
 impl IdleConnections {
     /// Takes the connection that was used last, if it may still be open.
-    fn take(&self, url: &str) -> Option<SendRequest<RequestBody>> {
+    pub(crate) fn take(&self, url: &str) -> Option<SendRequest<RequestBody>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (sender, since) = all.get_mut(url)?.pop()?;
         (since.elapsed() < KEPT_FOR && !sender.is_closed()).then_some(sender)
     }
 
-    fn put(&self, url: &str, sender: SendRequest<RequestBody>) {
+    fn close(&self, url: &str) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(url);
+    }
+
+    pub(crate) fn put(&self, url: &str, sender: SendRequest<RequestBody>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, kept| {
             kept.retain(|(_, since)| since.elapsed() < KEPT_FOR);
@@ -142,22 +142,15 @@ impl Dialer {
         }
         let without = || io::Error::other("there are no certificates for peers with https URLs");
         let tls = self.tls.as_ref().ok_or_else(without)?;
-        let name = ServerName::try_from(url.host().to_owned()).map_err(io::Error::other)?;
-        let connecting = TlsConnector::from((tls.config)()?).connect(name, stream);
-        Ok(Box::new(connecting.await.map_err(|error| {
-            match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-                Some(refused) => io::Error::new(error.kind(), (tls.reason)(refused)),
-                None => error,
-            }
-        })?))
+        Ok(Box::new(tls.connect(url.host(), stream).await?))
     }
 
     /// Sends a request for something that the peer port serves beside raft (`/members`, `/version`, `/leases` ...), on
     /// a connection of its own. The request's URI is a path; this function adds the Host header.
     ///
     /// # Errors
-    /// There was no complete answer of at most [`ANSWER_BYTES_MAX`] bytes within `timeout`. The member may have carried
-    /// out the request nevertheless.
+    /// No answer began within `timeout`, or it came too slowly, or it had more than [`ANSWER_BYTES_MAX`] bytes. The
+    /// member may have carried out the request nevertheless.
     pub async fn ask(
         &self,
         url: &str,
@@ -167,12 +160,13 @@ impl Dialer {
         let url = PeerUrl::parse(url)?;
         let mut request = request.map(|body| RequestBody::Full(Some(body)));
         request.headers_mut().insert(HOST, url.authority.clone());
-        let asking = async {
-            // `timeout` ends before the idle time of the connection does.
-            let (mut sender, connection) = self.dial(&url, timeout + IO_TIMEOUT).await?;
-            drive(connection, answer(&mut sender, request)).await
-        };
-        tokio::time::timeout(timeout, asking).await.map_err(|_| Error::Timeout("request"))?
+        let deadline = Instant::now() + timeout;
+        // `timeout` ends before the idle time of the connection does.
+        let (mut sender, connection) =
+            before(deadline, self.dial(&url, timeout + IO_TIMEOUT)).await?;
+        let asking =
+            async { whole(before(deadline, send(&mut sender, request)).await?, deadline).await };
+        drive(connection, asking).await
     }
 
     /// As [`Self::ask`], but reuses a connection and keeps it for the next request. If the connection turns out to be
@@ -192,21 +186,26 @@ impl Dialer {
             request.headers_mut().insert(HOST, place.authority.clone());
             request
         };
+        let deadline = Instant::now() + timeout;
         let asking = async {
             if let Some(mut sender) = self.kept.take(url) {
                 // Waits no longer than connecting may take, because the host of this connection may be gone.
-                match tokio::time::timeout(self.timeout, answer(&mut sender, asked())).await {
-                    Ok(Ok(answer)) => return Ok((answer, sender)),
+                match tokio::time::timeout(self.timeout, send(&mut sender, asked())).await {
+                    Ok(Ok(begun)) => return Ok((begun, sender)),
                     Ok(Err(_)) => {}
-                    Err(_) => return Err(Error::Timeout("request")),
+                    Err(_) => {
+                        // If the member is only slow, the next request has a new connection and all its time.
+                        self.kept.close(url);
+                        return Err(Error::Timeout("request"));
+                    }
                 }
             }
             let (mut sender, connection) = self.dial(&place, timeout + IO_TIMEOUT).await?;
             tokio::spawn(connection);
-            Ok((answer(&mut sender, asked()).await?, sender))
+            Ok((send(&mut sender, asked()).await?, sender))
         };
-        let asked = tokio::time::timeout(timeout, asking).await;
-        let (answer, sender) = asked.map_err(|_| Error::Timeout("request"))??;
+        let (begun, sender) = before(deadline, asking).await?;
+        let answer = whole(begun, deadline).await?;
         self.kept.put(url, sender);
         Ok(answer)
     }
@@ -226,16 +225,34 @@ async fn connect_from(local: IpAddr, addresses: &[SocketAddr]) -> io::Result<Tcp
     Err(failed)
 }
 
-/// Sends a request and reads the complete answer.
-async fn answer(
+async fn before<T>(
+    deadline: Instant,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    timeout_at(deadline, work).await.map_err(|_| Error::Timeout("request"))?
+}
+
+/// Sends a request and waits for the head of its answer.
+pub(crate) async fn send(
     sender: &mut SendRequest<RequestBody>,
     request: Request<RequestBody>,
-) -> Result<Response<Bytes>, Error> {
+) -> Result<Response<Incoming>, Error> {
     sender.ready().await?;
-    let (head, body) = sender.send_request(request).await?.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| Error::Io(io::Error::other(error)))?;
-    Ok(Response::from_parts(head, body.to_bytes()))
+    Ok(sender.send_request(request).await?)
+}
+
+/// Reads the body of an answer. Its bytes move the deadline.
+async fn whole(begun: Response<Incoming>, mut deadline: Instant) -> Result<Response<Bytes>, Error> {
+    let ((head, mut body), mut all) = (begun.into_parts(), BytesMut::new());
+    while let Some(frame) = before(deadline, async { Ok(body.frame().await.transpose()?) }).await? {
+        let Ok(bytes) = frame.into_data() else { continue };
+        if all.len() + bytes.len() > ANSWER_BYTES_MAX {
+            return Err(io::Error::other("the answer is too large").into());
+        }
+        all.extend_from_slice(&bytes);
+        deadline += Duration::from_secs(bytes.len() as u64) / ANSWER_BYTES_PER_SECOND;
+    }
+    Ok(Response::from_parts(head, all.freeze()))
 }
 
 impl std::fmt::Debug for Dialer {

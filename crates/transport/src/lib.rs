@@ -18,6 +18,7 @@
 //! This crate knows nothing of consensus: it reads only the sender, the receiver and the type of a message. The server
 //! has the listener of the peer port, its certificates, and the other paths that it serves.
 
+mod client_tls;
 mod codec;
 mod connect;
 mod error;
@@ -45,8 +46,9 @@ mod url;
 mod version;
 mod wire;
 
+pub use client_tls::ClientTls;
 pub use codec::{DecodeError, ENTRIES_MAX, MESSAGE_BYTES_MAX};
-pub use connect::{ANSWER_BYTES_MAX, ClientTls, Dialer};
+pub use connect::{ANSWER_BYTES_MAX, Dialer};
 pub use error::Error;
 pub use handler::{Body, POSTED_BYTES_MAX, RaftStream};
 pub use idle::{IO_TIMEOUT, Idle};

@@ -30,7 +30,7 @@ pub struct Config {
     /// `--raft-read-timeout`: a stream ends when nothing arrives for this long. Heartbeats are sent three times as
     /// often, and a peer is probed a second before this time is over.
     pub read_timeout: Duration,
-    /// `--raft-write-timeout`: a message that has a connection of its own is given up when no byte moves for this long.
+    /// `--raft-write-timeout`: a message that is posted is given up when no byte moves for this long.
     pub write_timeout: Duration,
     /// Runs the connections to peers; needs time and I/O.
     pub runtime: Handle,

@@ -2,6 +2,8 @@
 //!
 //! Four messages are sent at the same time and 64 more wait; others are dropped and reported to raft. No message is
 //! sent twice: a read request that arrives twice could be answered with an old state.
+//!
+//! A connection is used again, because a new one costs up to three round trips.
 
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::connect::drive;
+use crate::connect::{IdleConnections, send};
 use crate::link::Link;
 use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
@@ -28,22 +30,22 @@ const NAME: &str = "pipeline";
 
 /// Sends messages until the other end of the queue is dropped.
 pub(crate) async fn run(link: Arc<Link>, mut queue: mpsc::Receiver<Message>) {
-    let mut posts = JoinSet::new();
+    let (mut posts, idle) = (JoinSet::new(), Arc::<IdleConnections>::default());
     loop {
         tokio::select! {
             Some(_) = posts.join_next() => {}
             Some(message) = queue.recv(), if posts.len() < WORKERS => {
-                posts.spawn(one(Arc::clone(&link), message));
+                posts.spawn(one(Arc::clone(&link), Arc::clone(&idle), message));
             }
             else => return,
         }
     }
 }
 
-async fn one(link: Arc<Link>, message: Message) {
+async fn one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message) {
     let url = link.picker.pick();
     let size = message.encoded_len();
-    match post(&link, &url, &message).await {
+    match post(&link, &idle, &url, &message).await {
         Ok(()) => {
             link.status.activate();
             link.metrics.sent_bytes.add(size);
@@ -56,20 +58,32 @@ async fn one(link: Arc<Link>, message: Message) {
     }
 }
 
-async fn post(link: &Link, url: &PeerUrl, message: &Message) -> Result<(), Error> {
+async fn post(
+    link: &Link,
+    idle: &IdleConnections,
+    url: &PeerUrl,
+    message: &Message,
+) -> Result<(), Error> {
     let local = &link.local;
-    let (mut sender, connection) =
-        local.config.dialer.dial(url, local.config.write_timeout).await?;
+    let name = url.to_string();
+    let mut sender = match idle.take(&name) {
+        Some(sender) => sender,
+        None => {
+            let (sender, connection) =
+                local.config.dialer.dial(url, local.config.write_timeout).await?;
+            // The task ends when the sender is dropped.
+            tokio::spawn(connection);
+            sender
+        }
+    };
     let mut body = BytesMut::with_capacity(message.encoded_len());
     message.encode(&mut body).expect("a BytesMut grows as it must");
     let body = RequestBody::Full(Some(body.freeze()));
     let request = wire::post(local, url, "/raft", "application/protobuf", body);
-    drive(connection, async {
-        let response = sender.send_request(request).await?;
-        match response.status() {
-            StatusCode::NO_CONTENT => Ok(()),
-            _ => Err(wire::refusal(local, link.id, response).await),
-        }
-    })
-    .await
+    let response = send(&mut sender, request).await?;
+    if response.status() != StatusCode::NO_CONTENT {
+        return Err(wire::refusal(local, link.id, response).await);
+    }
+    idle.put(&name, sender);
+    Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -29,8 +28,6 @@ use crate::state::Api;
 
 /// Most bytes in the body of a request, as in etcd.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// How long a request about a lease waits until all committed entries are applied, as in etcd.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers one request of a member at `remote`. Raft messages go to the transport.
 pub(super) async fn serve(
@@ -129,10 +126,17 @@ async fn renew(shared: &Api, body: Bytes) -> Response<Body> {
 }
 
 /// Waits until this member has applied all committed entries and is still the leader, because the other member may have
-/// applied more than this one. If that takes too long, returns the error.
+/// applied more than this one. That takes a round trip or two and a sync, so a leader waits as long as for any read. A
+/// member that does not lead gives up after an election timeout, so that the other one asks the new leader.
 async fn not_applied(shared: &Api) -> Option<Response<Body>> {
-    let applied = tokio::time::timeout(APPLY_TIMEOUT, shared.wait_for_linearizable_read()).await;
-    let is_applied = applied.is_ok_and(|read| read.is_ok());
+    let mut read = std::pin::pin!(shared.wait_for_linearizable_read());
+    let is_applied = loop {
+        match tokio::time::timeout(shared.config.election_timeout, read.as_mut()).await {
+            Ok(read) => break read.is_ok(),
+            Err(_) if shared.is_leader() => {}
+            Err(_) => break false,
+        }
+    };
     (!is_applied).then(|| text(StatusCode::REQUEST_TIMEOUT, NOT_APPLIED))
 }
 

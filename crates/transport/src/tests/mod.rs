@@ -1,5 +1,6 @@
 //! Members with real sockets between them.
 
+mod distance;
 pub(crate) mod member;
 mod refusals;
 mod secured;

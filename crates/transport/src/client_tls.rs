@@ -1,0 +1,88 @@
+//! The client's side of TLS between members, with errors in the words that etcd's log has.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// The client's side of TLS between members.
+#[derive(Clone)]
+pub struct ClientTls {
+    /// Returns the settings for the next connection. It is called for each one, because certificate files may change.
+    pub config: Arc<dyn Fn() -> io::Result<Arc<rustls::ClientConfig>> + Send + Sync>,
+    /// Describes why a handshake failed.
+    pub reason: fn(&rustls::Error) -> String,
+}
+
+impl ClientTls {
+    /// Does the handshake with `host`.
+    pub(crate) async fn connect<S>(&self, host: &str, stream: S) -> io::Result<Secured<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let connected = TlsConnector::from((self.config)()?).connect(name, stream).await;
+        let stream = connected.map_err(|error| described(error, self.reason))?;
+        Ok(Secured { stream, reason: self.reason })
+    }
+}
+
+fn described(error: io::Error, reason: fn(&rustls::Error) -> String) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(refused) => io::Error::new(error.kind(), reason(refused)),
+        None => error,
+    }
+}
+
+/// A connection after its handshake. With TLS 1.3, a client learns only at its first read that its certificate was
+/// refused.
+pub(crate) struct Secured<S> {
+    stream: TlsStream<S>,
+    reason: fn(&rustls::Error) -> String,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Secured<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let reason = self.reason;
+        Pin::new(&mut self.stream).poll_read(cx, buf).map_err(|error| described(error, reason))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Secured<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
