@@ -29,7 +29,10 @@ pub(super) struct Limits {
 
 impl Limits {
     pub(super) fn of(shared: &Api) -> Self {
-        Self { message: shared.config.message_limit(), share: grpc::share(shared.mailboxes.len()) }
+        Self {
+            message: shared.config.message_limit(),
+            share: grpc::share(shared.mailboxes.len(), shared.config.message_limit()),
+        }
     }
 }
 

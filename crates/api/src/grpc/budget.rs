@@ -8,7 +8,7 @@ use std::cell::Cell;
 
 use tonic::Status;
 
-/// Bytes of all network threads together.
+/// Bytes of all network threads together, unless `--max-request-bytes` needs more.
 const TOTAL: usize = 512 << 20;
 
 thread_local! {
@@ -16,9 +16,12 @@ thread_local! {
     static TAKEN: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The share of one of `threads` network threads.
-pub fn share(threads: usize) -> usize {
-    TOTAL / threads.max(1)
+/// A share is enough for at least so many of the largest messages. In JSON, one message needs more than two of them.
+const MESSAGES_MIN: usize = 4;
+
+/// The share of one of `threads` network threads, if a message may have `limit` bytes.
+pub fn share(threads: usize, limit: usize) -> usize {
+    (TOTAL / threads.max(1)).max(limit.saturating_mul(MESSAGES_MIN))
 }
 
 /// A part of the budget, until this is dropped. It belongs to the thread that took it.
@@ -52,6 +55,13 @@ impl Drop for MemoryPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_largest_message_fits_however_many_threads_there_are() {
+        let limit = 32 << 20;
+        MemoryPermit::default().grow_to(3 * limit, share(64, limit)).expect("it is allowed");
+        assert_eq!(share(2, 2 << 20), TOTAL / 2);
+    }
 
     #[test]
     fn what_does_not_fit_is_refused_until_something_ends() {

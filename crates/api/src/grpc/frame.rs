@@ -151,7 +151,7 @@ impl MessageReader {
     /// Messages above `limit` bytes are refused before they are read. `threads` threads share the memory for large
     /// messages.
     pub fn new(body: GrpcRequestBody, encoding: Encoding, limit: usize, threads: usize) -> Self {
-        let (chunk, buffer, share) = (Bytes::new(), BytesMut::new(), budget::share(threads));
+        let (chunk, buffer, share) = (Bytes::new(), BytesMut::new(), budget::share(threads, limit));
         Self {
             body,
             chunk,

@@ -99,12 +99,8 @@ pub(super) async fn hash(
     _: Bytes,
     _: Credentials,
 ) -> Result<Framed, Status> {
-    // This waits here, and not on a thread of the read pool, because a commit may never come on a full disk.
-    let committed = shared.flush.commit_now();
-    match tokio::time::timeout(shared.config.request_timeout(), committed).await {
-        Ok(committed) => committed.map_err(|_| Error::Stopped)?,
-        Err(_) => return Err(Error::Timeout.into()),
-    }
+    // This waits here, and not on a thread of the read pool, because it may take long.
+    super::commit::commit(&shared).await?;
     let work = move || {
         let started = Instant::now();
         let revision = shared.reader.current_revision();

@@ -5,6 +5,7 @@ mod auth;
 mod blocking;
 mod call;
 mod cluster;
+mod commit;
 mod concurrency;
 mod ending;
 mod health;

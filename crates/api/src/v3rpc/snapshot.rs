@@ -32,8 +32,7 @@ const CHUNKS: usize = 2;
 /// How long a client may read nothing. During a snapshot, the store's file cannot reuse its pages.
 const IDLE: Duration = Duration::from_secs(60);
 /// Total time for which a client may let the snapshot wait. Each chunk that it reads gives time back ([`RATE`]), but
-/// never more than this total. So a client that reads a little every minute keeps the pages for a quarter of an hour.
-/// For 8 GiB, the total wait is at most 49 minutes.
+/// never more than this total. A client that has used it up goes on until a quarter of the free disk space is gone.
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
 /// A client gets one second back for so many bytes. That is a third of the speed of a line with 100 megabits per
 /// second.
@@ -76,7 +75,9 @@ pub(super) async fn snapshot(
         return grpc::error(&status);
     }
     let (out, parts) = mpsc::channel(1);
-    tokio::task::spawn_local(pass_on(chunks, out));
+    let (member, free) = (Arc::clone(&shared), shared.disk_available_bytes());
+    let costs_space = move || member.disk_available_bytes() < free - free / 4;
+    tokio::task::spawn_local(pass_on(chunks, out, costs_space));
     ending.stream(Parts { shared, parts, ended: false }, encoding, deadline)
 }
 
@@ -84,12 +85,7 @@ pub(super) async fn snapshot(
 async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
     let turn = Arc::clone(&shared.snapshots).acquire_owned().await;
     let turn = turn.map_err(|_| Error::Stopped)?;
-    // This may never end on a full disk.
-    let committed = shared.flush.commit_now();
-    match tokio::time::timeout(shared.config.request_timeout(), committed).await {
-        Ok(committed) => committed.map_err(|_| Error::Stopped)?,
-        Err(_) => return Err(Error::Timeout.into()),
-    }
+    super::commit::commit(shared).await?;
     Ok((shared.storage.view(), turn))
 }
 
@@ -128,16 +124,21 @@ fn send(shared: &Api, view: &View, to: &mpsc::Sender<Messages>) -> Result<(), St
     Ok(())
 }
 
-/// Passes chunks to the client until it reads too slowly. Then the thread that makes them notices that the receiver is
-/// gone. When the server stops, this goes on for as long as other requests do. Only the time for which the client lets
-/// it wait counts, and not the time to make a chunk.
-async fn pass_on(mut chunks: mpsc::Receiver<Messages>, to: mpsc::Sender<Messages>) {
+/// Passes chunks to the client until it reads so slowly that it costs too much disk space. Then the thread that makes
+/// them notices that the receiver is gone. When the server stops, this goes on for as long as other requests do. Only the
+/// time for which the client lets it wait counts, and not the time to make a chunk.
+async fn pass_on(
+    mut chunks: mpsc::Receiver<Messages>,
+    to: mpsc::Sender<Messages>,
+    costs_space: impl Fn() -> bool,
+) {
     let passing = async {
         let mut patience = PATIENCE;
         while let Some(chunk) = chunks.recv().await {
             let bytes = chunk.as_ref().map_or(0, |(bytes, _)| bytes.len() as u64);
             let asked = tokio::time::Instant::now();
-            match tokio::time::timeout(IDLE.min(patience), to.send(chunk)).await {
+            let limit = if patience < IDLE && costs_space() { patience } else { IDLE };
+            match tokio::time::timeout(limit, to.send(chunk)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
                 Err(_) => {
@@ -200,10 +201,17 @@ mod tests {
 
     /// How many chunks a client gets that takes one each `pause`, and how long that lasts.
     async fn taken(pause: impl Fn(usize) -> Duration) -> (usize, Duration) {
+        taken_while(true, pause).await
+    }
+
+    async fn taken_while(
+        costs_space: bool,
+        pause: impl Fn(usize) -> Duration,
+    ) -> (usize, Duration) {
         let (from, chunks) = mpsc::channel(CHUNKS);
         let (to, mut parts) = mpsc::channel(1);
         let chunk = Bytes::from(vec![0; CHUNK_BYTES]);
-        tokio::task::spawn_local(pass_on(chunks, to));
+        tokio::task::spawn_local(pass_on(chunks, to, move || costs_space));
         tokio::task::spawn_local(async move {
             for _ in 0..ALL {
                 if from.send(Ok((chunk.clone(), 8))).await.is_err() {
@@ -244,5 +252,8 @@ mod tests {
         let burst =
             |count| if count % 1500 == 0 { Duration::from_secs(39) } else { Duration::ZERO };
         assert_eq!(local.run_until(taken(burst)).await.0, ALL);
+        // 250 kB each second, while the disk has space. A client that stops is still given up.
+        assert_eq!(local.run_until(taken_while(false, |_| Duration::from_secs(1))).await.0, ALL);
+        assert!(local.run_until(taken_while(false, |_| 2 * IDLE)).await.0 < 5);
     }
 }
