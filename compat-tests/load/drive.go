@@ -66,6 +66,7 @@ func dialAs(endpoint, user, password string) (*clientv3.Client, error) {
 		Username:    user,
 		Password:    password,
 		DialTimeout: patience,
+		TLS:         clientTLS,
 		Logger:      zap.NewNop(),
 		// all keys come in one answer in some commands
 		MaxCallRecvMsgSize: math.MaxInt32,

@@ -13,7 +13,7 @@
 //	stall                  what becomes of writes while the leader's disk stops, or after that
 //	leader                 which of the endpoints is the leader's
 //	arrive                 waits until a member has all keys by itself
-//	echo                   bytes without a meaning, for the floor of the benchmark
+//	kubernetes             guarded writes of objects, with reads, watches and compactions, as apiservers make them
 //
 // Loads of many clients, of which what the server loses is counted with -losses:
 //
@@ -31,6 +31,7 @@
 // go to the members in turn, the leader's first, and the figures of all members are added up.
 //
 //	load stallable SERVER [flags of the server]      becomes a server for stall, which asks before each sync
+//	load certificates FOLDER                         writes the files for servers with TLS, and for -certificates
 package main
 
 import (
@@ -62,7 +63,7 @@ type settings struct {
 	members                             string
 	losses, compact                     bool
 	ranges, ttl                         int64
-	requestSize, answerSize             int
+	certificates                        string
 }
 
 // report is what is printed.
@@ -85,7 +86,7 @@ var commands = map[string]func(context.Context, *bench) error{
 	"filters": runFilters, "behind": runBehind, "slow": runSlow, "restart": runRestart,
 	"hold": runHold, "lock": runLock, "election": runElection,
 	"logins": runLogins, "permissions": runPermissions,
-	echoCommand: runEcho,
+	"kubernetes": runKubernetes,
 }
 
 func main() {
@@ -102,6 +103,9 @@ func run() error {
 	if len(os.Args) > 2 && os.Args[1] == keepCommand {
 		return keep(os.Args[2])
 	}
+	if len(os.Args) > 2 && os.Args[1] == certificatesCommand {
+		return writeCertificates(os.Args[2])
+	}
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
 		return fmt.Errorf("want a command, one of %s", strings.Join(slices.Sorted(maps.Keys(commands)), " "))
 	}
@@ -113,11 +117,13 @@ func run() error {
 	defer cancel()
 	b := newBench(s)
 	defer b.close()
-	// An echo does not understand etcd's client.
-	if os.Args[1] != echoCommand {
-		if err := b.connect(); err != nil {
+	if s.certificates != "" {
+		if err := useCertificates(s.certificates); err != nil {
 			return err
 		}
+	}
+	if err := b.connect(); err != nil {
+		return err
 	}
 	b.report.Command = os.Args[1]
 	if err := commands[os.Args[1]](ctx, b); err != nil {
@@ -168,8 +174,7 @@ func parse(command string, words []string) (*settings, error) {
 	f.BoolVar(&s.compact, "compact", false, "watch: compact the history again and again")
 	f.Int64Var(&s.ranges, "ranges", 1000, "permissions: ranges of the role")
 	f.Int64Var(&s.ttl, "ttl", 15, "hold: seconds that a lease lives without a renewal")
-	f.IntVar(&s.requestSize, "request-size", 1, "echo: bytes of a request")
-	f.IntVar(&s.answerSize, "answer-size", 1, "echo: bytes of its answer")
+	f.StringVar(&s.certificates, "certificates", "", "the folder with the files for mutual TLS")
 	f.DurationVar(&s.deadline, "deadline", 10*time.Minute, "when all of it is given up")
 	if err := f.Parse(words); err != nil {
 		return nil, err

@@ -21,9 +21,14 @@ func (b *bench) compactWhile(ctx context.Context) (stop func() error) {
 	if !b.compact {
 		return func() error { return nil }
 	}
+	return b.compactAtIntervals(ctx, compactPause, 0)
+}
+
+// compactAtIntervals compacts after each pause, first to the revision `old`, until the function that it gives is called.
+func (b *bench) compactAtIntervals(ctx context.Context, pause time.Duration, old int64) func() error {
 	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan error, 1)
-	go func() { ended <- b.compactOld(ctx) }()
+	go func() { ended <- b.compactOld(ctx, pause, old) }()
 	return func() error {
 		cancel()
 		return <-ended
@@ -31,10 +36,10 @@ func (b *bench) compactWhile(ctx context.Context) (stop func() error) {
 }
 
 // compactOld leaves the watchers the newest history: one that is a little behind must not miss any of it.
-func (b *bench) compactOld(ctx context.Context) error {
-	tick := time.NewTicker(compactPause)
+func (b *bench) compactOld(ctx context.Context, pause time.Duration, old int64) error {
+	tick := time.NewTicker(pause)
 	defer tick.Stop()
-	for old := int64(0); ; {
+	for {
 		select {
 		case <-ctx.Done():
 			return nil

@@ -1,10 +1,8 @@
 //! The least that a server on tonic can cost: it decodes each request, and answers a constant.
 //!
 //! `cargo xtask bench` puts it under the loads of small requests and tells how many times its processor time etched
-//! needs. [`echo`] is lower still. It listens on a free port, prints the address as its only line, and serves until it is killed. One thread,
+//! needs. It listens on a free port, prints the address as its only line, and serves until it is killed. One thread,
 //! etched's allocator and build profile; tonic's codec and framing on hyper, without the layers of its own server.
-
-pub mod echo;
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};

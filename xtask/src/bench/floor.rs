@@ -1,4 +1,4 @@
-//! The bare servers of `xtask/floor`: what a request costs where nothing is done for it.
+//! The bare server of `xtask/floor`: what a request costs where nothing is done for it.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -6,32 +6,9 @@ use std::process::{Child, Command, Stdio};
 
 use super::load::{self, Part};
 
-/// Bytes of a request and of its answer on the wire, with the keys and values of the load generator. Counted with
-/// `strace` on a connection that was used for a while, without its pings.
-pub(super) const PUT_BYTES: [u32; 2] = [332, 64];
-pub(super) const GET_BYTES: [u32; 2] = [73, 369];
-
 /// Puts the bare service under a load of the generator, and ends it.
 pub(super) fn measure(floor: &Path, generator: &Path, words: &str) -> Result<Part, String> {
-    measure_at(&mut Command::new(floor), generator, words)
-}
-
-/// Lets a server echo so many bytes in place of the requests of a load.
-pub(super) fn measure_echo(
-    floor: &Path,
-    generator: &Path,
-    words: &str,
-    [request, answer]: [u32; 2],
-) -> Result<Part, String> {
-    let mut command = Command::new(floor.with_file_name("echo"));
-    command.args([request, answer].map(|bytes| bytes.to_string()));
-    let (_, flags) = words.split_once(' ').unwrap_or_default();
-    let words = format!("echo -request-size={request} -answer-size={answer} {flags}");
-    measure_at(&mut command, generator, &words)
-}
-
-fn measure_at(command: &mut Command, generator: &Path, words: &str) -> Result<Part, String> {
-    let mut service = Service::start(command)?;
+    let mut service = Service::start(&mut Command::new(floor))?;
     let endpoint = service.endpoint()?;
     let pid = format!("-pid={}", service.0.id());
     let words = words.split_whitespace().map(str::to_owned);

@@ -82,7 +82,9 @@ impl Report {
 /// answer: their figures would flatter.
 pub(super) fn run(program: &Path, server: &Server, arguments: &[String]) -> Result<Report, String> {
     let pids: Vec<String> = server.pids().iter().map(u32::to_string).collect();
-    run_at(program, &server.endpoint, &[&[format!("-pid={}", pids.join(","))], arguments].concat())
+    let mut flags = vec![format!("-pid={}", pids.join(","))];
+    flags.extend(server.certificates().map(|folder| format!("-certificates={}", folder.display())));
+    run_at(program, &server.endpoint, &[&flags, arguments].concat())
 }
 
 /// The same for some endpoints, of which nothing is measured unless a flag says of what.

@@ -6,9 +6,10 @@
 //!       [SCENARIO or GROUP...]
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
 //! bench page [--short]             all that docs/PERFORMANCE.md shows, and fills its tables
-//! bench --from FILE [page]         shows what an earlier run wrote to its JSON file, or fills the tables with it
+//! bench headline [--short]         the load of Kubernetes alone, and fills its table
+//! bench --from FILE [page|headline]  shows what an earlier run wrote to its JSON file, or fills the tables with it
 //!
-//! build etcd, benchmark and load (Go module), etched and the floors (`xtask/floor`)
+//! build etcd, benchmark and load (Go module), etched and the floor (`xtask/floor`)
 //!   └─> each round, each group, etcd then etched (the next round etched then etcd):
 //!         load the store ──> each scenario: figures ──> table, JSON, documents
 //! ```
@@ -76,7 +77,7 @@ fn again(file: &Path, options: &Options) -> Result<(), String> {
     let text = std::fs::read_to_string(file).map_err(|error| failed(&error))?;
     let table = Table::saved(&serde_json::from_str(&text).map_err(|error| failed(&error))?);
     println!("{}", table.text());
-    if options.page { write_page(&table) } else { Ok(()) }
+    if options.page || options.headline { write_page(&table, options) } else { Ok(()) }
 }
 
 /// A whole run.
@@ -211,8 +212,8 @@ impl Bench {
         println!("{:?}", self.options.scale);
         println!("{}", self.table.text());
         println!("each round's figures: {}", self.options.json.display());
-        if self.options.page {
-            return write_page(&self.table);
+        if self.options.page || self.options.headline {
+            return write_page(&self.table, &self.options);
         }
         match (self.table.failures().len(), wide::missed(&self.table)) {
             (0, 0) => Ok(()),
@@ -225,13 +226,14 @@ impl Bench {
 }
 
 /// Fills the tables of the page. A run of smaller loads only shows how it would look, in the target folder.
-fn write_page(table: &Table) -> Result<(), String> {
+fn write_page(table: &Table, options: &Options) -> Result<(), String> {
     let from = crate::root().join(page::DOCUMENT);
     let text =
         std::fs::read_to_string(&from).map_err(|error| format!("{}: {error}", from.display()))?;
     let to = if table.full { from } else { tools::target().join("PERFORMANCE.md") };
     println!("tables: {}", to.display());
-    write(&to, &page::fill(&text, table)?)?;
+    let fill = if options.page { page::fill } else { page::fill_headline };
+    write(&to, &fill(&text, table)?)?;
     match table.failures().len() {
         0 => Ok(()),
         failures => Err(format!("{failures} scenarios failed, so the tables have gaps")),
@@ -246,17 +248,14 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
     std::fs::write(file, text).map_err(|error| format!("{}: {error}", file.display()))
 }
 
-/// Builds all that runs: etched, the floors for the small requests, etcd, benchmark, the load generator.
+/// Builds all that runs: etched, the floor for the small requests, etcd, benchmark, the load generator.
 fn build(options: &Options) -> Result<Programs, String> {
-    // In one build, etched would get the floors' features of libraries.
+    // In one build, etched would get the floor's features of libraries.
     if std::env::var_os("ETCHED_BIN").is_none() {
         tools::run(tools::cargo(&["build", "--release", "--package=etched", "--bins"]))?;
     }
     if !options.chosen(scenarios::WITH_FLOORS, 0).is_empty() {
-        let examples = ["--example=floor", "--example=echo"];
-        let mut build = tools::cargo(&["build", "--release", "--package=floor"]);
-        build.args(examples);
-        tools::run(build)?;
+        tools::run(tools::cargo(&["build", "--release", "--package=floor", "--example=floor"]))?;
     }
     let load = tools::target().join("compat").join("load");
     let [etcd, benchmark, client, tool] =

@@ -10,6 +10,8 @@ use crate::tools;
 const MANY_CLIENTS: &str = "clients";
 /// Asks for all that the documents show.
 const PAGE: &str = "page";
+/// Asks for the first table of the page alone.
+const HEADLINE: &str = "headline";
 
 /// What the command line chooses.
 pub(super) struct Options {
@@ -19,6 +21,8 @@ pub(super) struct Options {
     pub(super) from: Option<PathBuf>,
     /// Whether the tables of the documents are to be filled.
     pub(super) page: bool,
+    /// Whether the first of them is to be filled.
+    pub(super) headline: bool,
     /// A program that runs before each server's turn at a group.
     pub(super) before: Option<PathBuf>,
     /// Names of scenarios and groups; all but the loads of many clients when there is none.
@@ -37,6 +41,7 @@ impl Options {
             json: tools::target().join("bench.json"),
             from: None,
             page,
+            headline: said(HEADLINE),
             before: None,
             names: Vec::new(),
             only: String::new(),
@@ -50,6 +55,7 @@ impl Options {
             };
             match word.as_str() {
                 "--short" | PAGE => {}
+                HEADLINE => options.names.push(page::HEADLINE.to_owned()),
                 "--rounds" => options.scale.rounds = number()?,
                 "--requests" => options.scale.requests = number()?,
                 "--keys" => {
@@ -57,7 +63,10 @@ impl Options {
                     options.scale.moved_keys = options.scale.keys;
                 }
                 "--clients" => options.scale.clients = number()?,
-                "--seconds" => options.scale.seconds = number()?,
+                "--seconds" => {
+                    options.scale.seconds = number()?;
+                    options.scale.kubernetes_seconds = options.scale.seconds;
+                }
                 "--json" => options.json = value()?.into(),
                 "--from" => options.from = Some(value()?.into()),
                 "--before" => options.before = Some(value()?.into()),
@@ -152,6 +161,14 @@ mod tests {
         assert!(second.contains(&"put-100") && !second.contains(&"keys"), "{second:?}");
         assert_eq!(options("page").unwrap().scale.keys, Scale::FULL.keys);
         assert_eq!(options("page --short").unwrap().scale.keys, Scale::SHORT.keys);
+    }
+
+    #[test]
+    fn the_headline_is_one_scenario_in_each_round() {
+        for line in ["headline", "kubernetes"] {
+            assert_eq!(chosen(line, 2), ["kubernetes"]);
+        }
+        assert!(chosen("page", 2).contains(&"kubernetes"));
     }
 
     #[test]

@@ -19,7 +19,17 @@ use super::wide;
 pub(super) const DOCUMENT: &str = "docs/PERFORMANCE.md";
 
 /// These groups take little time, so they run in each round. The others run only in the first one.
-const REPEATED: [&str; 2] = ["start", "small"];
+const REPEATED: [&str; 3] = [HEADLINE, "start", "small"];
+
+/// The scenario of the first table, and the name of that table.
+pub(super) const HEADLINE: &str = "kubernetes";
+/// The rates in that table, and the titles and names of the figures of each.
+const HEADLINE_RATES: [&str; 3] = ["100", "500", "2,000"];
+const HEADLINE_FIGURES: [(&str, &str); 3] = [
+    ("CPU per write, us", "CPU per write"),
+    ("p99, ms", "p99"),
+    ("writes answered a second", "throughput"),
+];
 
 /// One figure of one load.
 struct Line {
@@ -180,9 +190,7 @@ const GRIDS: [Grid; 8] = [
     Grid {
         name: "floors",
         columns: &[
-            ("echo, us", "echo CPU per op"),
             ("bare gRPC service, us", "floor CPU per op"),
-            ("etched / echo", "server CPU per op / echo"),
             ("etched / bare service", "server CPU per op / floor"),
         ],
         rows: &[
@@ -303,7 +311,7 @@ pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
 fn load(scenario: &str) -> Option<&'static str> {
     let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(load, name)| (*name, *load));
     let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| (line.scenario, line.load));
-    let others = [(PEERS_SCENARIO, "beside other servers")];
+    let others = [(PEERS_SCENARIO, "beside other servers"), (HEADLINE, "writes of Kubernetes")];
     grids.chain(lists).chain(others).find(|(name, _)| *name == scenario).map(|(_, load)| load)
 }
 
@@ -318,7 +326,7 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
     });
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     Ok(format!(
-        "All figures come from one build and one run, with {} and {} on {cores} processor cores.\n\
+        "These figures come from one build and one run, with {} and {} on {cores} processor cores.\n\
          The run sent {} requests for each small load, compacted {} revisions, and let {} leases expire\n\
          in the same second. The loads of many clients had {} clients.",
         etched?,
@@ -336,12 +344,31 @@ pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
     let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));
     let others =
         [("run", format!("{}\n", table.about)), ("peers", peers(table)), ("missed", missed(table))];
-    let mut text = page.to_owned();
+    let mut text = fill_headline(page, table)?;
     for (name, table) in lists.chain(grids).chain(others) {
         text = crate::compat::replaced(&text, name, &table)
             .map_err(|error| format!("{DOCUMENT}: {error}"))?;
     }
     Ok(text)
+}
+
+/// The page with the first table of this run, and the first line of what ran.
+pub(super) fn fill_headline(page: &str, table: &Table) -> Result<String, String> {
+    let rows = HEADLINE_RATES.iter().map(|rate| {
+        let of_rate = |(_, figure): &(&str, &str)| {
+            cell(numbers(table, HEADLINE, &format!("{figure} at {rate}/s")))
+        };
+        std::iter::once(format!("{rate} writes a second"))
+            .chain(HEADLINE_FIGURES.iter().map(of_rate))
+            .collect()
+    });
+    let [ours, theirs] = SERVERS;
+    let both = format!("{ours} / {theirs} = ratio");
+    let head: Vec<&str> =
+        std::iter::once(&*both).chain(HEADLINE_FIGURES.map(|(title, _)| title)).collect();
+    let text =
+        format!("{}\n{}\n", markdown(&head, rows), table.about.lines().next().unwrap_or_default());
+    crate::compat::replaced(page, HEADLINE, &text).map_err(|error| format!("{DOCUMENT}: {error}"))
 }
 
 fn list(table: &Table, lines: &[Line]) -> String {
@@ -477,6 +504,15 @@ mod tests {
         for name in grids.chain(lists) {
             assert!(Scenario::named(name).is_some(), "{name}");
         }
+    }
+
+    #[test]
+    fn the_headline_alone_leaves_the_other_tables_as_they_are() {
+        let table = measured(HEADLINE, "CPU per write at 2,000/s", [300.0, 1000.0]);
+        let (page, end) = (page(), "<!-- end of table -->");
+        let filled = fill_headline(&page, &table).unwrap();
+        assert!(filled.contains("| 2,000 writes a second | 300 / 1,000 = 0.30 |"), "{filled}");
+        assert_eq!(filled.split_once(end).unwrap().1, page.split_once(end).unwrap().1);
     }
 
     #[test]

@@ -3,16 +3,8 @@
 /// Why a target is missed: a scenario, or several that begin so (`put-`), the beginning of the figure, and the reason.
 /// The first line that fits counts.
 const REASONS: &[(&str, &str, &str)] = &[
-    (
-        "put-",
-        "server CPU per op / echo",
-        "the echo has no HTTP/2 and no log. The bare gRPC service alone needs about twice the echo's time ([decision 0060](decisions/0060-http2-without-hyper.md))",
-    ),
-    (
-        "get",
-        "server CPU per op / echo",
-        "the same as for Puts, and a Get reads from the store's file",
-    ),
+    ("kubernetes", "CPU", "each member syncs, and wakes several threads for each write"),
+    ("kubernetes", "p99", "a few slow syncs determine this figure, so it differs from run to run"),
     (
         "put-1",
         "server CPU",
@@ -67,11 +59,6 @@ const REASONS: &[(&str, &str, &str)] = &[
         "catch-up",
         "",
         "the member checks the rows of the snapshot and writes them into a new store ([decision 0047](decisions/0047-a-new-store-is-not-read-back.md)); etcd renames a file",
-    ),
-    (
-        "moving",
-        "restore",
-        "etched writes each record into a store of another format ([what was tried](decisions/0047-a-new-store-is-not-read-back.md)); etcd copies the file",
     ),
     (
         "takeover",

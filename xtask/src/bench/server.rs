@@ -36,19 +36,49 @@ struct Place {
     client: String,
     peer: String,
     data_dir: PathBuf,
+    /// With mutual TLS: the folder of the certificates.
+    certificates: Option<PathBuf>,
+    /// Where `/health` is served without TLS.
+    health: String,
 }
 
 impl Place {
     /// Free ports for each of so many members; a lone one's data lie in the folder itself.
-    fn all(members: usize, data_dir: &Path) -> Result<Vec<Self>, String> {
+    fn all(
+        members: usize,
+        data_dir: &Path,
+        certificates: Option<PathBuf>,
+    ) -> Result<Vec<Self>, String> {
         let place = |number| {
             let name = format!("bench{number}");
             let (client, peer) = (free_port()?, free_port()?);
             let data_dir = if members == 1 { data_dir.to_owned() } else { data_dir.join(&name) };
             let [client, peer] = [client, peer].map(|port| format!("127.0.0.1:{port}"));
-            Ok(Self { name, client, peer, data_dir })
+            let health = match certificates {
+                Some(_) => format!("127.0.0.1:{}", free_port()?),
+                None => client.clone(),
+            };
+            Ok(Self { name, client, peer, data_dir, certificates: certificates.clone(), health })
         };
         (0..members).map(place).collect()
+    }
+
+    fn url(&self, address: &str) -> String {
+        format!("{}://{address}", if self.certificates.is_some() { "https" } else { "http" })
+    }
+
+    /// The flags for TLS, as kubeadm sets them.
+    fn tls_flags(&self) -> Vec<String> {
+        let Some(folder) = &self.certificates else { return Vec::new() };
+        let mut flags = vec![format!("--listen-metrics-urls=http://{}", self.health)];
+        for side in ["", "peer-"] {
+            let files = [("cert", "member.crt"), ("key", "member.key"), ("trusted-ca", "ca.crt")];
+            flags.extend(files.map(|(flag, file)| {
+                format!("--{side}{flag}-file={}", folder.join(file).display())
+            }));
+            flags.push(format!("--{side}client-cert-auth"));
+        }
+        flags
     }
 
     fn log(&self) -> PathBuf {
@@ -67,11 +97,12 @@ impl Place {
         command
             .arg(format!("--name={}", self.name))
             .arg(format!("--data-dir={}", self.data_dir.display()))
-            .arg(format!("--listen-client-urls=http://{}", self.client))
-            .arg(format!("--advertise-client-urls=http://{}", self.client))
-            .arg(format!("--listen-peer-urls=http://{}", self.peer))
-            .arg(format!("--initial-advertise-peer-urls=http://{}", self.peer))
-            .arg(format!("--initial-cluster={cluster}"));
+            .arg(format!("--listen-client-urls={}", self.url(&self.client)))
+            .arg(format!("--advertise-client-urls={}", self.url(&self.client)))
+            .arg(format!("--listen-peer-urls={}", self.url(&self.peer)))
+            .arg(format!("--initial-advertise-peer-urls={}", self.url(&self.peer)))
+            .arg(format!("--initial-cluster={cluster}"))
+            .args(self.tls_flags());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file);
         command.spawn().map_err(|error| format!("{}: {error}", binary.display()))
     }
@@ -86,8 +117,9 @@ impl Server {
         binary: &Path,
         data_dir: &Path,
         members: usize,
+        certificates: Option<PathBuf>,
     ) -> Result<Self, String> {
-        let places = Place::all(members, data_dir)?;
+        let places = Place::all(members, data_dir, certificates)?;
         let endpoints: Vec<&str> = places.iter().map(|place| place.client.as_str()).collect();
         let (endpoint, binary) = (endpoints.join(","), binary.to_owned());
         let mut server =
@@ -97,7 +129,7 @@ impl Server {
             server.members.push(place.start(wrapper, &server.binary, &server.cluster())?);
         }
         for (member, place) in server.members.iter_mut().zip(&server.places) {
-            while !is_healthy(&place.client) {
+            while !is_healthy(&place.health) {
                 let ended = member.try_wait().map_err(|error| error.to_string())?;
                 if ended.is_some() || began.elapsed() > START_LIMIT {
                     let said = std::fs::read_to_string(place.log()).unwrap_or_default();
@@ -116,8 +148,13 @@ impl Server {
 
     /// The members, as `--initial-cluster` names them.
     fn cluster(&self) -> String {
-        let name = |place: &Place| format!("{}=http://{}", place.name, place.peer);
+        let name = |place: &Place| format!("{}={}", place.name, place.url(&place.peer));
         self.places.iter().map(name).collect::<Vec<_>>().join(",")
+    }
+
+    /// The folder of the certificates that clients need, if any.
+    pub(super) fn certificates(&self) -> Option<&Path> {
+        self.places.first()?.certificates.as_deref()
     }
 
     /// Ends a member at once.

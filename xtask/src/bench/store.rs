@@ -26,6 +26,7 @@ pub(super) struct Store {
     folder: PathBuf,
     server: Option<Server>,
     has_large_quota: bool,
+    has_tls: bool,
 }
 
 impl Store {
@@ -33,7 +34,13 @@ impl Store {
     pub(super) fn new(binary: &Path, folder: PathBuf) -> Result<Self, String> {
         std::fs::create_dir_all(&folder)
             .map_err(|error| format!("{}: {error}", folder.display()))?;
-        Ok(Self { binary: binary.to_owned(), folder, server: None, has_large_quota: false })
+        Ok(Self {
+            binary: binary.to_owned(),
+            folder,
+            server: None,
+            has_large_quota: false,
+            has_tls: false,
+        })
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {
@@ -48,6 +55,11 @@ impl Store {
     /// Each later start has room for tens of millions of keys.
     pub(super) fn raise_quota(&mut self) {
         self.has_large_quota = true;
+    }
+
+    /// Each later start has mutual TLS, with the certificates that the load generator has written into the folder.
+    pub(super) fn use_tls(&mut self) {
+        self.has_tls = true;
     }
 
     pub(super) fn start(&mut self) -> Result<(), String> {
@@ -74,7 +86,9 @@ impl Store {
     fn start_with(&mut self, wrapper: &[String], members: usize) -> Result<(), String> {
         let quota = ["env", LARGE_QUOTA].map(str::to_owned);
         let wrapper = [if self.has_large_quota { &quota[..] } else { &[] }, wrapper].concat();
-        let server = Server::start_under(&wrapper, &self.binary, &self.data_dir(), members)?;
+        let certificates = self.has_tls.then(|| self.folder.clone());
+        let server =
+            Server::start_under(&wrapper, &self.binary, &self.data_dir(), members, certificates)?;
         self.server = Some(server);
         Ok(())
     }

@@ -15,6 +15,7 @@ mod cluster;
 mod durability;
 mod each;
 mod history;
+mod kubernetes;
 mod large;
 mod low_rates;
 mod moving;
@@ -74,7 +75,8 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 16] = [
+pub(super) const GROUPS: [Group; 17] = [
+    kubernetes::GROUP,
     start::GROUP,
     durability::GROUP,
     small::GROUP,
@@ -93,7 +95,7 @@ pub(super) const GROUPS: [Group; 16] = [
     tenfold::TAKEOVER,
 ];
 
-/// The group whose scenarios also run on servers that do no work.
+/// The group whose scenarios also run on a server that does no work.
 pub(super) const WITH_FLOORS: &Group = &small::GROUP;
 
 /// Whether a scenario is a load of many clients.
@@ -126,6 +128,8 @@ pub(super) struct Scale {
     pub(super) few_keys: u64,
     /// What a stretch at a fixed rate takes.
     pub(super) seconds: u64,
+    /// The same for the load of Kubernetes, whose stretches need compactions and a thousand writes.
+    pub(super) kubernetes_seconds: u64,
     /// Versions that a compaction finds.
     pub(super) old_versions: u64,
     /// Revisions that resumed watchers are behind.
@@ -149,6 +153,7 @@ impl Scale {
         moved_keys: FULL_KEYS,
         few_keys: 100_000,
         seconds: 6,
+        kubernetes_seconds: 10,
         old_versions: 1_000_000,
         behind: 100_000,
         leases: 100_000,
@@ -174,6 +179,7 @@ impl Scale {
         moved_keys: 10_000,
         few_keys: 10_000,
         seconds: 1,
+        kubernetes_seconds: 1,
         old_versions: 15_000,
         behind: 2_000,
         leases: 2_000,

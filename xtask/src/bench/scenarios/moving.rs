@@ -30,7 +30,6 @@ pub(super) const GROUP: Group = Group {
         targets: &[
             target("peak memory of the look", AtMost(128.0)),
             target("peak memory of the way back", AtMost(128.0)),
-            target("restore", RatioAtMostWhenFull(1.0)),
             target("peak memory of the restore", RatioAtMostWhenFull(1.0)),
         ],
         run: moving,

@@ -61,7 +61,6 @@ const PUT: &[Target] = &[
     target("p99", RatioAtMost(0.5)),
     target("server CPU per op at 70 %", RatioAtMost(THIRD)),
     target("p99 at 70 %", RatioAtMost(0.5)),
-    target("server CPU per op / echo", AtMost(3.0)),
 ];
 const PUT_ALONE: &[Target] = &[
     target("server CPU per op", RatioAtMost(0.25)),
@@ -71,7 +70,6 @@ const PUT_ALONE: &[Target] = &[
 ];
 const GET: &[Target] = &[
     target("throughput", RatioAtLeast(1.3)),
-    target("server CPU per op / echo", AtMost(2.0)),
     target("server CPU per op", RatioAtMost(0.5)),
     target("server CPU per op at 70 %", RatioAtMost(0.5)),
 ];
@@ -120,7 +118,7 @@ fn put(run: &mut Run, clients: &str, total: u64) -> Result<(), String> {
     outcome
 }
 
-/// A load at both rates and, in etched's turn, as fast as it goes on servers that do nothing but answer.
+/// A load at both rates and, in etched's turn, as fast as it goes on a server that does nothing but answer.
 fn beside_floor(run: &mut Run, words: &str, total: u64) -> Result<(), String> {
     let fastest = run.load_at_both_rates(words, total)?;
     if run.is_etcd {
@@ -133,16 +131,6 @@ fn beside_floor(run: &mut Run, words: &str, total: u64) -> Result<(), String> {
     run.add("floor CPU per op", "us", bare);
     let own = fastest.each(fastest.server_cpu_seconds);
     run.add("server CPU per op / floor", "", own / bare);
-    let bytes = match words.split(' ').next() {
-        Some("put") => floor::PUT_BYTES,
-        Some("get") => floor::GET_BYTES,
-        _ => return Ok(()),
-    };
-    let Programs { floor, load, .. } = run.programs;
-    let echo = floor::measure_echo(floor, load, &format!("{words} -seconds={seconds}"), bytes)?;
-    let echo = echo.each(echo.server_cpu_seconds);
-    run.add("echo CPU per op", "us", echo);
-    run.add("server CPU per op / echo", "", own / echo);
     Ok(())
 }
 

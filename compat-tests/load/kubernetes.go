@@ -1,0 +1,159 @@
+package main
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/rand"
+	"strings"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// resource is a kind of object. Each has a third of the objects.
+type resource struct {
+	prefix string
+	bytes  int
+}
+
+var resources = []resource{{"/registry/leases/", 500}, {"/registry/pods/", 4000}, {"/registry/minions/", 12000}}
+
+// One write of so many reads its object first, as an apiserver does when its cache cannot answer.
+const readEvery = 4
+
+// An apiserver compacts every five minutes, to the revision of its compaction before. A run has only seconds.
+const compactEvery = 4 * time.Second
+
+// object is a key, and the revision that its next write expects. One writer at a time has it.
+type object struct {
+	sync.Mutex
+	key      string
+	revision int64
+}
+
+// apiservers write objects as those of Kubernetes do: each member has one, with a connection for each resource.
+type apiservers struct {
+	*bench
+	objects []object
+	text    []byte
+	began   time.Time
+}
+
+// runKubernetes creates the objects that are missing, and then updates random ones at a rate. Latency is from when a
+// write was due until its answer, with the read before it. The part ends when each watch has all its events.
+func runKubernetes(ctx context.Context, b *bench) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	members := len(b.endpoints)
+	if b.connections != members*len(resources) {
+		return fmt.Errorf("kubernetes wants %d connections for each member", len(resources))
+	}
+	a := &apiservers{bench: b, objects: make([]object, b.keys), text: objectText(b.seed)}
+	if err := a.create(ctx); err != nil {
+		return err
+	}
+	now, err := b.revisionNow(ctx)
+	if err != nil {
+		return err
+	}
+	b.streams, b.watchers = b.connections, b.connections
+	streams, err := b.watchAll(ctx, func(conn int) *pb.WatchCreateRequest {
+		prefix := resources[conn/members].prefix
+		return &pb.WatchCreateRequest{Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)),
+			StartRevision: now + 1, PrevKv: true}
+	})
+	if err != nil {
+		return err
+	}
+	heard := listen(streams)
+	a.began = heard.began
+	return b.measure("writes", func() *outcome {
+		began, stop := time.Now(), b.compactAtIntervals(ctx, compactEvery, now)
+		writes := drive(ctx, b.workload(a.update))
+		writes.took = time.Since(began)
+		events := &outcome{}
+		heard.all(ctx, writes.operations*int64(members), events)
+		if err := errors.Join(stop(), events.first); err != nil {
+			writes.failed(err)
+		}
+		b.report.Values["p99 of events, ms"] = events.latency.quantile(0.99).Seconds() * 1000
+		return writes
+	})
+}
+
+// create learns the revisions of the objects that exist, and writes the others.
+func (a *apiservers) create(ctx context.Context) error {
+	found, err := a.conns[0].Get(ctx, "/registry/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
+	if err != nil {
+		return err
+	}
+	revisions := map[string]int64{}
+	for _, pair := range found.Kvs {
+		revisions[string(pair.Key)] = pair.ModRevision
+	}
+	return drive(ctx, workload{clients: a.clients, total: a.keys, request: func(ctx context.Context, worker int, n int64, _ time.Time) error {
+		one := &a.objects[n]
+		one.key = fmt.Sprintf("%snamespace-%02d/object-%06d", resources[int(n)%len(resources)].prefix, n%50, n)
+		if one.revision = revisions[one.key]; one.revision != 0 {
+			return nil
+		}
+		return a.write(ctx, a.connFor(worker, int(n)), int(n), 0)
+	}}).first
+}
+
+// connFor is the connection for an object, at the member of this worker.
+func (a *apiservers) connFor(worker, object int) *clientv3.Client {
+	members := len(a.endpoints)
+	return a.conns[object%len(resources)*members+worker%members]
+}
+
+func (a *apiservers) update(ctx context.Context, worker int, n int64, due time.Time) error {
+	number := int(a.mixed(n) % uint64(len(a.objects)))
+	one, conn := &a.objects[number], a.connFor(worker, number)
+	one.Lock()
+	defer one.Unlock()
+	if n%readEvery == 0 {
+		read, err := conn.Get(ctx, one.key)
+		if err != nil {
+			return err
+		}
+		if len(read.Kvs) != 1 || read.Kvs[0].ModRevision != one.revision {
+			return fmt.Errorf("a read of %s does not show revision %d", one.key, one.revision)
+		}
+	}
+	return a.write(ctx, conn, number, due.Sub(a.began))
+}
+
+// write replaces an object if nobody else has changed it. The value begins with the time when it was due, for watchers.
+func (a *apiservers) write(ctx context.Context, conn *clientv3.Client, number int, due time.Duration) error {
+	one, size := &a.objects[number], resources[number%len(resources)].bytes
+	from := int(a.mixed(one.revision+int64(number)) % uint64(len(a.text)-size))
+	value := string(binary.LittleEndian.AppendUint64(nil, uint64(due))) + string(a.text[from+8:from+size])
+	answer, err := conn.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(one.key), "=", one.revision)).
+		Then(clientv3.OpPut(one.key, value)).Else(clientv3.OpGet(one.key)).Commit()
+	if err != nil {
+		return err
+	}
+	if !answer.Succeeded {
+		return fmt.Errorf("%s is not at revision %d", one.key, one.revision)
+	}
+	one.revision = answer.Header.Revision
+	return nil
+}
+
+// objectText is a megabyte that values are cut from. As in real objects, names of fields repeat and ids do not.
+func objectText(seed int64) []byte {
+	names := strings.Fields(`apiVersion annotations app.kubernetes.io/name conditions containerStatuses creationTimestamp
+		imagePullPolicy kube-controller-manager lastHeartbeatTime lastTransitionTime managedFields mountPath ownerReferences
+		resourceVersion securityContext serviceAccountName terminationMessagePath tolerations topology.kubernetes.io/zone volumeMounts`)
+	rng := rand.New(rand.NewSource(seed))
+	var text []byte
+	for len(text) < 1<<20 {
+		text = fmt.Appendf(text, `"f:%s":{"%s":"%012x"},`, names[rng.Intn(len(names))], names[rng.Intn(len(names))], rng.Int63n(1<<48))
+	}
+	return text
+}

@@ -1,0 +1,69 @@
+//! Writes as those of Kubernetes, at three fixed rates, to three members with mutual TLS. `compat-tests/load` has the
+//! shape of the load, in `kubernetes.go`. Figures are of all members together.
+
+use std::process::Command;
+
+use super::super::load::Report;
+use super::super::target::Want::RatioAtMost;
+use super::{Group, MEBIBYTE, Run, scenario, target};
+use crate::tools;
+
+pub(super) const GROUP: Group = Group {
+    name: "kubernetes",
+    many_clients: false,
+    prepare,
+    scenarios: &[scenario(
+        "kubernetes",
+        "3 members, mutual TLS: guarded writes of objects with prev_kv watches, at three rates",
+        &[
+            target("CPU per write at 100/s", RatioAtMost(0.45)),
+            target("CPU per write at 500/s", RatioAtMost(0.45)),
+            target("CPU per write at 2,000/s", RatioAtMost(0.45)),
+            target("p99 at 500/s", RatioAtMost(0.5)),
+        ],
+        writes,
+    )],
+};
+
+const MEMBERS: usize = 3;
+const OBJECTS: u64 = 6000;
+/// Each rate, its name in figures, and its time as a part of [`Scale::kubernetes_seconds`](super::Scale).
+const RATES: [(u64, &str, f64); 3] =
+    [(100, "100/s", 1.0), (500, "500/s", 1.0), (2000, "2,000/s", 0.5)];
+
+/// Creates the objects. The writes after that are not measured: the servers still store what was created.
+fn prepare(run: &mut Run) -> Result<(), String> {
+    let mut make = Command::new(&run.programs.load);
+    make.arg("certificates").arg(run.store.folder());
+    tools::run(make)?;
+    run.store.use_tls();
+    run.store.start_cluster(MEMBERS)?;
+    offer(run, 500, 1.0).map(drop)
+}
+
+fn writes(run: &mut Run) -> Result<(), String> {
+    for (rate, name, share) in RATES {
+        let report = offer(run, rate, run.scale.kubernetes_seconds as f64 * share)?;
+        let part = report.last()?;
+        let figures = [
+            ("CPU per write", "us", part.each(part.server_cpu_seconds)),
+            ("p99", "ms", part.p99_milliseconds),
+            ("p50", "ms", part.p50_milliseconds),
+            ("p99 of events", "ms", report.value("p99 of events, ms")?),
+            ("throughput", "1/s", part.per_second),
+            ("peak memory", "MiB", part.memory_peak / MEBIBYTE),
+        ];
+        for (figure, unit, value) in figures {
+            run.add(format!("{figure} at {name}"), unit, value);
+        }
+    }
+    Ok(())
+}
+
+/// Each rate has its own order of objects, so that none finds those of the rate before in a cache.
+fn offer(run: &Run, rate: u64, seconds: f64) -> Result<Report, String> {
+    let (connections, seed) = (3 * MEMBERS, rate as f64 * seconds);
+    run.load(&format!(
+        "kubernetes -clients=99 -conns={connections} -keys={OBJECTS} -rate={rate} -seconds={seconds} -seed={seed:.0}"
+    ))
+}
