@@ -435,11 +435,10 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-/// Why a member that seems to have no data may have some. That is a better advice than to replace the member.
+/// Why a member that seems to have no data may have some. That is better advice than to replace the member.
 fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
     let unfinished = etched_datadir::restore::refuse_unfinished(disk, &config.data_dir).err();
-    let below = || etched_datadir::data_below::refuse(disk, &config.data_dir).err();
-    unfinished.map(StartError::from).or_else(|| below().map(StartError::from))
+    unfinished.or_else(|| etched_datadir::data_below::refuse(disk, &config.data_dir).err())
 }
 
 /// Half of the cores, because the raft thread, the flusher and the kernel need the rest. Each thread has open files of
