@@ -149,15 +149,14 @@ impl Ports {
         Some(port)
     }
 
-    /// With a port for members that nobody else can take before the member starts.
+    /// With a port for members that the system gives to nobody else. It refuses connections until the member starts, so
+    /// that members which start earlier do not wait for its answer.
     #[cfg(test)]
     pub(crate) fn for_peers() -> (Self, u16) {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        listener.set_nonblocking(true).expect("a socket");
-        let port = listener.local_addr().expect("bound").port();
-        let place = ListenAddress::Tcp(format!("127.0.0.1:{port}"));
-        let held = (Service::Http(PortKind::Peer), place, ListenSocket::Tcp(listener));
-        (Self(Mutex::new(vec![held])), port)
+        static RESERVED: Mutex<Vec<tokio::net::TcpSocket>> = Mutex::new(Vec::new());
+        let (socket, port) = bind::reserve_port("127.0.0.1").expect("a free port");
+        RESERVED.lock().push(socket);
+        (Self::default(), port)
     }
 
     /// Closes all sockets. The addresses are free when the current member stops listening too. The files of unix
