@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"sync"
 	"syscall"
 	"time"
@@ -22,8 +23,32 @@ type Disk struct {
 	changed chan struct{}
 }
 
+// Files are some of those of a server, as if they lay on a disk of their own.
+type Files string
+
+const (
+	// All files; this is the zero value.
+	All Files = ""
+	// Log is the folder of the write-ahead log, and the files in it.
+	Log Files = "log"
+	// Store is all others.
+	Store Files = "store"
+)
+
+// filesOf tells which of them a path belongs to. A new log is made in the folder wal.tmp.
+func filesOf(path string) Files {
+	for _, name := range []string{filepath.Base(path), filepath.Base(filepath.Dir(path))} {
+		if name == "wal" || name == "wal.tmp" {
+			return Log
+		}
+	}
+	return Store
+}
+
 // Syncs is what becomes of them.
 type Syncs struct {
+	// Of is the files that it holds for. Syncs of others go on at once.
+	Of    Files
 	Delay time.Duration
 	// Hung ones wait until that is over.
 	Hung bool
@@ -44,11 +69,14 @@ func (d *Disk) Set(how Syncs) {
 }
 
 // sync waits as long as the disk takes.
-func (d *Disk) sync() syscall.Errno {
+func (d *Disk) sync(path string) syscall.Errno {
 	for {
 		d.mu.Lock()
 		how, changed := d.how, d.changed
 		d.mu.Unlock()
+		if how.Of != All && how.Of != filesOf(path) {
+			return 0
+		}
 		if !how.Hung {
 			time.Sleep(how.Delay) // this is the slow disk; nobody waits for an event
 			return how.Failed

@@ -33,3 +33,19 @@ func TestASyncOfAnotherProgramFailsWhenItsDiskSaysSo(t *testing.T) {
 		}
 	}
 }
+
+func TestTheLogAndTheStoreCanFailEachAlone(t *testing.T) {
+	folder := t.TempDir()
+	paths := map[Files]string{Log: filepath.Join(folder, "wal", "0.wal"), Store: filepath.Join(folder, "snap", "db")}
+	d := New()
+	for files, path := range paths {
+		require.NoError(t, os.Mkdir(filepath.Dir(path), 0o700))
+		require.NoError(t, os.WriteFile(path, []byte("x"), 0o600))
+		for failing := range paths {
+			d.Set(Syncs{Of: failing, Failed: syscall.EIO})
+			command := exec.Command("sync", path)
+			require.NoError(t, d.Start(command))
+			require.Equal(t, files == failing, command.Wait() != nil, "a sync of the %s while the %s fails", files, failing)
+		}
+	}
+}

@@ -29,7 +29,15 @@ const (
 type notice struct {
 	id         uint64
 	pid, flags uint32
-	call       [64]byte
+	// The number of the call, the architecture, and the place in the program.
+	_         [16]byte
+	arguments [6]uint64
+}
+
+// path is that of the file whose sync waits.
+func (n *notice) path() string {
+	path, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/%d", n.pid, int32(n.arguments[0])))
+	return path
 }
 
 // answer is the kernel's struct seccomp_notif_resp.
@@ -90,7 +98,7 @@ type pollFile struct {
 
 // answerSyncs has `sync` decide about each sync of the process until it ends; the errno it gives is 0 if the sync is to
 // be done.
-func answerSyncs(listener int, sync func() syscall.Errno) {
+func answerSyncs(listener int, sync func(path string) syscall.Errno) {
 	defer syscall.Close(listener)
 	for {
 		ready := pollFile{file: int32(listener), events: pollIn}
@@ -106,7 +114,7 @@ func answerSyncs(listener int, sync func() syscall.Errno) {
 			continue // the thread was killed
 		}
 		go func() {
-			told := answer{id: one.id, errno: -int32(sync())}
+			told := answer{id: one.id, errno: -int32(sync(one.path()))}
 			if told.errno == 0 {
 				told.flags = goOn
 			}

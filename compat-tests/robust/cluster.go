@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -26,6 +27,8 @@ type cluster struct {
 	gone    []*member
 	made    int
 	said    []string
+	// away is the member that clients leave alone in a round of progress.
+	away atomic.Pointer[member]
 
 	// disks is whether members have disks of their own; their files are kept when the round failed.
 	disks, keep bool
@@ -34,6 +37,7 @@ type cluster struct {
 // startCluster starts a member of each of these kinds and waits until all serve.
 func startCluster(all programs, dir string, h *history, p plan) (*cluster, error) {
 	c := &cluster{programs: all, dir: dir, plan: p, history: h, network: newNetwork(), disks: p.disks()}
+	c.network.latency = p.RoundTrip / 2
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -78,7 +82,7 @@ func (c *cluster) configure(m *member, existing string) {
 		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client,
 		"--listen-peer-urls", "http://" + m.peer, "--initial-advertise-peer-urls", m.advertised(),
 		"--initial-cluster", strings.Join(initial, ","), "--initial-cluster-state", existing,
-	}, c.plan.Flags...)
+	}, c.plan.allFlags()...)
 }
 
 // list of the members that there are now.
@@ -88,8 +92,8 @@ func (c *cluster) list() []*member {
 	return append([]*member(nil), c.members...)
 }
 
-// Longer than an election on a machine that does other things.
-const readyDeadline = 40 * time.Second
+// Longer than several elections of distant members, on a machine that does other things.
+const readyDeadline = 90 * time.Second
 
 // ready waits until each member answers a linearizable read.
 func (c *cluster) ready() error {
@@ -121,11 +125,14 @@ func (m *member) ready() error {
 // fatal errors are not tried again.
 type fatal struct{ error }
 
-// within tries until it succeeds; each attempt has a second or two.
+// within tries until it succeeds; an attempt has two seconds, or half as much again as one that ran out of time.
 func within(limit time.Duration, try func(ctx context.Context) error) error {
-	for end := time.Now().Add(limit); ; {
-		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+	for end, attempt := time.Now().Add(limit), 2*time.Second; ; {
+		ctx, cancel := context.WithTimeout(context.Background(), attempt)
 		err := try(ctx)
+		if ctx.Err() != nil {
+			attempt += attempt / 2
+		}
 		cancel()
 		if _, stop := err.(fatal); err == nil || stop || time.Now().After(end) {
 			return err
@@ -236,6 +243,12 @@ func (c *cluster) replace(old *member) error {
 	c.mu.Unlock()
 	if err := c.add(others[0].kv, fresh); err != nil {
 		return fmt.Errorf("addition of %s: %w", fresh.name, err)
+	}
+	// The new member asks any of the others for the list, and a distant one learns of it later.
+	for _, m := range others {
+		if err := m.ready(); err != nil {
+			return err
+		}
 	}
 	c.mu.Lock()
 	c.members = append(c.members, fresh)

@@ -84,6 +84,18 @@ func ownMounts() error {
 	return nil
 }
 
+// hinder changes the member's disk. A store syncs only every few minutes by itself, so a defragmentation gives it a reason.
+func (m *member) hinder(how disks.Syncs) {
+	m.disk.Set(how)
+	if how.Of == disks.Store {
+		go func() {
+			ctx, cancel := context.WithTimeout(context.Background(), readyDeadline)
+			defer cancel()
+			_, _ = m.kv.Defragment(ctx, m.client)
+		}()
+	}
+}
+
 func diskFaults() []fault {
 	slow := func(name string, how func(rng *rand.Rand) disks.Syncs) []fault {
 		var all []fault
@@ -91,9 +103,12 @@ func diskFaults() []fault {
 			all = append(all, fault{name: "a " + name + " disk of " + s.name, members: 1, disks: true,
 				run: func(c *cluster, rng *rand.Rand, span time.Duration) error {
 					chosen, now := s.chosen(c, rng), how(rng)
+					if now.Failed == 0 {
+						now.Of = []disks.Files{disks.All, disks.Log, disks.Store}[rng.Intn(3)]
+					}
 					for _, m := range chosen {
 						m.mayEnd(now.Failed != 0)
-						m.disk.Set(now)
+						m.hinder(now)
 					}
 					time.Sleep(span)
 					for _, m := range chosen {

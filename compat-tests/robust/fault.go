@@ -87,7 +87,7 @@ func upkeepFaults() []fault {
 		return fault{name: name, members: members, run: func(c *cluster, rng *rand.Rand, span time.Duration) error {
 			for end := time.Now().Add(span); time.Now().Before(end); {
 				all := c.list()
-				ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+				ctx, cancel := context.WithTimeout(context.Background(), time.Second+4*c.plan.RoundTrip)
 				once(ctx, c, all[rng.Intn(len(all))], rng)
 				cancel()
 				time.Sleep(time.Duration(20+rng.Intn(200)) * time.Millisecond)

@@ -55,6 +55,17 @@ func (h *history) add(op operation) {
 	h.all = append(h.all, op)
 }
 
+// newest is the highest revision in an answer so far.
+func (h *history) newest() int64 {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	revision := int64(0)
+	for _, op := range h.all {
+		revision = max(revision, op.Response.Revision)
+	}
+	return revision
+}
+
 // failed takes a call that had no answer and has returned now.
 func (h *history) failed(op operation, err error) {
 	h.mu.Lock()

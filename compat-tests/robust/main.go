@@ -10,10 +10,13 @@
 // The same seed plays the same plan again; the scheduling of processes it cannot play. A seed that 25 divides, and a run
 // by chance begins with one, plays the migration of a cluster from etcd to etched and back.
 //
-// Disks are made slow, hung, failing and full, for which this program needs root (CAP_SYS_ADMIN) and Linux 5.19; without
-// them it leaves out those rounds and counts them as skipped. Reads stay fast: data is in the page cache. Wall clocks
-// jump at members that run etched, if it asks libc for the time (a static build does not) and there is a C compiler. The
-// monotonic clock jumps on no machine; a member that was paused finds it advanced.
+// The members of some rounds are up to 600 ms of round trip apart. One round in six checks progress: see progress.go.
+//
+// Disks are made slow or hung for the log, the store or both, and failing or full. For that this program needs root
+// (CAP_SYS_ADMIN) and Linux 5.19; without them it leaves out those rounds and counts them as skipped. Only syncs wait:
+// reads and writes go to the page cache. Wall clocks jump at members that run etched, if it asks libc for the time (a
+// static build does not) and there is a C compiler. The monotonic clock jumps on no machine; a member that was paused
+// finds it advanced.
 package main
 
 import (
@@ -46,7 +49,7 @@ func main() {
 	flag.StringVar(&s.programs.under, "server", os.Getenv("ETCHED_BIN"), "the program under test")
 	flag.StringVar(&s.programs.beside, "etcd", os.Getenv("ETCD_BIN"), "real etcd, for members of the other kind")
 	flag.StringVar(&s.programs.tool, "etchedutl", os.Getenv("ETCHEDUTL_BIN"), "what makes etched's data etcd's")
-	flag.StringVar(&s.only, "only", "", "this fault only, by its name")
+	flag.StringVar(&s.only, "only", "", "this fault only, by its name; or progress")
 	flag.StringVar(&s.kept, "kept", "robust-kept", "where rounds have their folders; those of failed ones stay")
 	flag.BoolVar(&s.all, "all", false, "keep the folders of rounds that passed too")
 	flag.Float64Var(&s.minutes, "minutes", 5, "no round begins later than this")
@@ -62,7 +65,7 @@ func main() {
 		}
 		return
 	}
-	if s.only != "" && !slices.ContainsFunc(faults(), func(f fault) bool { return f.name == s.only }) {
+	if s.only != "" && s.only != progress && !slices.ContainsFunc(faults(), func(f fault) bool { return f.name == s.only }) {
 		fmt.Printf("no fault is called %q; there are:\n", s.only)
 		for _, f := range faults() {
 			fmt.Println(" ", f.name)
@@ -133,7 +136,9 @@ func (s *settings) run() bool {
 
 func (s *settings) round(seed int64, all *totals) {
 	p := newPlan(seed, s.only)
-	if s.noDisks != nil && p.disks() {
+	// A follower of etcd renews one lease in each round trip.
+	isEtcd := s.programs.under == s.programs.beside
+	if s.noDisks != nil && p.disks() || isEtcd && p.Progress != nil {
 		all.mu.Lock()
 		defer all.mu.Unlock()
 		all.skipped++

@@ -27,6 +27,10 @@ type plan struct {
 	Kinds  []kind
 	Flags  []string
 	Faults []planned
+	// RoundTrip is the time from one member to another and back.
+	RoundTrip time.Duration `json:",omitempty"`
+	// Progress takes the place of faults in a round of progress.
+	Progress *condition `json:",omitempty"`
 	// Users is whether clients have to say who they are.
 	Users bool `json:",omitempty"`
 	// Calm is a round in which members restart and nothing else disturbs: each call that fails is asked for its reason.
@@ -36,11 +40,46 @@ type plan struct {
 // One seed of so many plays the migration, the first of a run by chance among them.
 const migrationEvery = 25
 
+// One seed of so many is a round of progress, and one of so many others has distance between its members.
+const progressEvery, distantEvery = 6, 5
+
+// roundTrip is up to 600 ms. The longest is common, because it is where timeouts end.
+func roundTrip(rng *rand.Rand) time.Duration {
+	return time.Duration(min(1+rng.Intn(750), 600)) * time.Millisecond
+}
+
+// The election timeout of members that are close to each other.
+const shortElection = 500 * time.Millisecond
+
+// election is a timeout that suits the delays: a vote takes two round trips and two syncs. In a round of progress it is at
+// least the default, so that a busy machine causes few elections.
+func (p plan) election() time.Duration {
+	least := shortElection
+	if p.Progress != nil {
+		least = time.Second
+	}
+	return max(least, 5*p.RoundTrip+3*p.Progress.logTime()).Truncate(10 * time.Millisecond)
+}
+
+// allFlags are those of all members.
+func (p plan) allFlags() []string {
+	election := p.election().Milliseconds()
+	all := append([]string{fmt.Sprint("--heartbeat-interval=", election/10), fmt.Sprint("--election-timeout=", election)}, p.Flags...)
+	if p.Progress != nil && !p.disks() {
+		// No bound holds for the machine's own disk.
+		all = append(all, "--unsafe-no-fsync")
+	}
+	return all
+}
+
 // newPlan is the plan of this seed; with `only`, of that fault alone.
 func newPlan(seed int64, only string) plan {
 	rng := rand.New(rand.NewSource(seed))
 	if only == migration || only == "" && seed%migrationEvery == 0 {
 		return migrationPlan(seed, rng)
+	}
+	if only == progress || only == "" && seed%progressEvery == 3 {
+		return progressPlan(seed, rng)
 	}
 	p := plan{Seed: seed, Kinds: kinds(rng), Flags: flags(rng), Users: rng.Intn(4) == 0}
 	var fit []fault
@@ -61,6 +100,14 @@ func newPlan(seed int64, only string) plan {
 		}
 		p.Faults = append(p.Faults, one)
 		p.Users = p.Users || one.Name == userChanges || one.Beside == userChanges
+	}
+	if len(p.Kinds) > 1 && rng.Intn(distantEvery) == 0 {
+		p.RoundTrip = roundTrip(rng)
+		for at := range p.Faults {
+			// A fault must still be able to outlast an election timeout, which is between one and two times the flag.
+			p.Faults[at].Span += time.Duration(2 * rng.Float64() * float64(p.election()-shortElection))
+			p.Faults[at].Rest += 2 * p.RoundTrip
+		}
 	}
 	return p
 }
@@ -83,8 +130,7 @@ func migrationPlan(seed int64, rng *rand.Rand) plan {
 
 // flags of all members. In half of the rounds members forget entries soon, so that a slow member needs a snapshot.
 func flags(rng *rand.Rand) []string {
-	all := []string{"--heartbeat-interval=50", "--election-timeout=500", "--watch-progress-notify-interval=300ms",
-		"--strict-reconfig-check=false", "--bcrypt-cost=4"}
+	all := []string{"--watch-progress-notify-interval=300ms", "--strict-reconfig-check=false", "--bcrypt-cost=4"}
 	if rng.Intn(2) == 0 {
 		all = append(all, fmt.Sprint("--snapshot-count=", 5+rng.Intn(100)), fmt.Sprint("--snapshot-catchup-entries=", 1+rng.Intn(30)))
 	}
@@ -129,7 +175,7 @@ func (one planned) run(c *cluster) error {
 
 // disks is whether some fault needs members with disks of their own.
 func (p plan) disks() bool {
-	return slices.ContainsFunc(p.Faults, func(one planned) bool { return named(one.Name).disks })
+	return p.Progress != nil && p.Progress.disks() || slices.ContainsFunc(p.Faults, func(one planned) bool { return named(one.Name).disks })
 }
 
 func (p plan) String() string {
@@ -140,13 +186,19 @@ func (p plan) String() string {
 	if slices.Contains(p.Kinds, etcd) {
 		text += fmt.Sprint(" ", p.Kinds)
 	}
+	if p.RoundTrip > 0 {
+		text += fmt.Sprint(", round trip ", p.RoundTrip)
+	}
+	if p.Progress != nil {
+		text += fmt.Sprint(", ", p.Progress)
+	}
 	for at, one := range p.Faults {
 		text += []string{", ", " + "}[min(at, 1)] + one.Name
 		if one.Beside != "" {
 			text += " beside " + one.Beside
 		}
 	}
-	if len(p.Flags) > 5 {
+	if len(p.Flags) > 3 {
 		text += ", few entries kept"
 	}
 	return text

@@ -35,6 +35,8 @@ type network struct {
 	rules   map[[2]uint64]rule
 	pipes   map[*pipe]bool
 	changed chan struct{}
+	// latency is the time that all bytes take in each direction, whatever the rules are. It never changes.
+	latency time.Duration
 }
 
 func newNetwork() *network {
@@ -171,6 +173,7 @@ func readHead(from net.Conn) ([]byte, error) {
 // pump carries the bytes of one direction, as the rule for it says at that time.
 func (n *network) pump(p *pipe, src io.Reader, dst io.Writer, there bool) {
 	defer p.close()
+	src = delayed(src, n.latency, p.done)
 	piece := make([]byte, pieceMax)
 	for {
 		read, err := src.Read(piece)

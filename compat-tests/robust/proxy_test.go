@@ -130,3 +130,23 @@ func TestRulesAreOfOneDirection(t *testing.T) {
 		t.Fatal("another pair was cut")
 	}
 }
+
+func TestDistanceDelaysEachLineOnceAndNoneWaitsForAnother(t *testing.T) {
+	n := newNetwork()
+	n.latency = 100 * time.Millisecond
+	conn, lines := caller(t, echo(t, n, func() uint64 { return 2 }), 1)
+	// One after the other, they would take longer than the deadline of the connection.
+	const count = 200
+	began := time.Now()
+	go func() {
+		for number := range count {
+			fmt.Fprintln(conn, number)
+			time.Sleep(time.Millisecond) // so that each is a piece
+		}
+	}()
+	for number := range count {
+		require.True(t, lines.Scan())
+		require.Equal(t, fmt.Sprint(number), lines.Text())
+		require.GreaterOrEqual(t, time.Since(began), 2*n.latency)
+	}
+}

@@ -19,6 +19,7 @@ type round struct {
 	cluster  *cluster
 	history  *history
 	watchers []*watcher
+	stalls   stalls
 }
 
 // kept is what was seen in the round.
@@ -37,7 +38,7 @@ func runRound(all programs, dir string, p plan, keepAll bool) (result, error) {
 	if err := os.RemoveAll(dir); err != nil {
 		return result{}, err
 	}
-	r := &round{plan: p, dir: dir, history: newHistory(clientCount)}
+	r := &round{plan: p, dir: dir, history: newHistory(clientCount + len(p.Kinds))}
 	var err error
 	r.cluster, err = startCluster(all, dir, r.history, p)
 	defer r.cluster.close()
@@ -78,7 +79,11 @@ func (r *round) play() []error {
 			rng: rand.New(rand.NewSource(r.plan.Seed + int64(lane)))}
 		workers.Go(func() { w.run(working) })
 	}
-	err = r.plan.disturb(working, r.cluster)
+	if r.plan.Progress != nil {
+		err = r.checkProgress()
+	} else {
+		err = r.plan.disturb(working, r.cluster)
+	}
 	endWork()
 	workers.Wait()
 	if err != nil {

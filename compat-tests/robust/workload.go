@@ -180,7 +180,7 @@ func (w *worker) revoke() bool {
 
 // address is by way of whom the next call goes, and how long it may take.
 func (w *worker) address() (string, *clientv3.Client, time.Duration) {
-	members := w.cluster.list()
+	members := w.cluster.without(w.cluster.away.Load())
 	at, limit := w.lane, hurry
 	switch {
 	case w.shared != nil && w.lane >= len(members):
@@ -194,7 +194,8 @@ func (w *worker) address() (string, *clientv3.Client, time.Duration) {
 		limit = patience
 	}
 	to := members[at%len(members)]
-	return to.name, to.load, limit
+	p := w.cluster.plan
+	return to.name, to.load, limit + 3*p.RoundTrip + 4*p.Progress.logTime()
 }
 
 // do asks some member, and records what came of it; false without an answer. A read that failed is not recorded.
