@@ -254,7 +254,7 @@ impl Node {
             heartbeat_tick: 1,
             applied: start.applied,
             max_size_per_msg: config.flow.message_bytes,
-            max_inflight_msgs: config.flow.window(0),
+            max_inflight_msgs: config.flow.window(0, 0),
             check_quorum: true,
             pre_vote: config.pre_vote,
             max_uncommitted_size: 1 << 30,

@@ -54,7 +54,7 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
 fn few_larger_entries_reach_the_limit_of_bytes_and_many_small_ones_that_of_messages() {
     for (size, goes) in [(4 * LARGE, 16), (10, 512)] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
-        let sent = sent_of_size(&mut group, 520, size);
+        let sent = sent_of_size(&mut group, goes + 6, size);
         assert_eq!(bytes(&sent), goes * size, "entries of {size} bytes");
     }
 }
@@ -213,7 +213,7 @@ fn the_news_of_a_commit_is_answered_if_it_acknowledges_more_or_is_refused() {
 
 #[test]
 fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_sent() {
-    for (entries, asked) in [(3, None), (70, Some(65))] {
+    for (entries, asked) in [(3, None), (520, Some(513))] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         sent_of_size(&mut group, entries, 1);
         group.tick(1);

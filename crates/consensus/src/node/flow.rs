@@ -31,14 +31,16 @@ impl Default for FlowLimits {
     }
 }
 
-/// raft-rs sends a follower that starts to catch up all messages of its window at once, before their bytes are counted
-/// here. So its window is at most this much larger than the messages that are under way.
-const BURST: usize = 64;
-
 impl FlowLimits {
-    /// The window for raft-rs while so many messages are under way. It changes in steps, because each change copies it.
-    pub(crate) fn window(&self, in_flight: usize) -> usize {
-        (in_flight - in_flight % (BURST / 2) + BURST).min(self.messages)
+    /// The window for raft-rs while so many messages and bytes are under way. raft-rs may fill it at once with messages of
+    /// the largest size, before their bytes are counted here.
+    pub(crate) fn window(&self, messages: usize, bytes: usize) -> usize {
+        /// A wide window changes in steps, because a change may copy it.
+        const STEP: usize = 16;
+        let more =
+            (self.bytes.saturating_sub(bytes) as u64).div_ceil(self.message_bytes.max(1)) as usize;
+        let window = messages + more;
+        (if more > STEP { window - window % STEP } else { window }).min(self.messages)
     }
 }
 
@@ -92,7 +94,7 @@ impl Flow {
                 follower.ins.set_cap(if is_full {
                     0
                 } else {
-                    limits.window(in_flight.messages.len())
+                    limits.window(in_flight.messages.len(), in_flight.bytes)
                 });
                 if is_full != in_flight.is_closed {
                     in_flight.is_closed = is_full;
@@ -102,7 +104,7 @@ impl Flow {
             }
             // During a probe there is only one message, and the window is empty after it.
             Some(follower) => {
-                follower.ins.set_cap(limits.window(0));
+                follower.ins.set_cap(limits.window(0, 0));
                 false
             }
             None => false,
@@ -119,7 +121,7 @@ impl Flow {
     pub(crate) fn clear(&mut self, progress: &mut ProgressTracker) {
         for id in std::mem::take(&mut self.followers).into_keys() {
             if let Some(follower) = progress.get_mut(id) {
-                follower.ins.set_cap(self.limits.window(0));
+                follower.ins.set_cap(self.limits.window(0, 0));
             }
         }
     }

@@ -131,7 +131,7 @@ impl Cluster {
         checks.committed = size;
         let catch_up_entries = rng.pick(&[0, 10, 50, 5000]);
         let flow = FlowLimits {
-            messages: rng.pick(&[2, 4, 64, 64]),
+            messages: rng.pick(&[2, 4, 64, 512]),
             message_bytes: rng.pick(&[300, 1 << 20]),
             bytes: rng.pick(&[1000, 64 << 20]),
         };
