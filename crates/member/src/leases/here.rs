@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
-use etched_authentication::NoCredentials;
+use etched_apply::raft_request::{self, Field};
 use etched_lease::{CHECKPOINTS_PER_PROPOSAL, Lessor, RenewError};
 use etched_proto::etcdserverpb as pb;
 use parking_lot::MutexGuard;
-use prost::Message as _;
 
 use super::RenewedTtl;
 use crate::member_state::MemberState;
+use crate::raft::event::Event;
 
 /// The longest pause before an uncertain renewal is made again.
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
@@ -33,7 +32,7 @@ pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
         }
     }
     for part in with_checkpoint.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        clear_checkpoints(shared, part).await?;
+        clear_checkpoints(shared, part);
     }
     // A former leader must not confirm that a lease still exists.
     let changing = shared.confirm_leader().await?;
@@ -94,12 +93,12 @@ pub(super) async fn lessor(shared: &MemberState) -> MutexGuard<'_, Lessor> {
     }
 }
 
-/// Clears the stored remaining time of leases. Otherwise, the next leader would expire them before the time that this
-/// one answers.
-async fn clear_checkpoints(shared: &MemberState, ids: &[i64]) -> Result<(), Error> {
+/// Proposes to clear the stored remaining time of leases. Otherwise, the next leader would expire them before the time
+/// that this one answers. These renewals are uncertain until that is applied; the others of the round do not wait.
+fn clear_checkpoints(shared: &MemberState, ids: &[i64]) {
     let cleared = ids.iter().map(|id| pb::LeaseCheckpoint { id: *id, remaining_ttl: 0 });
-    let body = pb::LeaseCheckpointRequest { checkpoints: cleared.collect() }.encode_to_vec();
-    let cleared = Box::pin(shared.propose(NoCredentials, Field::LeaseCheckpoint, &body)).await;
-    // This member may have lost the leadership, so the caller asks the leader.
-    cleared.map(drop).map_err(|_| Error::NotLeader)
+    let (id, request) =
+        (shared.ids.next(), pb::LeaseCheckpointRequest { checkpoints: cleared.collect() });
+    let data = raft_request::encode_message(id, Field::LeaseCheckpoint, &request);
+    shared.mailbox().send(Event::Propose { id, data, waiter: None });
 }

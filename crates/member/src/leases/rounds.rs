@@ -3,6 +3,7 @@
 //! A round takes one or two round trips, however many leases it has. So the number of leases that a member can keep
 //! does not depend on the distance to the others, or on how many streams the leases come over.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use etched_apply::error::Error;
@@ -49,15 +50,16 @@ fn limits(shared: &MemberState, queue: &RenewalQueue) -> (usize, usize) {
 
 /// Makes rounds until no renewal waits.
 async fn run(shared: Arc<MemberState>) {
-    while let Some(batch) = next_batch(&shared) {
-        let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
+    while let Some((ids, batch)) = next_batch(&shared) {
         // A renewal that has waited in the queue still gets a fair try.
         let deadline = batch[0].deadline.max(Instant::now() + shared.config.election_timeout);
         let mut batch = batch.into_iter();
         // A stream may be gone, and needs no result then.
         match round(&shared, &ids, deadline).await {
             Ok(renewed) => {
-                for (ttl, renewal) in renewed.into_iter().zip(batch.by_ref()) {
+                // The result for a single lease is that of all of its renewals.
+                let count = if ids.len() == 1 { batch.len() } else { renewed.len() };
+                for (ttl, renewal) in renewed.into_iter().cycle().take(count).zip(batch.by_ref()) {
                     let _ = renewal.results.send((renewal.number, Ok(ttl)));
                 }
                 submit(&shared, batch, true);
@@ -75,14 +77,22 @@ async fn run(shared: Arc<MemberState>) {
     }
 }
 
-/// Takes the renewals for the next round. None if there are none: then the task must end.
-fn next_batch(shared: &MemberState) -> Option<Vec<Renewal>> {
+/// Takes the leases for the next round, and their renewals. None if there are none: then the task must end.
+fn next_batch(shared: &MemberState) -> Option<(Vec<i64>, Vec<Renewal>)> {
     let mut queue = shared.renewals.lock();
     let (most, _) = limits(shared, &queue);
     let waiting = std::iter::from_fn(|| queue.waiting.pop_front());
-    let batch: Vec<_> = waiting.filter(|renewal| !renewal.results.is_closed()).take(most).collect();
+    let mut batch: Vec<_> =
+        waiting.filter(|renewal| !renewal.results.is_closed()).take(most).collect();
+    let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
+    if most == 1 && queue.waiting.iter().any(|renewal| ids.contains(&renewal.id)) {
+        // A client repeats a renewal until it is answered. With a round for each, the queue would only grow.
+        let (same, others) = queue.waiting.drain(..).partition(|renewal| ids.contains(&renewal.id));
+        queue.waiting = others;
+        batch.extend::<VecDeque<_>>(same);
+    }
     queue.tasks -= usize::from(batch.is_empty());
-    (!batch.is_empty()).then_some(batch)
+    (!batch.is_empty()).then_some((ids, batch))
 }
 
 /// Returns the results of all leases, or only of the first one.

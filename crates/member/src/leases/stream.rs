@@ -6,7 +6,7 @@
 //!            └──────────────────────────┴───────────────────────────────────────┘
 //! ```
 //! Each renewal goes into a round when it arrives, and does not wait for earlier ones. Only the answers keep their
-//! order, as in etcd. But an answer waits for earlier ones for at most a third of its TTL. Otherwise one lease whose
+//! order, as in etcd. But an answer waits for earlier ones for at most a fifth of its TTL. Otherwise one lease whose
 //! revocation is slow would make the client give up all the others.
 
 use std::collections::VecDeque;
@@ -83,7 +83,7 @@ impl Waiting {
         match self.state {
             State::Uncertain(again) => Some(again),
             State::Renewed { ttl: ttl @ 1.., .. } => {
-                self.arrived.checked_add(Duration::from_secs(ttl.unsigned_abs()) / 3)
+                self.arrived.checked_add(Duration::from_secs(ttl.unsigned_abs()) / 5)
             }
             _ => None,
         }

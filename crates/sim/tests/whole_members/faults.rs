@@ -20,6 +20,7 @@ fn run(members: u64, timing: Timing, seed: u64, test: impl FnOnce(&mut Cluster<'
         world.checks().compares_states = false;
         let config = &mut world.config;
         (config.cache_bytes, config.commit_bytes, config.snapshot_catch_up_entries) = (0, 1500, 5);
+        config.lease_checkpoint_interval = etched_lease::CHECKPOINT_INTERVAL;
         let mut cluster = Cluster::new(world, members, runtime);
         cluster.calm();
         test(&mut cluster, &mut rng);

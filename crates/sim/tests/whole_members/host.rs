@@ -212,10 +212,11 @@ impl Host {
             let mark = announced_mark(&message).expect("it comes with a snapshot");
             match snapshots::take(&self.disk, &shared.received, &mark, &body) {
                 Ok(()) => {}
-                // The leader sends another one.
+                // The leader sends another one, also if the disk is too full for this one.
                 Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
                     return;
                 }
+                Err(_) if shared.storage.available_bytes() < 1 << 30 => return,
                 Err(error) => return self.failed("it does not take a snapshot", &error, world),
             }
         }

@@ -132,7 +132,7 @@ fn config(rng: &mut Rng) -> Config {
         initial_cluster_state: etched_cluster::initial::ClusterState::Existing,
         max_learners: 2,
         features: vec![gate("LeaseCheckpoint"), gate("LeaseCheckpointPersist")],
-        lease_checkpoint_interval: Duration::from_secs(3),
+        lease_checkpoint_interval: Duration::from_secs(rng.pick(&[3, 300])),
         // Without a cache, apply reads the disk for each old value.
         cache_bytes: rng.pick(&[0, 1 << 20]),
         log_beside: false,
