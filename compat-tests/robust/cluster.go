@@ -106,7 +106,7 @@ func (c *cluster) ready() error {
 }
 
 func (m *member) ready() error {
-	err := within(readyDeadline, func(ctx context.Context) error {
+	err := m.plan.within(func(ctx context.Context) error {
 		if m.failed() {
 			return fatal{fmt.Errorf("%s has ended by itself", m.name)}
 		}
@@ -125,9 +125,10 @@ func (m *member) ready() error {
 // fatal errors are not tried again.
 type fatal struct{ error }
 
-// within tries until it succeeds; an attempt has two seconds, or half as much again as one that ran out of time.
-func within(limit time.Duration, try func(ctx context.Context) error) error {
-	for end, attempt := time.Now().Add(limit), 2*time.Second; ; {
+// within tries until it succeeds; an attempt has two seconds and some round trips, or half as much again as one that
+// ran out of time.
+func (p plan) within(try func(ctx context.Context) error) error {
+	for end, attempt := time.Now().Add(readyDeadline), 2*time.Second+20*p.RoundTrip; ; {
 		ctx, cancel := context.WithTimeout(context.Background(), attempt)
 		err := try(ctx)
 		if ctx.Err() != nil {
@@ -191,7 +192,7 @@ func (c *cluster) revive() error {
 	if !slices.ContainsFunc(all, func(m *member) bool { return m.mayHaveEnded() }) {
 		return nil
 	}
-	err := within(readyDeadline, func(ctx context.Context) error {
+	err := c.plan.within(func(ctx context.Context) error {
 		for _, m := range all {
 			m.pause(false)
 			if err := m.start(c.programs); err != nil {
@@ -221,7 +222,7 @@ func (c *cluster) say(format string, values ...any) {
 // replace removes a member and puts an empty one in its place.
 func (c *cluster) replace(old *member) error {
 	others := c.without(old)
-	err := within(readyDeadline, func(ctx context.Context) error {
+	err := c.plan.within(func(ctx context.Context) error {
 		old.mu.Lock()
 		old.removed = true
 		old.mu.Unlock()
@@ -261,7 +262,7 @@ func (c *cluster) replace(old *member) error {
 }
 
 func (c *cluster) add(by *clientv3.Client, fresh *member) error {
-	return within(readyDeadline, func(ctx context.Context) error {
+	return c.plan.within(func(ctx context.Context) error {
 		added, err := by.MemberAdd(ctx, []string{fresh.advertised()})
 		if err == nil {
 			fresh.id.Store(added.Member.ID)
@@ -285,7 +286,7 @@ func (c *cluster) without(gone *member) []*member {
 // sameHash waits until all members have the same keys and history, and gives their hash.
 func (c *cluster) sameHash(revision int64) (uint32, error) {
 	var first *clientv3.HashKVResponse
-	err := within(readyDeadline, func(ctx context.Context) error {
+	err := c.plan.within(func(ctx context.Context) error {
 		first = nil
 		for _, m := range c.list() {
 			hash, err := m.kv.HashKV(ctx, m.client, revision)

@@ -141,7 +141,7 @@ func migrate(c *cluster, _ *rand.Rand, span time.Duration) error {
 // equal holds the members' hashes of the newest revision against each other.
 func (c *cluster) equal() error {
 	var revision int64
-	err := within(readyDeadline, func(ctx context.Context) error {
+	err := c.plan.within(func(ctx context.Context) error {
 		answer, err := c.list()[0].kv.Get(ctx, keysFrom)
 		if err == nil {
 			revision = answer.Header.Revision

@@ -21,6 +21,7 @@ import (
 // member is one server of a cluster, started as often as faults want.
 type member struct {
 	name, dir string
+	plan      plan
 	// moving is held while the member has no program, or is given one.
 	moving       sync.Mutex
 	client, peer string
@@ -60,7 +61,7 @@ func freeAddress() (string, error) {
 }
 
 func newMember(n *network, dir, name string, k kind, p plan) (*member, error) {
-	m := &member{name: name, kind: k, dir: filepath.Join(dir, name)}
+	m := &member{name: name, plan: p, kind: k, dir: filepath.Join(dir, name)}
 	if err := os.MkdirAll(m.dir, 0o700); err != nil {
 		return nil, err
 	}

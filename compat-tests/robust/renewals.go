@@ -51,7 +51,7 @@ func (r *round) keepLeases(ctx context.Context, members []*member) (*keptLeases,
 
 func (k *keptLeases) grant(m *member, id int64) error {
 	leases := pb.NewLeaseClient(m.kv.ActiveConnection())
-	return within(readyDeadline, func(ctx context.Context) error {
+	return k.plan.within(func(ctx context.Context) error {
 		_, err := leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: int64(k.ttl / time.Second)})
 		if rpctypes.Error(err) == rpctypes.ErrLeaseExist {
 			return nil
@@ -122,7 +122,7 @@ func (k *keptLeases) letLeasesEnd(ctx context.Context, m *member, ending chan<- 
 // allStayed fails if a lease has ended, unless this program was too slow to renew it in time.
 func (k *keptLeases) allStayed() error {
 	var there *clientv3.LeaseLeasesResponse
-	err := within(readyDeadline, func(ctx context.Context) (err error) {
+	err := k.plan.within(func(ctx context.Context) (err error) {
 		there, err = k.cluster.list()[0].kv.Leases(ctx)
 		return err
 	})

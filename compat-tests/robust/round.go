@@ -118,7 +118,7 @@ func (r *round) shared() (*clientv3.Client, error) {
 		all = append(all, m.load)
 	}
 	for _, one := range all {
-		err = errors.Join(err, within(readyDeadline, func(ctx context.Context) error {
+		err = errors.Join(err, r.plan.within(func(ctx context.Context) error {
 			_, err := one.Get(ctx, keysFrom)
 			return err
 		}))
@@ -174,7 +174,7 @@ func (r *round) settle(ctx context.Context, running *sync.WaitGroup) error {
 	for _, m := range r.cluster.gone {
 		gone[m.name] = true
 	}
-	return within(readyDeadline, func(context.Context) error {
+	return r.plan.within(func(context.Context) error {
 		for _, w := range r.watchers {
 			if at := w.reached(); at < last && !gone[w.name] && (w.name != everyone || len(gone) < len(r.plan.Kinds)) {
 				return fmt.Errorf("the watch by way of %s is at revision %d, the store at %d", w.name, at, last)
@@ -188,7 +188,7 @@ func (r *round) settle(ctx context.Context, running *sync.WaitGroup) error {
 func (r *round) finalReads() (int64, error) {
 	last := int64(0)
 	ask := func(m *member, read request) error {
-		return within(readyDeadline, func(ctx context.Context) error {
+		return r.plan.within(func(ctx context.Context) error {
 			op := operation{Client: "last", Lane: 0, Member: m.name, Call: r.history.now(), Request: read}
 			answer, err := m.kv.Do(ctx, wire(read))
 			if errors.Is(err, rpctypes.ErrNoSpace) {

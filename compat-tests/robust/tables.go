@@ -21,7 +21,7 @@ var ownRows = map[string]bool{"meta/consistent_index": true, "meta/term": true, 
 
 // sameTables waits until all members, of both kinds, have the same rows in all tables: leases, users, alarms, members too.
 func (c *cluster) sameTables() error {
-	return within(readyDeadline, func(ctx context.Context) error {
+	return c.plan.within(func(ctx context.Context) error {
 		var first map[string]string
 		members := c.list()
 		for _, m := range members {

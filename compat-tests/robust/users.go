@@ -61,7 +61,7 @@ func (c *cluster) enableUsers() error {
 		func(ctx context.Context) error { _, err := by.AuthEnable(ctx); return err },
 	}
 	for number, step := range steps {
-		if err := within(readyDeadline, step); err != nil {
+		if err := c.plan.within(step); err != nil {
 			return fmt.Errorf("step %d to users: %w", number, err)
 		}
 	}
@@ -93,7 +93,7 @@ func changeUsers(ctx context.Context, _ *cluster, m *member, rng *rand.Rand) {
 
 // sameUsers holds what members know of users against each other.
 func (c *cluster) sameUsers() error {
-	return within(readyDeadline, func(ctx context.Context) error {
+	return c.plan.within(func(ctx context.Context) error {
 		var first string
 		for _, m := range c.list() {
 			status, err := m.kv.AuthStatus(ctx)
