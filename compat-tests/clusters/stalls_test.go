@@ -134,3 +134,34 @@ func TestAlarmNoSpaceIsVisibleWhenAWriteIsRefused(t *testing.T) {
 		})
 	}
 }
+
+// Apply and the leader's expiry of leases both need the index and the lessor.
+func TestLeasesExpireWhileTransactionsOverwriteManyKeys(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
+	c := client(t, leader(t, members))
+	var puts []clientv3.Op
+	for i := range 100 {
+		puts = append(puts, clientv3.OpPut(fmt.Sprint("key/", i), "v"))
+	}
+	for i := range 100 {
+		lease, err := c.Grant(soon(t), int64(2+i%8))
+		require.NoError(t, err)
+		_, err = c.Txn(soon(t)).Then(puts...).Commit()
+		require.NoError(t, err, "after lease %x", lease.ID)
+	}
+	for began := time.Now(); ; {
+		require.Less(t, time.Since(began), 2*time.Minute, "the leases do not expire")
+		for range 10 {
+			_, err := c.Txn(soon(t)).Then(puts...).Commit()
+			require.NoError(t, err)
+		}
+		left, err := c.Leases(soon(t))
+		require.NoError(t, err)
+		if len(left.Leases) == 0 {
+			break
+		}
+	}
+	sameHash(t, members)
+}

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{RangeRequest, TxnRequest};
@@ -214,9 +215,9 @@ impl Reader {
         });
     }
 
-    /// Bytes of the memory table.
+    /// Bytes of the memory table. This takes no lock.
     pub fn memory_bytes(&self) -> usize {
-        self.core.shared.read().memory.bytes()
+        self.core.memory_bytes.load(Ordering::Acquire)
     }
 
     /// Calls `visit` for each record whose main revision lies in `from..until`, in order, until it

@@ -9,6 +9,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -35,7 +36,10 @@ pub(crate) struct Shared {
 }
 
 pub(crate) struct Core {
+    /// The writer calls [`Leases`](crate::Leases) under this lock. So whoever holds the lessor must not take it.
     pub(crate) shared: RwLock<Shared>,
+    /// Bytes of the memory table, for threads that must not wait for the writer.
+    pub(crate) memory_bytes: AtomicUsize,
     pub(crate) pins: Arc<Pins>,
     pub(crate) hashes: Mutex<Hashes>,
     pub(crate) records: Arc<dyn Records>,

@@ -13,6 +13,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
@@ -127,6 +128,7 @@ impl Store {
         let shared = Shared { tree, memory: MemoryTable::default(), current, compact_revision };
         let core = Arc::new(Core {
             shared: RwLock::new(shared),
+            memory_bytes: AtomicUsize::new(0),
             pins: Arc::new(Pins::default()),
             hashes: Mutex::new(Hashes::default()),
             records,
@@ -297,12 +299,15 @@ impl Store {
     /// If [`Store::take_changes`] has not returned them before.
     pub fn flushed(&mut self, upto: Revision) -> Flushed {
         assert!(upto < self.taken, "only what was taken can have been flushed");
-        self.core.shared.write().memory.take_until(upto)
+        let memory = &mut self.core.shared.write().memory;
+        let flushed = memory.take_until(upto);
+        self.core.memory_bytes.store(memory.bytes(), Ordering::Release);
+        flushed
     }
 
     /// Bytes of the memory table.
     pub fn memory_bytes(&self) -> usize {
-        self.core.shared.read().memory.bytes()
+        self.core.memory_bytes.load(Ordering::Acquire)
     }
 
     /// Whether nothing is left of the last compaction.
@@ -341,7 +346,7 @@ impl Store {
             let shared = &mut *self.core.shared.write();
             assert_eq!(shared.current, begin, "the store has only one writer");
             shared.tree = tree;
-            shared.publish(made);
+            self.core.publish(shared, made);
             return result;
         }
         let shared = &mut *self.core.shared.write();
@@ -349,18 +354,19 @@ impl Store {
         let mut write = WriteTxn { tree, leases, kept, begin, made: Vec::new() };
         let result = run(&mut write);
         let made = write.made;
-        shared.publish(made);
+        self.core.publish(shared, made);
         result
     }
 }
 
-impl Shared {
-    fn publish(&mut self, made: Vec<(Revision, Record)>) {
-        self.current += i64::from(!made.is_empty());
+impl Core {
+    fn publish(&self, shared: &mut Shared, made: Vec<(Revision, Record)>) {
+        shared.current += i64::from(!made.is_empty());
         for (sub, (revision, record)) in (0..).zip(made) {
-            assert_eq!(revision, Revision { main: self.current, sub }, "revisions have no gaps");
-            self.memory.push(revision, record);
+            assert_eq!(revision, Revision { main: shared.current, sub }, "revisions have no gaps");
+            shared.memory.push(revision, record);
         }
+        self.memory_bytes.store(shared.memory.bytes(), Ordering::Release);
     }
 }
 
