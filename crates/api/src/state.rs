@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use crate::grpc::{Method, MethodCounters};
+use crate::v3rpc::slow_reads::SlowReads;
 
 use clients::Clients;
 pub use clients::RequestCount;
@@ -32,6 +33,7 @@ pub struct Api {
     pub(super) large: LargeAnswers,
     /// Keys that calls of Lock and Campaign use.
     pub(super) held_keys: HeldKeys,
+    pub(super) slow_reads: SlowReads,
     /// Limits the snapshots for clients.
     pub(super) snapshots: Arc<Semaphore>,
     /// Limits the hashes for clients.
@@ -61,6 +63,7 @@ impl Api {
             member,
             large: LargeAnswers::default(),
             held_keys: HeldKeys::default(),
+            slow_reads: SlowReads::new(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             hashes: Arc::new(Semaphore::new(PEER_HASHES_MAX)),
             methods: MethodCounters::new(),

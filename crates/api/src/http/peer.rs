@@ -140,7 +140,7 @@ async fn not_applied(shared: &Api) -> Option<Response<Body>> {
     (!is_applied).then(|| text(StatusCode::REQUEST_TIMEOUT, NOT_APPLIED))
 }
 
-async fn time_to_live(shared: &Api, body: Bytes) -> Response<Body> {
+async fn time_to_live(shared: &Arc<Api>, body: Bytes) -> Response<Body> {
     let request = LeaseInternalRequest::decode(body).ok();
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return bad_request("error unmarshalling request");
@@ -148,6 +148,13 @@ async fn time_to_live(shared: &Api, body: Bytes) -> Response<Body> {
     if let Some(late) = not_applied(shared).await {
         return late;
     }
+    // This thread sends heartbeats, so it does not wait for the lessor or copy the keys of a large lease.
+    let shared = Arc::clone(shared);
+    let answer = tokio::task::spawn_blocking(move || time_here(&shared, &request)).await;
+    answer.unwrap_or_else(|_| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
+}
+
+fn time_here(shared: &Api, request: &pb::LeaseTimeToLiveRequest) -> Response<Body> {
     let found = shared.lessor.lock().time_to_live(request.id, shared.now(), request.keys);
     let Some(lease) = found else { return text(StatusCode::NOT_FOUND, "lease not found\n") };
     let Some(ttl) = lease.remaining else {

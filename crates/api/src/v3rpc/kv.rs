@@ -58,8 +58,10 @@ pub(super) async fn range(
     let started = Instant::now();
     let metrics = Arc::clone(&shared);
     let result = if is_small(&request)
+        && !shared.slow_reads.are_recent(started)
         && let Some(small) = range_at_once(&shared, &request).transpose()
     {
+        shared.slow_reads.note(started);
         small
     } else {
         // Boxed, because the future of a small read should be small.
@@ -92,10 +94,14 @@ async fn answer_beside(
 ) -> Result<(pb::RangeRequest, RangeAnswer, i64), Status> {
     let reading = Arc::clone(shared);
     on_read_pool(move || {
+        let started = Instant::now();
         let (answer, revision) = reading
             .reader
             .answer(&request, large_range::LARGE_BYTES)
             .map_err(|error| reading.failed(&error))?;
+        if request.range_end.is_empty() {
+            reading.slow_reads.note(started);
+        }
         Ok((request, answer, revision))
     })
     .await

@@ -17,6 +17,7 @@ mod renewals;
 mod reply;
 mod require_leader;
 mod slow;
+pub(crate) mod slow_reads;
 mod snapshot;
 mod traced;
 mod watch;

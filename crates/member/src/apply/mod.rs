@@ -90,11 +90,12 @@ impl Apply {
     }
 
     /// Applies entries that are no membership changes, and answers their clients. With `batch_time`, a batch ends after
-    /// this time, so that early entries do not wait for slow later ones.
+    /// this time, so that early entries do not wait for slow later ones. Once `ends` is true, no further batch begins.
     pub(crate) fn apply(
         &mut self,
         entries: &[Entry],
         batch_time: Option<Duration>,
+        ends: impl Fn() -> bool,
     ) -> Result<(), Fatal> {
         self.shared.timings.committed(batch_time.is_some());
         let mut batch_ends = batch_time.map(|time| clock::now() + time);
@@ -107,6 +108,9 @@ impl Apply {
             let is_late = batch_ends.is_some_and(|end| ended >= end);
             if is_late || self.batch_bytes >= BATCH_BYTES_MAX || at + 1 == entries.len() {
                 self.finish_batch()?;
+                if ends() {
+                    break;
+                }
                 batch_ends = batch_time.map(|time| clock::now() + time);
             }
         }

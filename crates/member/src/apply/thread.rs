@@ -109,7 +109,7 @@ impl ApplyThread {
         !self.queue.jobs.is_empty() || self.lock().apply.next_sweep().is_some_and(is_due)
     }
 
-    /// Ends the apply thread after its present jobs. The next start applies the other entries.
+    /// Ends the apply thread after its present batch. The next start applies the other entries.
     pub(crate) fn close(mut self) {
         self.queue.end();
         if let Some(thread) = self.thread.take() {
@@ -163,7 +163,7 @@ impl Queue {
                 Job::Sweep => apply.compactions.paused_until = None,
             }
         }
-        apply.apply(&entries, Some(BATCH_TIME))?;
+        apply.apply(&entries, Some(BATCH_TIME), || self.ends.load(Ordering::Acquire))?;
         fence(Ordering::SeqCst);
         if self.reports.swap(false, Ordering::Relaxed) {
             apply.shared.inbox.push(Event::Wake);

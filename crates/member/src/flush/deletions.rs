@@ -82,11 +82,19 @@ impl MemberState {
     /// As [`Self::measure_deletions`].
     pub async fn admit_revocation(&self, id: i64) -> Result<Option<OwnedMutexGuard<()>>, Error> {
         self.admit_tombstones()?;
-        if !self.needs_measure(self.lessor.lock().key_count(id)) {
+        let keys = self.lessor.lock().key_count(id);
+        if !self.needs_measure(keys) {
             return Ok(None);
         }
         let lessor = Arc::clone(&self.lessor);
-        let bytes = move || lessor.lock().keys_of(id).map(|key| tombstone_bytes(key.len())).sum();
+        let bytes = move || {
+            let mut bytes = 0;
+            let _ = etched_apply::state::each_key(&lessor, id, &mut |key| {
+                bytes += tombstone_bytes(key.len());
+                Ok(())
+            });
+            bytes
+        };
         Box::pin(self.measure(bytes)).await.map(Some)
     }
 

@@ -24,7 +24,10 @@ use crate::member_state::MemberState;
 
 /// Most renewals of one stream that wait for their answers. Further ones wait in the connection, whose windows limit
 /// them.
-const WAITING_MAX: usize = 8192;
+const WAITING_MAX: usize = 16_384;
+
+/// Most renewals that were answered before an earlier one. Each keeps its place until that one is answered.
+const ANSWERED_EARLY_MAX: usize = 65_536;
 
 /// The TTL in an answer counts from the renewal, and not from the answer. So a renewal is made again if its answer has
 /// waited for this time, and for a heartbeat interval.
@@ -50,6 +53,8 @@ pub struct Renewals {
     waiting: VecDeque<Waiting>,
     /// The number of the first one in `waiting`.
     first: u64,
+    /// How many in `waiting` are [`State::Answered`].
+    answered_early: usize,
     sender: UnboundedSender<RenewalResult>,
     results: UnboundedReceiver<RenewalResult>,
     /// The earliest [`Waiting::due`], or an earlier time.
@@ -93,12 +98,14 @@ impl Waiting {
 impl Renewals {
     pub fn new(shared: Arc<MemberState>) -> Self {
         let (sender, results) = unbounded_channel();
-        Self { shared, waiting: VecDeque::new(), first: 0, sender, results, due: None }
+        let waiting = VecDeque::new();
+        Self { shared, waiting, first: 0, answered_early: 0, sender, results, due: None }
     }
 
     /// How many more renewals may be added.
     pub fn capacity(&self) -> usize {
-        WAITING_MAX.saturating_sub(self.waiting.len())
+        (WAITING_MAX + self.answered_early.min(ANSWERED_EARLY_MAX))
+            .saturating_sub(self.waiting.len())
     }
 
     /// Whether all renewals are answered.
@@ -188,7 +195,7 @@ impl Renewals {
                     break;
                 }
                 State::Renewed { ttl, .. } => answers.push(Renewed { id, ttl, revision }),
-                State::Answered => {}
+                State::Answered => self.answered_early -= 1,
                 State::InRound | State::Uncertain(_) | State::Failed(_) => break,
             }
             self.waiting.pop_front();
@@ -211,6 +218,7 @@ impl Renewals {
                 State::Renewed { ttl, .. } if is_due => {
                     answers.push(Renewed { id: renewal.id, ttl, revision: renewal.revision });
                     renewal.state = State::Answered;
+                    self.answered_early += 1;
                     continue;
                 }
                 _ => continue,

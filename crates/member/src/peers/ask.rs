@@ -90,20 +90,6 @@ impl PeerClient {
         question: PeerRequest,
         wait: Duration,
     ) -> Result<PeerResponse, Error> {
-        self.ask_while(url, question, wait, || true).await
-    }
-
-    /// As [`Self::ask`]. The request may have to wait for its turn. If `useful` returns false then, it is not sent.
-    ///
-    /// # Errors
-    /// Why there is no response.
-    pub(crate) async fn ask_while(
-        &self,
-        url: &str,
-        question: PeerRequest,
-        wait: Duration,
-        useful: impl Fn() -> bool,
-    ) -> Result<PeerResponse, Error> {
         let mut request = Request::new(question.body);
         *request.method_mut() = question.method;
         *request.uri_mut() = question.path.try_into().map_err(std::io::Error::other)?;
@@ -114,9 +100,6 @@ impl PeerClient {
         let until = Instant::now() + wait;
         let _turn =
             timeout_at(until, self.turns.acquire()).await.map_err(|_| Error::Timeout("a turn"))?;
-        if !useful() {
-            return Err(Error::Timeout("a turn"));
-        }
         let wait = until.saturating_duration_since(Instant::now());
         let answer = match question.repeatable {
             true => self.dialer.ask_again(url, request, wait).await?,

@@ -10,6 +10,7 @@ use etched_consensus::DISK_STALL_MAX;
 use etched_wal::disk::Disk;
 
 use super::RaftThread;
+use crate::leases::pulse;
 
 /// When apply and the flusher of this leader were last seen to work.
 #[derive(Debug)]
@@ -45,9 +46,14 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn hand_over_if_store_hangs(&mut self, now: Instant) {
         let apply = self.store_stall.apply.stalled(self.applied, self.last_committed, now);
         let flusher = self.store_stall.flusher.stalled(self.stored, self.applied, now);
+        let network = pulse::longest_silence(&self.shared);
         // One entry may take seconds on every member. So apply gets as much time as a client waits.
-        let what = if apply >= self.shared.config.request_timeout() {
+        let timeout = self.shared.config.request_timeout();
+        let what = if apply >= timeout {
             "apply"
+        } else if network >= timeout {
+            // It waits for the store's file, and no lease expires until it runs again.
+            "a network thread"
         } else if flusher >= DISK_STALL_MAX
             && self.memory_left() == 0
             && !self.shared.disk_is_full()
@@ -58,7 +64,7 @@ impl<D: Disk> RaftThread<D> {
         };
         let attempts = self.store_stall.attempts;
         if !self.node.is_handing_over() && self.node.hand_over(attempts) {
-            let waited = apply.max(flusher);
+            let waited = apply.max(flusher).max(network);
             tracing::error!(
                 "{what} has made no progress for {waited:?}: another member is to lead"
             );

@@ -1,0 +1,62 @@
+//! Notices that the store's file is slow to read.
+//!
+//! Small reads run on the network thread, where they delay its other requests, such as renewals of leases. After a slow
+//! one, they run on the read pool for a while.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// A small read that takes so long has waited for the disk.
+const SLOW: Duration = Duration::from_millis(40);
+
+/// For so long after a slow read, small reads do not run on a network thread.
+const RECENT: Duration = Duration::from_secs(5);
+
+/// When the last slow read was.
+#[derive(Debug)]
+pub(crate) struct SlowReads {
+    since: Instant,
+    /// Milliseconds after `since` at which the last slow read is no longer recent.
+    until: AtomicU64,
+}
+
+impl SlowReads {
+    pub(crate) fn new() -> Self {
+        Self { since: Instant::now(), until: AtomicU64::new(0) }
+    }
+
+    /// Called after a small read that began at `started`.
+    pub(super) fn note(&self, started: Instant) {
+        self.note_between(started, Instant::now());
+    }
+
+    fn note_between(&self, started: Instant, ended: Instant) {
+        if ended - started >= SLOW {
+            self.until.store(self.millis(ended + RECENT), Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn are_recent(&self, now: Instant) -> bool {
+        self.millis(now) < self.until.load(Ordering::Relaxed)
+    }
+
+    fn millis(&self, at: Instant) -> u64 {
+        (at - self.since).as_millis() as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_read_counts_and_only_for_a_while() {
+        let reads = SlowReads::new();
+        let now = Instant::now();
+        reads.note_between(now, now + SLOW / 2);
+        assert!(!reads.are_recent(now + SLOW));
+        reads.note_between(now, now + SLOW);
+        assert!(reads.are_recent(now + RECENT));
+        assert!(!reads.are_recent(now + SLOW + RECENT));
+    }
+}
