@@ -1,7 +1,7 @@
 //! Restores a backup into a temporary store, and compares it with the cluster.
 
-use etched_client::copy::plan::CopyError;
-use etched_client::copy::scratch_store::ScratchStore;
+use etched_migrate::plan::CopyError;
+use etched_migrate::scratch_store::ScratchStore;
 use etched_mvcc::KvHash;
 
 use crate::backup::Backup;

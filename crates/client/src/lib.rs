@@ -3,7 +3,6 @@
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
 pub mod channel;
-pub mod copy;
 pub mod discovery;
 pub mod endpoint;
 pub mod metrics_page;

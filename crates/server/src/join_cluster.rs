@@ -9,11 +9,11 @@
 
 use std::time::Duration;
 
-use etched_client::discovery;
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_cluster::member::Member;
 use etched_cluster::version::{self, Version};
 use etched_datadir::error::StartError;
+use etched_discovery as discovery;
 
 use etched_member::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
 use etched_member::config::Config;

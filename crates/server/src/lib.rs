@@ -51,8 +51,6 @@ mod tls_accept;
 mod work_tests;
 
 pub use etched_authentication::{AuthConfig, JwtOptions, TokenKind};
-pub use etched_client::copy::copy;
-pub use etched_client::copy::plan::{Copied, CopyError, CopyPlan};
 pub use etched_client::discovery::dns::{DnsDiscovery, find_members};
 pub use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
 pub use etched_cluster::version::ETCD_VERSION;
@@ -67,6 +65,8 @@ pub use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
 pub use etched_member::config::{
     AutoCompaction, Config, Feature, Listen, ListenAddress, RootPassword, Tls, TracingConfig,
 };
+pub use etched_migrate::copy;
+pub use etched_migrate::plan::{Copied, CopyError, CopyPlan};
 pub use etched_mvcc::KvHash;
 pub use etched_tls::{TlsInfo, Version as TlsVersion, check_cipher_suites, self_signed};
 

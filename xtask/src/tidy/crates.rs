@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 31] = [
+const ROOMS: [Room; 33] = [
     Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
@@ -95,7 +95,24 @@ const ROOMS: [Room; 31] = [
     },
     Room {
         name: "etched-client",
+        may_use: &["etched-proto", "etched-tls"],
+        must_not_reach: &["raft", "redb"],
+    },
+    Room {
+        name: "etched-discovery",
         may_use: &[
+            "etched-proto",
+            "etched-tls",
+            "etched-cluster",
+            "etched-datadir",
+            "etched-client",
+        ],
+        must_not_reach: &[],
+    },
+    Room {
+        name: "etched-migrate",
+        may_use: &[
+            "etched-client",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",
@@ -118,6 +135,7 @@ const ROOMS: [Room; 31] = [
             "etched-tls",
             "etched-datadir",
             "etched-client",
+            "etched-migrate",
         ],
         must_not_reach: &[],
     },
@@ -188,6 +206,8 @@ const ROOMS: [Room; 31] = [
             "etched-authentication",
             "etched-datadir",
             "etched-client",
+            "etched-discovery",
+            "etched-migrate",
             "etched-member",
             "etched-api",
         ],
@@ -220,6 +240,8 @@ const ROOMS: [Room; 31] = [
         may_use: &[
             "etched-failpoints",
             "etched-bolt",
+            "etched-client",
+            "etched-migrate",
             "etched-server",
             "etched-proxy",
             "etched-backup",
@@ -254,6 +276,7 @@ const OWNED: [(&str, &[&str]); 5] = [
         &[
             "etched-api",
             "etched-client",
+            "etched-discovery",
             "etched-proxy",
             "etched-server",
             "etched-transport",
@@ -269,7 +292,7 @@ const FAKES: [&str; 2] = ["etched-sim", "etched-fuzz"];
 
 /// Our own crates that only the tests of a crate may use: they start a whole server, or a member without its listeners.
 const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
-    ("etched-client", &["etched-server"]),
+    ("etched-migrate", &["etched-server"]),
     (
         "etched-sim",
         &[

@@ -16,8 +16,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status, Streaming};
 
 use super::plan::{CopyError, CopyPlan, Stop};
-use crate::channel::{Channel, is_token_old};
-use crate::endpoint::Endpoint;
+use etched_client::channel::{Channel, is_token_old};
+use etched_client::endpoint::Endpoint;
 
 use pb::auth_client::AuthClient;
 use pb::lease_client::LeaseClient;

@@ -14,6 +14,8 @@
 //! - The directory gets its name only if its keys have the same hash as those of the source.
 //! - No key outlives its lease: the copy has every lease that a key is attached to at the last revision.
 
+#![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +26,7 @@ use signal_hook::consts::SIGINT;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::copy::plan::{Copied, CopyError, CopyPlan, RESTARTS_MAX, Stop};
+use crate::plan::{Copied, CopyError, CopyPlan, RESTARTS_MAX, Stop};
 
 pub mod plan;
 pub mod scratch_store;

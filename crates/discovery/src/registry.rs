@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Response, Status};
 
 use super::service::{DiscoveryService, KeyValue, ServiceError};
-use crate::channel::{Channel, is_token_old};
-use crate::endpoint::Endpoint;
+use etched_client::channel::{Channel, is_token_old};
+use etched_client::endpoint::Endpoint;
 
 /// The reason when an endpoint takes too long.
 const TOO_LATE: &str = "context deadline exceeded";

@@ -1,0 +1,384 @@
+//! etcd's v3 discovery: members of a new cluster find each other through another etcd cluster.
+//!
+//! ```text
+//! /_etcd/registry/<token>/_config/size         size of the new cluster; an operator puts it before the start
+//! /_etcd/registry/<token>/members/<id, hex>    name=peer-URL,... of a member; the member puts it itself
+//! ```
+//! A member registers itself and waits until there are enough members. Those with the lowest create revisions form the
+//! cluster. If the service does not answer, the member tries again without end, with growing pauses. The member writes
+//! nothing to its data directory before it knows the cluster. If it is stopped before that, only its key in the service
+//! remains, and the next start uses it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use etched_cluster::initial::InitialMember;
+use etched_cluster::peer_urls;
+use etched_datadir::error::StartError;
+use tokio::time::sleep;
+
+use crate::service::DiscoveryService;
+
+mod registry;
+mod service;
+
+pub use registry::Registry;
+use service::KeyValue;
+
+/// The keys of all new clusters begin with it.
+const PREFIX: &str = "/_etcd/registry";
+/// Time between two requests for the members. etcd watches them instead.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failed request doubles at most this often, as in etcd.
+const DOUBLINGS_MAX: u32 = 8;
+
+/// The reason why a member cannot join, in etcd's words.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum JoinError {
+    #[error("discovery: invalid peer URL")]
+    InvalidUrl,
+    #[error("discovery: size key is bad")]
+    BadSizeKey,
+    #[error("discovery: size key not found")]
+    SizeNotFound,
+    #[error("discovery: cluster is full")]
+    FullCluster,
+}
+
+/// Registers a member and waits for the others. Returns all members in the form of `--initial-cluster`. `token` is that
+/// of the new cluster.
+///
+/// # Errors
+/// [`StartError::Discovery`] in etcd's words.
+pub async fn join(
+    token: &str,
+    member_id: u64,
+    own: &InitialMember,
+    registry: Registry,
+) -> Result<String, StartError> {
+    tracing::info!("Bootstrapping cluster using v3 discovery.");
+    let urls = own.peer_urls.iter();
+    let contents: Vec<String> = urls.map(|url| format!("{}={url}", own.name)).collect();
+    let keys = RegistryKeys::new(token, member_id);
+    let mut registration = Registration { keys, service: registry, retries: 0 };
+    let found = registration.join(&contents.join(",")).await.map_err(|refused| {
+        let error = StartError::Discovery { reason: refused.to_string() };
+        tracing::warn!(
+            "discovery-token" = token,
+            error = %error,
+            "failed to bootstrap; discovery token was already used"
+        );
+        tracing::warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
+        error
+    })?;
+    tracing::info!(cluster = found, "discovery joined cluster successfully");
+    Ok(found)
+}
+
+/// Reads `name=url,name=url`, where a name may occur several times. None if a URL is invalid.
+pub fn read_members(text: &str) -> Option<Vec<InitialMember>> {
+    let mut members: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for item in text.split(',').filter(|item| !item.is_empty()) {
+        let (name, url) = item.split_once('=').unwrap_or((item, ""));
+        members.entry(name).or_default().push(url.to_owned());
+    }
+    let member = |(name, urls): (&str, Vec<String>)| {
+        let mut peer_urls = peer_urls::peer_urls(&urls)?;
+        peer_urls.sort();
+        Some(InitialMember { name: name.to_owned(), peer_urls })
+    };
+    members.into_iter().map(member).collect()
+}
+
+/// The keys of a new cluster in the discovery service, and the key of this member.
+#[derive(Debug, PartialEq, Eq)]
+struct RegistryKeys {
+    size: String,
+    members: String,
+    own: String,
+}
+
+impl RegistryKeys {
+    fn new(token: &str, member_id: u64) -> Self {
+        let keys = cleaned(&format!("{PREFIX}/{token}"));
+        let members = format!("{keys}/members");
+        let own = format!("{members}/{member_id:x}");
+        Self { size: format!("{keys}/_config/size"), members, own }
+    }
+}
+
+/// Shortens a path like Go's `path` package. etcd does so with a token.
+fn cleaned(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            part => parts.push(part),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
+/// A member as it registered itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct RegisteredMember {
+    key: String,
+    contents: String,
+    create_revision: i64,
+}
+
+/// The registered members, in the order of their registration.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Members(Vec<RegisteredMember>);
+
+impl Members {
+    /// Adds new members. Logs and ignores invalid ones.
+    fn add(&mut self, pairs: Vec<KeyValue>) {
+        for KeyValue { key, value, create_revision } in pairs {
+            let (key, contents) = (key.trim().to_owned(), value.trim().to_owned());
+            if self.0.iter().any(|found| found.key == key) {
+                continue;
+            }
+            if !contents.contains('=') {
+                let reason = "invalid peer info returned from discovery service";
+                tracing::warn!("memberKey" = key, "memberInfo" = contents, "{reason}");
+                continue;
+            }
+            tracing::info!(
+                "memberKey" = key,
+                "memberInfo" = contents,
+                "found peer from discovery service"
+            );
+            self.0.push(RegisteredMember { key, contents, create_revision });
+        }
+        self.0.sort_by_key(|found| found.create_revision);
+    }
+
+    /// Whether at least `size` other members registered before this one.
+    fn is_full(&self, own: &str, size: usize) -> bool {
+        let ahead = self.0.iter().take_while(|found| found.key != own).count();
+        ahead >= size
+    }
+
+    /// The first `size` members, in the form of `--initial-cluster`.
+    fn cluster(&self, size: usize) -> Result<String, JoinError> {
+        let first: Vec<&str> = self.0.iter().take(size).map(|found| &*found.contents).collect();
+        let cluster = first.join(",");
+        if read_members(&cluster).is_none() {
+            return Err(JoinError::InvalidUrl);
+        }
+        Ok(cluster)
+    }
+}
+
+/// The registration of this member.
+struct Registration<S> {
+    keys: RegistryKeys,
+    service: S,
+    /// Failed requests since the last answer.
+    retries: u32,
+}
+
+impl<S: DiscoveryService> Registration<S> {
+    async fn join(&mut self, contents: &str) -> Result<String, JoinError> {
+        self.check().await?;
+        while let Err(error) = self.service.put(&self.keys.own, contents).await {
+            tracing::warn!(
+                "memberKey" = self.keys.own,
+                error = %error,
+                "failed to register members itself to the discovery service"
+            );
+            self.back_off("register member itself").await;
+        }
+        self.retries = 0;
+        tracing::info!(
+            "memberKey" = self.keys.own,
+            "memberInfo" = contents,
+            "register member itself successfully"
+        );
+        let (mut members, size) = self.check().await?;
+        if members.0.len() < size {
+            tracing::info!(
+                "clusterSize" = size,
+                "found-peers" = members.0.len(),
+                "waiting for peers from discovery service"
+            );
+        }
+        while members.0.len() < size {
+            sleep(POLL_INTERVAL).await;
+            members.add(self.get_until_told("cluster status check", true).await);
+        }
+        tracing::info!(
+            "clusterSize" = size,
+            "found-peers" = members.0.len(),
+            "found all needed peers from discovery service"
+        );
+        members.cluster(size)
+    }
+
+    /// The registered members and the size of the cluster. Fails if the cluster is full without this member.
+    async fn check(&mut self) -> Result<(Members, usize), JoinError> {
+        let size = self.get_until_told("cluster status check", false).await;
+        let size = size.first().ok_or(JoinError::SizeNotFound)?;
+        let size: isize = size.value.parse().map_err(|_| JoinError::BadSizeKey)?;
+        let size = usize::try_from(size).ok().filter(|size| *size > 0);
+        let size = size.ok_or(JoinError::BadSizeKey)?;
+        let mut members = Members::default();
+        members.add(self.get_until_told("cluster status check", true).await);
+        if members.is_full(&self.keys.own, size) {
+            return Err(JoinError::FullCluster);
+        }
+        Ok((members, size))
+    }
+
+    /// Reads the members or the size, and tries again until the service answers.
+    async fn get_until_told(&mut self, step: &'static str, members: bool) -> Vec<KeyValue> {
+        let key = if members { &self.keys.members } else { &self.keys.size }.clone();
+        loop {
+            match self.service.get(&key, members).await {
+                Ok(pairs) => {
+                    self.retries = 0;
+                    return pairs;
+                }
+                Err(error) => {
+                    tracing::warn!(key, error = %error, "failed to read from discovery service");
+                    self.back_off(step).await;
+                }
+            }
+        }
+    }
+
+    async fn back_off(&mut self, reason: &'static str) {
+        self.retries += 1;
+        let pause = Duration::from_secs(1 << self.retries.min(DOUBLINGS_MAX));
+        tracing::warn!(reason, backoff = ?pause, "retry connecting to discovery service");
+        sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::rc::Rc;
+
+    use tokio::time::Instant;
+
+    use super::service::ServiceError;
+    use super::*;
+
+    /// A store that several members share; it fails as often as it is told to.
+    #[derive(Default)]
+    struct Shelf {
+        pairs: Vec<KeyValue>,
+        failures: u32,
+    }
+
+    impl Shelf {
+        fn with(size: &str) -> Rc<RefCell<Self>> {
+            let mut shelf = Self::default();
+            shelf.put("/_etcd/registry/t/_config/size", size);
+            Rc::new(RefCell::new(shelf))
+        }
+
+        fn put(&mut self, key: &str, value: &str) {
+            let create_revision = self.pairs.len() as i64 + 1;
+            let (key, value) = (key.to_owned(), value.to_owned());
+            match self.pairs.iter_mut().find(|pair| pair.key == key) {
+                Some(pair) => pair.value = value,
+                None => self.pairs.push(KeyValue { key, value, create_revision }),
+            }
+        }
+
+        fn fail(&mut self) -> Result<(), ServiceError> {
+            if self.failures == 0 {
+                return Ok(());
+            }
+            self.failures -= 1;
+            Err(ServiceError("gone".to_owned()))
+        }
+    }
+
+    impl DiscoveryService for Rc<RefCell<Shelf>> {
+        async fn get(&mut self, key: &str, prefix: bool) -> Result<Vec<KeyValue>, ServiceError> {
+            self.borrow_mut().fail()?;
+            let fits = |pair: &&KeyValue| pair.key == key || prefix && pair.key.starts_with(key);
+            // In the order of the keys, not of their coming.
+            let mut pairs: Vec<KeyValue> =
+                self.borrow().pairs.iter().filter(fits).cloned().collect();
+            pairs.sort_by(|one, other| one.key.cmp(&other.key));
+            Ok(pairs)
+        }
+
+        async fn put(&mut self, key: &str, value: &str) -> Result<(), ServiceError> {
+            self.borrow_mut().fail()?;
+            Shelf::put(&mut self.borrow_mut(), key, value);
+            Ok(())
+        }
+    }
+
+    async fn joined(shelf: &Rc<RefCell<Shelf>>, id: u64) -> Result<String, JoinError> {
+        let keys = RegistryKeys::new("t", id);
+        let mut registration = Registration { keys, service: Rc::clone(shelf), retries: 0 };
+        registration.join(&format!("m{id}=http://127.0.0.1:{id}")).await
+    }
+
+    fn run<T>(work: impl Future<Output = T>) -> T {
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        runtime.expect("a runtime").block_on(work)
+    }
+
+    #[test]
+    fn members_wait_for_each_other_and_are_the_cluster_in_the_order_of_their_coming() {
+        let shelf = Shelf::with("3");
+        let late = async {
+            sleep(Duration::from_secs(600)).await;
+            joined(&shelf, 1).await
+        };
+        let all = run(async { tokio::join!(joined(&shelf, 9), joined(&shelf, 5), late) });
+        let cluster = "m9=http://127.0.0.1:9,m5=http://127.0.0.1:5,m1=http://127.0.0.1:1";
+        for one in [all.0, all.1, all.2] {
+            assert_eq!(one.as_deref(), Ok(cluster));
+        }
+        assert_eq!(run(joined(&shelf, 7)), Err(JoinError::FullCluster));
+        assert_eq!(run(joined(&shelf, 5)).as_deref(), Ok(cluster), "whose data is still to come");
+    }
+
+    #[test]
+    fn a_size_that_is_none_is_refused() {
+        for (size, refused) in [
+            ("0", JoinError::BadSizeKey),
+            ("-1", JoinError::BadSizeKey),
+            ("x", JoinError::BadSizeKey),
+        ] {
+            assert_eq!(run(joined(&Shelf::with(size), 1)), Err(refused), "{size}");
+        }
+        assert_eq!(run(joined(&Rc::default(), 1)), Err(JoinError::SizeNotFound));
+    }
+
+    #[test]
+    fn a_service_that_fails_is_asked_again_ever_more_rarely() {
+        run(async {
+            let (shelf, began) = (Shelf::with("1"), Instant::now());
+            shelf.borrow_mut().failures = 3;
+            assert!(joined(&shelf, 1).await.is_ok());
+            assert_eq!(began.elapsed(), Duration::from_secs(2 + 4 + 8));
+        });
+    }
+
+    #[test]
+    fn what_is_no_member_is_left_out_or_refused() {
+        let shelf = Shelf::with("2");
+        shelf.borrow_mut().put("/_etcd/registry/t/members/a", "no member");
+        shelf.borrow_mut().put("/_etcd/registry/t/members/b", "name=no-url");
+        assert_eq!(run(joined(&shelf, 1)), Err(JoinError::InvalidUrl));
+    }
+
+    #[test]
+    fn keys_of_a_token_are_those_of_etcd() {
+        let keys = RegistryKeys::new("/a//b/../c/./", 0xab);
+        assert_eq!(keys.size, "/_etcd/registry/a/c/_config/size");
+        assert_eq!(keys.own, "/_etcd/registry/a/c/members/ab");
+    }
+}
