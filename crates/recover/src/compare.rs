@@ -4,11 +4,13 @@
 //! term counts, and of the same term the one with the higher index. So the most advanced directory has every committed
 //! entry that any of the directories has. Entries that no directory has can only be missing if the voters without a
 //! directory are a majority.
+//!
+//! A member with the alarm CORRUPT has other data than its log says. Its directory is chosen only if there is no other.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::directory::{Directory, Standing};
+use crate::directory::{Alarm, Directory, Standing};
 
 /// Servers write to their logs a little longer than the leader, and the times of copies differ.
 const WRITTEN_LATER: Duration = Duration::from_secs(60);
@@ -37,6 +39,10 @@ pub enum Note {
     WrittenLater(usize),
     /// Both are of the same member.
     SameMember(usize, usize),
+    /// It was passed over, because its member has the alarm CORRUPT.
+    Corrupt(usize),
+    /// The most advanced log ends with this alarm.
+    Alarm(Alarm),
 }
 
 /// Why the directories cannot be compared.
@@ -67,13 +73,27 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
         }
     }
     // The first one of equals.
-    let best = (0..directories.len()).rev().max_by_key(|place| directories[*place].last);
+    let newest = directories.iter().rev().max_by_key(|directory| directory.last);
+    let newest = newest.expect("there is a directory");
+    let is_corrupt =
+        |place: usize| newest.alarms.contains(&Alarm::Corrupt(directories[place].member_id));
+    let best = (0..directories.len())
+        .rev()
+        .max_by_key(|place| (!is_corrupt(*place), directories[*place].last));
     let best = best.expect("there is a directory");
-    let (missing, may_miss_writes) = missing_voters(&directories[best], directories);
+    // A log that was passed over proves nothing about writes that only it may have.
+    let has_no_more = |other: &&Directory| other.last <= directories[best].last;
+    let (missing, may_miss_writes) =
+        missing_voters(&directories[best], directories.iter().filter(has_no_more));
+    let may_miss_writes = may_miss_writes
+        || newest.sure_revision(newest.last.index - newest.committed) > directories[best].revision;
     let same =
         pairs().filter(|(one, two)| directories[*one].member_id == directories[*two].member_id);
     let notes = same.map(|(one, two)| Note::SameMember(one, two));
-    let notes = notes.chain(remarks(best, directories)).collect();
+    let passed_over =
+        (0..directories.len()).filter(|place| is_corrupt(*place) && !is_corrupt(best));
+    let notes = notes.chain(remarks(best, directories)).chain(passed_over.map(Note::Corrupt));
+    let notes = notes.chain(newest.alarms.iter().copied().map(Note::Alarm)).collect();
     let committed = directories.iter().map(|of| committed(of, directories)).collect();
     Ok(Comparison { best, committed, missing, may_miss_writes, notes })
 }
@@ -109,9 +129,11 @@ fn committed(of: &Directory, directories: &[Directory]) -> u64 {
 }
 
 /// The voters without a directory, and whether they can have committed entries alone.
-fn missing_voters(best: &Directory, directories: &[Directory]) -> (Vec<u64>, bool) {
+fn missing_voters<'d>(
+    best: &Directory,
+    directories: impl Iterator<Item = &'d Directory>,
+) -> (Vec<u64>, bool) {
     let present: BTreeSet<u64> = directories
-        .iter()
         .filter(|directory| !directory.has_lost_end)
         .map(|directory| directory.member_id)
         .collect();
@@ -124,7 +146,10 @@ fn missing_voters(best: &Directory, directories: &[Directory]) -> (Vec<u64>, boo
 
 fn remarks(best: usize, directories: &[Directory]) -> impl Iterator<Item = Note> {
     let chosen = &directories[best];
-    let others = directories.iter().enumerate().filter(move |(place, _)| *place != best);
+    let others = directories
+        .iter()
+        .enumerate()
+        .filter(move |(place, other)| *place != best && other.last <= chosen.last);
     others.filter_map(move |(place, other)| {
         let limit = chosen.written.and_then(|written| written.checked_add(WRITTEN_LATER));
         if other.revision > chosen.revision {
@@ -169,6 +194,7 @@ mod tests {
             committed,
             has_lost_end: false,
             damage: None,
+            alarms: Vec::new(),
             revision: 1 + index as i64,
             written: Some(SystemTime::UNIX_EPOCH),
             store: (committed, 1 + committed as i64),
@@ -188,6 +214,20 @@ mod tests {
         assert_eq!(longer.expect("one cluster").best, 1);
         let equal = compare(&[member(1, &[1, 1], 2), member(2, &[1, 1], 1)]);
         assert_eq!(equal.expect("one cluster").best, 0);
+    }
+
+    #[test]
+    fn a_member_with_the_alarm_corrupt_is_chosen_only_if_there_is_no_other() {
+        let alarm = Alarm::Corrupt(1);
+        let corrupt = Directory { alarms: vec![alarm], ..member(1, &[1, 1, 1], 3) };
+        // The healthy one does not even have the entry with the alarm.
+        let found = compare(&[corrupt.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
+        assert_eq!((found.best, found.may_miss_writes), (1, true));
+        assert_eq!(found.notes, [Note::Corrupt(0), Note::Alarm(alarm)]);
+        let equal = Directory { member_id: 2, ..corrupt.clone() };
+        let found = compare(&[corrupt.clone(), equal]).expect("one cluster");
+        assert_eq!((found.best, found.may_miss_writes), (1, false));
+        assert_eq!(compare(&[corrupt]).expect("one cluster").notes, [Note::Alarm(alarm)]);
     }
 
     #[test]

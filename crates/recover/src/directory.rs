@@ -5,6 +5,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use etched_bolt::etcd;
 use etched_datadir::buckets::contents::RestoreSource;
 use etched_datadir::error::RestoreError;
@@ -12,6 +13,7 @@ use etched_datadir::import::{Import, ImportError};
 use etched_datadir::paths::{Paths, resolved};
 use etched_datadir::restore::{self, Restore};
 use etched_mvcc::Record;
+use etched_proto::etcdserverpb::{AlarmMember, AlarmType};
 use etched_proto::mvccpb::KeyValue;
 use etched_storage::{Applied, Commit, Table};
 use etched_wal::disk::RealDisk;
@@ -44,6 +46,25 @@ pub enum Standing {
     Unknown,
 }
 
+/// An alarm of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Alarm {
+    /// The data of this member differs from that of the others. 0 if the cluster could not tell which member is wrong.
+    Corrupt(u64),
+    /// This member has reached its quota.
+    NoSpace(u64),
+}
+
+impl Alarm {
+    fn of(alarm: &AlarmMember) -> Option<Self> {
+        match alarm.alarm() {
+            AlarmType::Corrupt => Some(Self::Corrupt(alarm.member_id)),
+            AlarmType::Nospace => Some(Self::NoSpace(alarm.member_id)),
+            AlarmType::None => None,
+        }
+    }
+}
+
 /// A directory that can be recovered from.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Directory {
@@ -71,6 +92,8 @@ pub struct Directory {
     pub has_lost_end: bool,
     /// The damaged place at which the readable part of the log ends.
     pub damage: Option<String>,
+    /// The alarms of the cluster at the end of the log.
+    pub alarms: Vec<Alarm>,
     /// Revision after the last entry.
     pub revision: i64,
     /// Time of the last write to a file of the log; a copy may have the time of copying.
@@ -205,6 +228,7 @@ impl Opened {
             committed: log.hard_state.commit.clamp(applied.index, last.index),
             has_lost_end: log.has_lost_end,
             damage: log.damage.map(|damage| damage.to_string()),
+            alarms: replayed.alarms.iter().filter_map(|(_, alarm)| Alarm::of(alarm)).collect(),
             revision: replayed.revision,
             written: log.written,
             store: (applied.index, replayed.store_revision),
@@ -231,6 +255,8 @@ fn refuse_others(path: &Path, paths: &Paths) -> Result<(), Unreadable> {
 struct Contents<'o> {
     file: &'o StateFile,
     changes: &'o Commit,
+    /// The rows of the alarms that do not concern this data.
+    ended_alarms: Vec<Bytes>,
 }
 
 impl RestoreSource for Contents<'_> {
@@ -259,6 +285,10 @@ impl RestoreSource for Contents<'_> {
                 None => filling.commit.rows.push((*table, key.clone(), None)),
             }
         }
+        filling
+            .commit
+            .rows
+            .extend(self.ended_alarms.iter().map(|row| (Table::Alarm, row.clone(), None)));
         Ok(())
     }
 }
@@ -290,7 +320,14 @@ pub fn recover(
     if opened.last() != directory.last {
         return Err(RecoverError::Changed);
     }
-    let contents = Contents { file: &opened.file, changes: &opened.replayed.changes };
+    // The damaged data of another member is not in the new cluster.
+    let is_of_other = |id| directory.has_log && id != 0 && id != directory.member_id;
+    let ended = opened.replayed.alarms.iter();
+    let ended = ended.filter(
+        |(_, alarm)| matches!(Alarm::of(alarm), Some(Alarm::Corrupt(id)) if is_of_other(id)),
+    );
+    let ended_alarms = ended.map(|(row, _)| row.clone()).collect();
+    let contents = Contents { file: &opened.file, changes: &opened.replayed.changes, ended_alarms };
     restore::restore_contents(plan, &contents, progress)?;
     Ok(opened.replayed.revision.saturating_add_unsigned(plan.bump_revision.unwrap_or_default()))
 }

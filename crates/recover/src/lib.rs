@@ -22,6 +22,6 @@ mod replay;
 mod state_file;
 
 pub use compare::{Comparison, Incomparable, Note, compare};
-pub use directory::{Directory, Position, Standing, recover};
+pub use directory::{Alarm, Directory, Position, Standing, recover};
 pub use error::{RecoverError, Unreadable};
 pub use state_file::Software;

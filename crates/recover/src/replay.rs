@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use etched_apply::applier::{Applier, Options};
 use etched_apply::entry::with_decoded;
 use etched_apply::fatal::Fatal;
@@ -14,10 +15,12 @@ use etched_cluster::state::Cluster;
 use etched_consensus::{Entry, EntryKind};
 use etched_datadir::error::StartError;
 use etched_datadir::load::LoadedStore;
+use etched_proto::etcdserverpb::AlarmMember;
 use etched_proto::raftpb::ConfState;
-use etched_storage::{Applied, Commit};
+use etched_storage::{Applied, Commit, Table};
 use etched_watch::Hub;
 use parking_lot::{Mutex, RwLock};
+use prost::Message as _;
 
 use crate::state_file::StateFile;
 
@@ -37,6 +40,8 @@ pub(crate) struct Replayed {
     /// The voters at the end. If the last membership changes are not surely committed, also the voters before each of
     /// them, because the old ones may have gone on.
     pub(crate) voters: Vec<BTreeSet<u64>>,
+    /// The alarms at the end, with their rows.
+    pub(crate) alarms: Vec<(Bytes, AlarmMember)>,
     /// The effect of the entries on the store.
     pub(crate) changes: Commit,
 }
@@ -79,7 +84,14 @@ pub(crate) fn replay(
     let cluster = cluster.read().clone();
     voters.push(voters_of(&cluster));
     let changes = applier.finish_batch(Applied::default())?.commit;
-    Ok(Replayed { store_revision, revision: applier.revision(), cluster, voters, changes })
+    let mut alarms: BTreeSet<Bytes> =
+        file.rows(Table::Alarm)?.into_iter().map(|(row, _)| row).collect();
+    for (_, row, value) in changes.rows.iter().filter(|(table, ..)| *table == Table::Alarm) {
+        _ = if value.is_some() { alarms.insert(row.clone()) } else { alarms.remove(row) };
+    }
+    let decoded = |row: Bytes| Some((row.clone(), AlarmMember::decode(row).ok()?));
+    let alarms = alarms.into_iter().filter_map(decoded).collect();
+    Ok(Replayed { store_revision, revision: applier.revision(), cluster, voters, alarms, changes })
 }
 
 fn voters_of(cluster: &Cluster) -> BTreeSet<u64> {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use etched::go_values::with_gos_reasons;
-use etched_recover::{Comparison, Directory, Incomparable, Note, Software, Standing};
+use etched_recover::{Alarm, Comparison, Directory, Incomparable, Note, Software, Standing};
 use jiff::Timestamp;
 use serde::Serialize;
 
@@ -24,6 +24,8 @@ pub(super) struct Report {
     pub(super) may_miss_writes: bool,
     missing_voters: Vec<String>,
     notes: Vec<String>,
+    #[serde(skip)]
+    has_passed_over: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) backup: Option<NewestBackup>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -117,6 +119,7 @@ impl Report {
             may_miss_writes: compared.may_miss_writes,
             missing_voters: compared.missing.iter().map(|id| best.name_of(*id)).collect(),
             notes: compared.notes.iter().map(|it| note(*it, directories, best)).collect(),
+            has_passed_over: compared.notes.iter().any(|note| matches!(note, Note::Corrupt(_))),
             backup: None,
             made: None,
         }
@@ -130,6 +133,7 @@ impl Report {
             may_miss_writes: true,
             missing_voters: Vec::new(),
             notes: vec![reason],
+            has_passed_over: false,
             backup: None,
             made: None,
         }
@@ -153,6 +157,7 @@ impl Report {
         if let Some(dir) = &self.most_advanced {
             let reason = match self.directories.len() {
                 1 => "",
+                _ if self.has_passed_over => "; among the members without the alarm CORRUPT",
                 _ => "; its last entry has the highest term, and the highest index of that term",
             };
             lines.push(format!("most advanced: {dir}{reason}"));
@@ -308,6 +313,26 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
              directories of that cluster",
             path(place),
             best.path.display()
+        ),
+        Note::Corrupt(place) => {
+            format!("{} is not used, because its member has the alarm CORRUPT", path(place))
+        }
+        Note::Alarm(Alarm::Corrupt(id)) if id == 0 || id == best.member_id || !best.has_log => {
+            format!(
+                "the cluster has the alarm CORRUPT, and the data in {} may be the damaged one; prefer another member or a backup. \
+             A cluster from it takes no requests until \"etcdctl alarm disarm\"",
+                best.path.display()
+            )
+        }
+        Note::Alarm(Alarm::Corrupt(id)) => {
+            format!(
+                "member {} has the alarm CORRUPT; a new cluster does not get this alarm",
+                best.name_of(id)
+            )
+        }
+        Note::Alarm(Alarm::NoSpace(id)) => format!(
+            "member {} has the alarm NOSPACE; a new cluster takes no writes until you make space and run \"etcdctl alarm disarm\"",
+            best.name_of(id)
         ),
         Note::SameMember(one, two) => {
             format!("{} and {} are of the same member", path(one), path(two))
