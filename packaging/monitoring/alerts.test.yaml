@@ -241,6 +241,18 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="EtcdBackupBehind", job="ended"}', value: 1}]
 
+  # One backup has ended for good, and the other one returns after 25 hours.
+  - name: a backup has ended more than a day ago
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x1530}
+      - {series: 'etched_backup_stored_until_seconds{job="ended"}', values: 0+60x10}
+      - {series: 'etched_backup_stored_until_seconds{job="returns"}', values: 0+60x10 _x1489 90000+60x30}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 25h20m
+        exp_samples: [{labels: '{alertname="EtcdBackupBehind", job="ended"}', value: 1}]
+
   - name: Prometheus does not know the cluster
     interval: 1m
     input_series:

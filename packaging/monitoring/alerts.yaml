@@ -150,9 +150,14 @@ groups:
           description: When the disk is full, the cluster refuses writes. Make space, or enlarge the volume.
           runbook: docs/OPERATIONS.md#the-disk-is-full
 
-      # `etchedutl backup run` reports this time. It stands still if the backup has ended.
+      # `etchedutl backup run` reports this time. It stands still if the backup has ended. After a day without any report,
+      # the alert continues from its own start, until the backup reports again. Silence it if the backup was ended on purpose.
       - alert: EtcdBackupBehind
-        expr: time() - max by (cluster, namespace, job) (max_over_time(etched_backup_stored_until_seconds[1d])) > 60
+        expr: >-
+          time() - (
+            max by (cluster, namespace, job) (last_over_time(etched_backup_stored_until_seconds[1d]))
+            or max by (cluster, namespace, job) (last_over_time(ALERTS_FOR_STATE{alertname="EtcdBackupBehind"}[1d])) - 60
+          ) > 60
         for: 2m
         labels: {severity: warning}
         annotations:
