@@ -1,16 +1,16 @@
 //! Opens a backup, and finds the revision of a time.
 
 use std::cmp::Reverse;
-use std::fs::File;
 
 use etched_mvcc::Revision;
 
 use crate::changes::{self, Changes, Keys};
+use crate::clock::Order;
 use crate::error::Error;
-use crate::format::State;
-use crate::names::{Base, Millis, Piece, TimelineName};
+use crate::format::{BaseContent, State};
+use crate::names::{Millis, Piece, TimelineName};
 use crate::place::Place;
-use crate::snapshot::fetch_snapshot;
+use crate::snapshot::{base_name, part_names};
 use crate::timeline::Timeline;
 
 /// A backup, as its place listed it when it was opened.
@@ -28,6 +28,8 @@ pub struct Moment {
     pub revision: i64,
     /// Nothing was watching between these two times. The cluster may already have had a higher revision.
     pub pause: Option<(Millis, Millis)>,
+    /// The clock of the writer has passed the time between these two times twice.
+    pub doubt: Option<(Millis, Millis)>,
 }
 
 impl Backup {
@@ -80,11 +82,35 @@ impl Backup {
             fitting.filter_map(|timeline| Some((timeline.times()?, timeline))).collect();
         found.sort_by_key(|((_, until), _)| *until);
         let Some(((since, _), newest)) = found.pop() else { return Ok(None) };
-        match found.pop() {
-            Some(((_, until), other)) if until > since => {
-                Err(Error::TwoTimelines(other.name, newest.name))
+        // A higher number of the same cluster began later, whatever the clock has said.
+        let is_later = |other: &Timeline| {
+            other.name.cluster == newest.name.cluster && other.name > newest.name
+        };
+        match found.iter().rfind(|((_, until), other)| *until > since || is_later(other)) {
+            Some((_, other)) => Err(Error::TwoTimelines(other.name, newest.name)),
+            None => Ok(Some(newest)),
+        }
+    }
+
+    /// Of the timelines that `fits` accepts, the one that has the present data of the cluster.
+    ///
+    /// # Errors
+    /// [`Error::NoBase`], [`Error::TwoTimelines`], and [`Error::NewestHasNoBase`]: older data is never taken unasked.
+    pub fn present(&self, fits: impl Fn(&Timeline) -> bool) -> Result<&Timeline, Error> {
+        let newest = self.newest(&fits)?.ok_or(Error::NoBase)?;
+        let until = newest.times().map(|(_, until)| until);
+        let is_later = |other: &&Timeline| match other.name.cluster == newest.name.cluster {
+            true => other.name > newest.name,
+            false => {
+                let states = other.states.iter().map(|state| state.time);
+                other.pieces.iter().map(|piece| piece.until).chain(states).max() > until
             }
-            _ => Ok(Some(newest)),
+        };
+        let mut without_base =
+            self.timelines.iter().filter(|other| other.bases.is_empty() && fits(other));
+        match without_base.rfind(is_later) {
+            Some(other) => Err(Error::NewestHasNoBase { newest: other.name, older: newest.name }),
+            None => Ok(newest),
         }
     }
 
@@ -127,18 +153,24 @@ impl Backup {
             timeline.moments().filter(|piece| piece.since <= time && time <= piece.until);
         // A piece knows more than a base, which has only one moment. While a watch catches up, all its pieces have the
         // same time, and only the first one has the state at that time.
-        let best = covering
-            .max_by_key(|piece| (piece.since < piece.until, piece.since, Reverse(piece.start)));
+        let order = Order::of(&timeline.pieces);
+        let doubt =
+            timeline.doubtful_times().into_iter().find(|(from, to)| (*from..=*to).contains(&time));
+        // A clock is wrong for a shorter time than it is right.
+        let best = covering.max_by_key(|piece| {
+            let contradictions = Reverse(order.contradictions(*piece));
+            (piece.since < piece.until, contradictions, piece.since, Reverse(piece.start))
+        });
         if let Some(piece) = best {
             let revision = self.revision_within(timeline.name, piece, time).await?;
-            return Ok(Moment { timeline: timeline.name, revision, pause: None });
+            return Ok(Moment { timeline: timeline.name, revision, pause: None, doubt });
         }
         let before = timeline.moments().filter(|piece| piece.until < time);
         let before = before.max_by_key(|piece| (piece.until, Reverse(piece.start)));
         let after = timeline.moments().map(|piece| piece.since).filter(|since| *since > time).min();
         let (before, after) = before.zip(after).expect("the timeline has earlier and later times");
         let revision = self.revision_within(timeline.name, before, before.until).await?;
-        Ok(Moment { timeline: timeline.name, revision, pause: Some((before.until, after)) })
+        Ok(Moment { timeline: timeline.name, revision, pause: Some((before.until, after)), doubt })
     }
 
     async fn revision_within(
@@ -150,7 +182,7 @@ impl Backup {
         if piece.start == piece.end {
             return Ok(piece.end.main - 1);
         }
-        let (changes, _) = changes::read(&self.place, timeline, piece).await?;
+        let changes = changes::read(&self.place, timeline, piece).await?.changes;
         let later = changes.iter().find(|change| change.time > time);
         Ok(later.map_or(piece.end, |change| change.revision).main - 1)
     }
@@ -176,18 +208,21 @@ impl Backup {
         Ok(Changes::new(self.place.clone(), timeline.name, pieces, revisions, keys))
     }
 
-    /// Writes the snapshot of a base into an empty file, and checks it. `etcdctl snapshot save` makes the same file. It may
-    /// have some revisions after that of the base.
+    /// Fails if the newest base of a timeline is encrypted, and the keys of the place do not fit.
     ///
     /// # Errors
-    /// [`Error::Missing`], [`Error::Damaged`], [`Error::Storage`], [`Error::Io`].
-    pub async fn fetch_snapshot(
-        &self,
-        timeline: &Timeline,
-        base: Base,
-        file: &mut File,
-    ) -> Result<(), Error> {
-        fetch_snapshot(&self.place, timeline.name, base, file).await
+    /// [`Error::NoIdentity`], [`Error::WrongIdentity`], [`Error::Storage`].
+    pub async fn check_identity(&self, timeline: &Timeline) -> Result<(), Error> {
+        let Some(&base) = timeline.bases.last() else { return Ok(()) };
+        let read = async {
+            let content: BaseContent = self.place.read(&base_name(timeline.name, base)).await?;
+            let part = part_names(timeline.name, base, &content).last();
+            match part.filter(|_| !content.checksums.is_empty()) {
+                Some(part) => self.place.get(&part).await.map(drop),
+                None => Ok(()),
+            }
+        };
+        read.await.or_else(|error: Error| if error.is_damage() { Ok(()) } else { Err(error) })
     }
 
     /// What the cluster had without revisions: members, alarms, users, roles and leases. Returns the last record up to
@@ -197,7 +232,7 @@ impl Backup {
     /// Those of reading an object.
     pub async fn state(&self, timeline: &Timeline, revision: i64) -> Result<Option<State>, Error> {
         let states = timeline.states.iter().filter(|state| state.revision <= revision);
-        let Some(last) = states.max_by_key(|state| state.time) else { return Ok(None) };
+        let Some(last) = states.max() else { return Ok(None) };
         self.place.read(&format!("{}/states/{last}", timeline.name)).await.map(Some)
     }
 }

@@ -81,6 +81,8 @@ impl Change {
 pub struct Part {
     pub changes: Vec<Change>,
     pub leases: Vec<Lease>,
+    /// Revisions at which the cluster was compacted.
+    pub floors: Vec<i64>,
 }
 
 impl Part {
@@ -135,16 +137,16 @@ impl Changes {
                 content = read(&self.place, self.timeline, piece).await;
             }
         }
-        let (numbered, leases) = content?;
+        let mut part = content?;
         let wanted = |change: &Change| {
             let key = change.event.kv.as_ref().map_or(&b""[..], |kv| &kv.key);
             change.revision >= self.next
                 && change.revision.main <= self.last
                 && self.keys.contains(key)
         };
-        let changes = numbered.into_iter().filter(wanted).collect();
+        part.changes.retain(wanted);
         self.next = piece.end;
-        Ok(Some(Part { changes, leases }))
+        Ok(Some(part))
     }
 }
 
@@ -153,10 +155,11 @@ pub(crate) async fn read(
     place: &Place,
     timeline: TimelineName,
     piece: Piece,
-) -> Result<(Vec<Change>, Vec<Lease>), Error> {
+) -> Result<Part, Error> {
     let name = format!("{timeline}/changes/{piece}");
-    let PieceContent { batches, leases, .. } = place.read(&name).await?;
-    Ok((numbered(piece, batches).map_err(|reason| Error::damaged(&name, reason))?, leases))
+    let PieceContent { batches, leases, floors, .. } = place.read(&name).await?;
+    let changes = numbered(piece, batches).map_err(|reason| Error::damaged(&name, reason))?;
+    Ok(Part { changes, leases, floors })
 }
 
 /// Gives each event of a piece its place.

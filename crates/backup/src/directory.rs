@@ -13,7 +13,7 @@
 //! removes it.
 
 use std::fs::File;
-use std::io::{Error as IoError, Write as _};
+use std::io::{BufWriter, Error as IoError, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -103,13 +103,51 @@ fn become_database(store: &Path) -> Result<(), RestoreError> {
         let mut out = &file;
         move |part: Vec<u8>| out.write_all(&part)
     });
-    let written = written.map_err(|error| match error {
-        snapshot::Error::Bolt(etched_bolt::Error::Io(error)) => error,
-        error => IoError::other(error.to_string()),
-    });
-    written.and_then(|()| file.sync_all()).map_err(io("write", &path))?;
+    written.map_err(as_io).and_then(|()| file.sync_all()).map_err(io("write", &path))?;
     drop(storage);
     RealDisk.rename(&path, store).map_err(io("rename", &path))?;
     let folder = store.parent().expect("the store lies in a folder");
     RealDisk.sync_dir(folder).map_err(io("sync", folder))
+}
+
+/// The plan of a directory that no server will use.
+pub(crate) fn scratch_plan(folder: &Path) -> Restore {
+    let name = "default".to_owned();
+    Restore {
+        snapshot: "".into(),
+        skip_hash_check: false,
+        data_dir: folder.join("data"),
+        wal_dir: None,
+        members: [(name.clone(), vec!["http://localhost:2380".to_owned()])].into(),
+        name,
+        token: String::new(),
+        bump_revision: None,
+    }
+}
+
+/// Writes the store of a data directory as a snapshot of etcd to the new file `path` in `folder`. Only its owner can read
+/// it.
+pub(crate) fn write_snapshot(
+    data_dir: &Path,
+    folder: &Path,
+    path: &Path,
+) -> Result<(), RestoreError> {
+    let opened = Storage::open_read_only(&Paths::below(data_dir, None).store, Options::default());
+    let (storage, _) = opened.map_err(ImportError::from)?;
+    let write = || {
+        let mut out = BufWriter::new(tempfile::NamedTempFile::new_in(data_dir)?);
+        snapshot::write(&storage.view(), |part| out.write_all(&part.bytes)).map_err(as_io)?;
+        let file = out.into_inner()?;
+        file.as_file().sync_all()?;
+        file.persist_noclobber(path)?;
+        RealDisk.sync_dir(folder)
+    };
+    write().map_err(io("write", path))
+}
+
+fn as_io(error: snapshot::Error) -> IoError {
+    match error {
+        snapshot::Error::Bolt(etched_bolt::Error::Io(error)) => error,
+        error => IoError::other(error.to_string()),
+    }
 }

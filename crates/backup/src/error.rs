@@ -8,16 +8,28 @@ use crate::names::{Millis, TimelineName};
 /// An error of a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    #[error("{place:?} is not a location for a backup: {reason}")]
+    NoPlace { place: String, reason: &'static str },
+    #[error("cannot use {place}: {reason}")]
+    Settings { place: String, reason: String },
+    #[error("the backup is encrypted: give the file with its secret key in --identity")]
+    NoIdentity,
+    #[error("no key in --identity can decrypt {name}")]
+    WrongIdentity { name: String },
     #[error(
-        "{0} is not a place for a backup: give a folder, or a URL that begins with s3://, gs:// or az://"
+        "the backup in {0} is encrypted: add --recipient, or use another location for a backup without encryption"
     )]
-    NoPlace(String),
+    NoRecipient(String),
+    #[error(
+        "the newest timeline {newest} has no base, so it cannot be restored; the data from before it needs --timeline {older}"
+    )]
+    NewestHasNoBase { newest: TimelineName, older: TimelineName },
     #[error("there is no backup in {0}")]
     Empty(String),
     #[error("{0} contains other files, but no backup")]
     Foreign(String),
-    #[error("cannot use {place}: {}", one_line(error))]
-    Storage { place: String, error: object_store::Error },
+    #[error("cannot use {place}: {}{hint}", one_line(error))]
+    Storage { place: String, error: Box<object_store::Error>, hint: &'static str },
     #[error("{name} is missing from the backup")]
     Missing { name: String },
     #[error("{name} is damaged: {reason}")]
@@ -47,6 +59,12 @@ pub enum Error {
     Gap { expected: i64, got: i64 },
     #[error("the snapshot is incomplete or damaged")]
     Snapshot,
+    #[error(
+        "the member has sent a snapshot of revision {held}, but the cluster has revision {wanted}"
+    )]
+    OldSnapshot { held: i64, wanted: i64 },
+    #[error(transparent)]
+    Import(#[from] etched_datadir::import::ImportError),
     #[error("cannot read the snapshot of the backup: {0}")]
     Database(#[from] etched_bolt::Error),
     #[error("cannot use the temporary files: {0}")]
@@ -73,7 +91,7 @@ fn one_line(error: &object_store::Error) -> String {
 
 impl Error {
     /// Whether an object is damaged or missing. Another attempt would not help then.
-    pub(crate) fn is_damage(&self) -> bool {
+    pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::Missing { .. })
     }
 

@@ -36,6 +36,11 @@ pub(crate) struct PieceContent {
     /// Also in a piece without changes.
     #[prost(message, optional, tag = "3")]
     pub(crate) last_change: Option<LastChange>,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// The revisions at which the cluster was compacted in the time of this piece, from the last one before it on.
+    #[prost(int64, repeated, tag = "5")]
+    pub(crate) floors: Vec<i64>,
 }
 
 /// A [`PieceContent`] whose batches stay encoded. A running backup needs much less memory this way.
@@ -47,6 +52,11 @@ pub(crate) struct EncodedPiece {
     pub(crate) leases: Vec<Lease>,
     #[prost(message, optional, tag = "3")]
     pub(crate) last_change: Option<LastChange>,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// The revisions at which the cluster was compacted in the time of this piece, from the last one before it on.
+    #[prost(int64, repeated, tag = "5")]
+    pub(crate) floors: Vec<i64>,
 }
 
 impl EncodedPiece {
@@ -116,7 +126,7 @@ pub(crate) struct Batch {
     pub(crate) events: Vec<Event>,
 }
 
-/// The contents of a base. The snapshot itself ends with a hash of its bytes.
+/// The contents of a base. They have no secret, and are never encrypted. The snapshot itself ends with a hash of its bytes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct BaseContent {
     #[prost(uint64, tag = "1")]
@@ -126,6 +136,28 @@ pub(crate) struct BaseContent {
     /// The users and roles that the snapshot has.
     #[prost(message, optional, tag = "3")]
     pub(crate) auth: Option<Auth>,
+    /// The checksums of the parts, if they are encrypted.
+    #[prost(fixed32, repeated, tag = "4")]
+    pub(crate) checksums: Vec<u32>,
+    /// Whether the writer has read the revision of the name from the snapshot. Otherwise it may be too high.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_checked: bool,
+    #[prost(message, optional, tag = "6")]
+    pub(crate) fingerprint: Option<Fingerprint>,
+}
+
+/// A digest of the first keys of a cluster, with their values, at one revision. It is never encrypted.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Fingerprint {
+    #[prost(int64, tag = "1")]
+    pub(crate) revision: i64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) keys: u64,
+    /// Whether the cluster had no other keys.
+    #[prost(bool, tag = "3")]
+    pub(crate) is_whole: bool,
+    #[prost(bytes = "vec", tag = "4")]
+    pub(crate) digest: Vec<u8>,
 }
 
 /// Whether authentication is enabled, and the revision of users and roles. Enabling it does not change the revision.
@@ -177,11 +209,8 @@ pub(crate) fn pack(content: &[u8]) -> Result<Vec<u8>, String> {
     Ok(object)
 }
 
-/// The contents of an object.
-///
-/// # Errors
-/// The reason why these bytes are not a whole object.
-pub(crate) fn unpack(object: &[u8]) -> Result<Vec<u8>, String> {
+/// Compares the checksum of an object, and returns the length of its contents and their compressed bytes.
+fn checked(object: &[u8]) -> Result<(usize, &[u8]), String> {
     let Some((head, frame)) = object.split_at_checked(HEAD_BYTES) else {
         return Err(format!("it has only {} bytes", object.len()));
     };
@@ -201,6 +230,15 @@ pub(crate) fn unpack(object: &[u8]) -> Result<Vec<u8>, String> {
     if length > CONTENT_BYTES_MAX {
         return Err(format!("{length} bytes are too many"));
     }
+    Ok((length, frame))
+}
+
+/// The contents of an object.
+///
+/// # Errors
+/// The reason why these bytes are not a whole object.
+pub(crate) fn unpack(object: &[u8]) -> Result<Vec<u8>, String> {
+    let (length, frame) = checked(object)?;
     let mut content = Vec::new();
     let mut decoder = zstd::Decoder::with_buffer(frame).map_err(|error| error.to_string())?;
     let read = decoder.by_ref().take(length as u64 + 1).read_to_end(&mut content);

@@ -17,11 +17,12 @@
 //!
 //! Invariants:
 //! - An object is created whole and never changed. Its name says what it covers, so a list of names shows all gaps.
-//! - A base is named only after all parts of its snapshot are stored. A killed writer leaves parts without a base, and
-//!   no reader looks at them.
+//! - A base is named only after all parts of its snapshot are stored, and after the snapshot has shown that it has the
+//!   revision of that name. A killed writer leaves parts without a base, and no reader looks at them.
 //! - A revision has the same changes in each piece of a timeline. So pieces may overlap, and several writers can write
 //!   the same timeline at the same time.
-//! - Every object has a checksum, which is compared before anything is decompressed.
+//! - Every object has a checksum, which is compared before anything is decompressed. That needs no key.
+//! - Every reader gets its data through a [`View`], so all of them can do what a restore can do.
 //! - Writing needs memory for one piece and one part, whatever the size of the database.
 //!
 //! `run` follows a live cluster and writes its backup. Everything else works without a cluster; its callers pass in
@@ -31,10 +32,17 @@
 
 mod backup;
 mod changes;
+mod check;
+mod clock;
+mod cloud;
 mod difference;
 mod directory;
+mod encryption;
 mod error;
+mod fingerprint;
 mod format;
+mod held;
+mod location;
 mod merge;
 mod names;
 mod place;
@@ -52,20 +60,22 @@ mod writer;
 
 pub use backup::{Backup, Moment};
 pub use changes::{Change, Changes, Keys, Part};
+pub use check::{Depth, Health, health};
 pub use difference::{Difference, differences};
 pub use directory::Server;
+pub use encryption::Encryption;
 pub use error::Error;
 pub use etched_proto::mvccpb::KeyValue;
 pub use format::{Auth, State};
 pub use names::{Base, Millis, Piece, StateName, TimelineName};
 pub use place::Place;
 pub use prune::{Keep, Pruned, prune};
-pub use restore::{RestoreError, Restored, UNKNOWN_TTL, restore};
+pub use restore::{History, RestoreError, Restored, UNKNOWN_TTL, restore, restore_snapshot};
 pub use restore_keys::{KeysError, KeysPlan, KeysRestored, restore_keys};
-pub use run::cluster::{Access, ClusterError};
+pub use run::cluster::{ClusterError, cluster_id};
 pub use run::{RunError, Settings, block_on, run};
 pub use snapshot::BaseWriter;
 pub use timeline::{Span, Timeline};
-pub use verify::{Verified, VerifyError, verify};
+pub use verify::{Verified, VerifyError, verify, verify_base};
 pub use view::View;
 pub use writer::Writer;

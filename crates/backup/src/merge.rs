@@ -72,6 +72,9 @@ impl Group {
         self.content.batches.extend(content.batches);
         self.content.leases.extend(content.leases);
         self.content.last_change = content.last_change;
+        self.content.fingerprint = content.fingerprint;
+        self.content.floors.extend(content.floors);
+        self.content.floors.dedup();
         self.bytes += bytes;
     }
 
@@ -86,7 +89,7 @@ impl Group {
         if self.pieces.len() == 1 {
             return Ok(Some(first));
         }
-        let merged = Piece { end: last.end, until: last.until, ..first };
+        let mut merged = Piece { end: last.end, until: last.until, checksum: None, ..first };
         let mut ttls = BTreeMap::new();
         for Lease { id, ttl, .. } in self.content.leases {
             // A lease that had ended when a later piece was stored had a TTL before.
@@ -95,7 +98,9 @@ impl Group {
         }
         let lease = |(id, ttl)| Lease { id, ttl, remaining_ttl: 0 };
         self.content.leases = ttls.into_iter().map(lease).collect();
-        place.put(&name(timeline, merged), &self.content.encode_to_vec()).await?;
+        let (content, fingerprint) =
+            (self.content.encode_to_vec(), self.content.fingerprint.as_ref());
+        merged.checksum = place.put(&name(timeline, merged), &content, fingerprint).await?.checksum;
         for piece in self.pieces.into_iter().filter(|piece| *piece != merged) {
             place.delete(&name(timeline, piece)).await?;
         }

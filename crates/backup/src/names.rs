@@ -20,6 +20,30 @@ pub(crate) fn now() -> Millis {
 
 /// The end of each object's name. `zstd -d` decompresses an object.
 const SUFFIX: &str = ".zst";
+/// The end of an encrypted object's name. Its checksum stands before it.
+const ENCRYPTED: &str = ".zst.age";
+
+/// The name that an object has with this checksum of its encrypted bytes. None is an object without encryption.
+pub(crate) fn with_checksum(plain: &str, checksum: Option<u32>) -> String {
+    let stem = plain.strip_suffix(SUFFIX).unwrap_or(plain);
+    format!("{stem}{}", Suffix(checksum))
+}
+
+/// The checksum in the name of an encrypted object.
+pub(crate) fn checksum_in(name: &str) -> Option<u32> {
+    u32::from_str_radix(name.strip_suffix(ENCRYPTED)?.rsplit_once('-')?.1, 16).ok()
+}
+
+struct Suffix(Option<u32>);
+
+impl fmt::Display for Suffix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(checksum) => write!(f, "-{checksum:08x}{ENCRYPTED}"),
+            None => f.write_str(SUFFIX),
+        }
+    }
+}
 
 /// A timeline: a cluster, and how often it went back to an older revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +61,8 @@ pub struct Piece {
     pub since: Millis,
     /// At this time, the change before `end` was the last one.
     pub until: Millis,
+    /// Of its bytes, if they are encrypted.
+    pub checksum: Option<u32>,
 }
 
 /// A snapshot with its history. It has all changes up to `revision`, and maybe some later ones.
@@ -54,6 +80,8 @@ pub struct Base {
 pub struct StateName {
     pub revision: i64,
     pub time: Millis,
+    /// Of its bytes, if they are encrypted.
+    pub checksum: Option<u32>,
 }
 
 impl fmt::Display for TimelineName {
@@ -64,9 +92,9 @@ impl fmt::Display for TimelineName {
 
 impl fmt::Display for Piece {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { start, end, since, until } = self;
+        let Self { start, end, since, until, checksum } = self;
         write!(f, "{:019}.{}-{:019}.{}", start.main, start.sub, end.main, end.sub)?;
-        write!(f, "-{since}-{until}{SUFFIX}")
+        write!(f, "-{since}-{until}{}", Suffix(*checksum))
     }
 }
 
@@ -79,13 +107,14 @@ impl fmt::Display for Base {
 
 impl fmt::Display for StateName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:019}-{}{SUFFIX}", self.revision, self.time)
+        write!(f, "{:019}-{}{}", self.revision, self.time, Suffix(self.checksum))
     }
 }
 
 /// The parts of an object's name; None if there are more or fewer.
 fn parts<const N: usize>(name: &str) -> Option<[&str; N]> {
-    let parts: Vec<&str> = name.strip_suffix(SUFFIX)?.split('-').collect();
+    let encrypted = || Some(name.strip_suffix(ENCRYPTED)?.rsplit_once('-')?.0);
+    let parts: Vec<&str> = name.strip_suffix(SUFFIX).or_else(encrypted)?.split('-').collect();
     parts.try_into().ok()
 }
 
@@ -124,7 +153,13 @@ impl FromStr for Piece {
             let [start, end, since, until] = parts(name)?;
             let (start, end) = (revision(start)?, revision(end)?);
             let (since, until) = (since.parse().ok()?, until.parse().ok()?);
-            (start <= end && since <= until).then_some(Self { start, end, since, until })
+            (start <= end && since <= until).then_some(Self {
+                start,
+                end,
+                since,
+                until,
+                checksum: checksum_in(name),
+            })
         })
     }
 }
@@ -151,7 +186,11 @@ impl FromStr for StateName {
     fn from_str(name: &str) -> Result<Self, ()> {
         exact(name, || {
             let [revision, time] = parts(name)?;
-            Some(Self { revision: main_revision(revision)?, time: time.parse().ok()? })
+            Some(Self {
+                revision: main_revision(revision)?,
+                time: time.parse().ok()?,
+                checksum: checksum_in(name),
+            })
         })
     }
 }
@@ -163,13 +202,21 @@ mod tests {
     #[test]
     fn a_name_is_read_as_it_was_written_and_other_names_are_refused() {
         let (start, end) = (Revision { main: 7, sub: 2 }, Revision::start_of(1 << 61));
-        let piece = Piece { start, end, since: 1_798_107_593_000, until: 1_798_107_594_001 };
+        let piece = Piece {
+            start,
+            end,
+            since: 1_798_107_593_000,
+            until: 1_798_107_594_001,
+            checksum: None,
+        };
+        let encrypted = Piece { checksum: Some(0xab), ..piece };
+        assert_eq!(with_checksum(&piece.to_string(), Some(0xab)).parse(), Ok(encrypted));
         assert_eq!(piece.to_string().parse(), Ok(piece));
         let base = Base { revision: 12, floor: 3, time: 1_798_107_593_000, id: 0xab };
         assert_eq!(base.to_string().parse(), Ok(base));
         let timeline = TimelineName { cluster: 0xcdf8_181b_8e54_1f2a, serial: 2 };
         assert_eq!(timeline.to_string().parse(), Ok(timeline));
-        let state = StateName { revision: 9, time: 5 };
+        let state = StateName { revision: 9, time: 5, checksum: Some(7) };
         assert_eq!(state.to_string().parse(), Ok(state));
         for wrong in ["", "-", "a-b-c-d.zst", "7.0-8.0-1-2.zst", "lost+found"] {
             assert_eq!(wrong.parse::<Piece>(), Err(()), "{wrong}");
@@ -177,7 +224,7 @@ mod tests {
             assert_eq!(wrong.parse::<TimelineName>(), Err(()), "{wrong}");
         }
         assert_eq!(Base { revision: i64::MAX, ..base }.to_string().parse::<Base>(), Err(()));
-        let backwards = Piece { start: end, end: start, since: 1, until: 2 };
+        let backwards = Piece { start: end, end: start, since: 1, until: 2, checksum: None };
         assert_eq!(backwards.to_string().parse::<Piece>(), Err(()));
     }
 }

@@ -1,28 +1,24 @@
-//! The place of a backup: a folder, or a bucket of an object store.
+//! The place of a backup: a folder, or a bucket of an object store. Packs and encrypts what it stores.
 
+use std::collections::HashMap;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path as FilePath, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt as _, ObjectStoreScheme, RetryConfig};
-use url::Url;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use prost::Message as _;
 
+use crate::cloud;
+use crate::encryption::{Encryption, note_in};
 use crate::error::Error;
-use crate::format::{self, CONTENT_BYTES_MAX};
-use crate::names::Millis;
-
-/// An object store that does not answer is reported after about this time. A running backup tries again later.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::format::{self, CONTENT_BYTES_MAX, Fingerprint};
+use crate::location::{Location, shown};
+use crate::names::{Millis, checksum_in, with_checksum};
 
 /// An object, as a list shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +27,19 @@ pub(crate) struct Object {
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) stored: Millis,
+    /// Changes with its bytes. Not each store has it.
+    pub(crate) e_tag: Option<String>,
 }
+
+/// An object that was just stored.
+pub(crate) struct Stored {
+    pub(crate) bytes: u64,
+    /// A part of its name, if it is encrypted.
+    pub(crate) checksum: Option<u32>,
+}
+
+/// Sizes and ETags by the names of objects.
+type Versions = HashMap<String, (u64, Option<String>)>;
 
 /// Objects under names. Objects appear whole or not at all.
 #[derive(Debug, Clone)]
@@ -39,6 +47,11 @@ pub struct Place {
     /// What the user calls it.
     name: String,
     store: Arc<dyn ObjectStore>,
+    /// The end of each error of the store.
+    hint: &'static str,
+    encryption: Arc<Encryption>,
+    /// The objects that this process has stored or checked. A running backup forgets those that it does not need.
+    whole: Arc<Mutex<Versions>>,
 }
 
 impl Place {
@@ -46,61 +59,94 @@ impl Place {
     /// that the tools of each provider use. Creates the folder if `create` is set.
     ///
     /// # Errors
-    /// [`Error::NoPlace`], [`Error::Storage`] also for incomplete credentials.
+    /// [`Error::NoPlace`], [`Error::Settings`], [`Error::Empty`].
     pub fn open(name: &str, create: bool) -> Result<Self, Error> {
-        let failed = |error| Error::Storage { place: name.to_owned(), error };
-        let store: Arc<dyn ObjectStore> = match url(name)? {
-            Ok((url, scheme, prefix)) => {
-                let store = remote(&url, &scheme).map_err(failed)?;
-                Arc::new(PrefixStore::new(store, prefix))
+        let failed = |reason: String| Error::Settings { place: name.to_owned(), reason };
+        let location = Location::read(name);
+        match location.map_err(|reason| Error::NoPlace { place: shown(name), reason })? {
+            Location::Bucket(url, scheme, prefix) => {
+                let (store, hint) = cloud::open(&url, &scheme).map_err(failed)?;
+                Ok(Self { hint, ..Self::of(name, Arc::new(PrefixStore::new(store, prefix))) })
             }
-            Err(folder) => {
+            Location::Folder(folder) => {
                 if create {
                     // A backup has all secrets of the cluster.
                     let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-                    made.map_err(|error| {
-                        failed(object_store::Error::Generic {
-                            store: "folder",
-                            source: error.into(),
-                        })
-                    })?;
+                    made.map_err(|error| failed(error.to_string()))?;
                 } else if !folder.is_dir() {
                     return Err(Error::Empty(name.to_owned()));
                 }
-                let store = LocalFileSystem::new_with_prefix(&folder).map_err(failed)?;
-                Arc::new(store.with_fsync(true).with_automatic_cleanup(true))
+                let store = LocalFileSystem::new_with_prefix(&folder);
+                let store = store.map_err(|error| failed(error.to_string()))?;
+                Ok(Self::of(name, Arc::new(store.with_fsync(true).with_automatic_cleanup(true))))
             }
-        };
-        Ok(Self { name: name.to_owned(), store })
+        }
     }
 
-    #[cfg(test)]
-    pub(crate) fn of(store: Arc<dyn ObjectStore>) -> Self {
-        Self { name: "the test's place".to_owned(), store }
+    pub(crate) fn of(name: &str, store: Arc<dyn ObjectStore>) -> Self {
+        let (encryption, whole) = Default::default();
+        Self { name: name.to_owned(), store, hint: "", encryption, whole }
+    }
+
+    /// The same place with these keys.
+    #[must_use]
+    pub fn with(self, encryption: Encryption) -> Self {
+        Self { encryption: Arc::new(encryption), ..self }
     }
 
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Compresses and stores an object, and returns its size. An error does not say whether it is stored; the same call
-    /// may be repeated.
-    pub(crate) async fn put(&self, name: &str, content: &[u8]) -> Result<u64, Error> {
+    pub(crate) fn encryption(&self) -> &Encryption {
+        &self.encryption
+    }
+
+    /// Compresses, encrypts and stores an object. An error does not say whether it is stored; the same call may be
+    /// repeated. A reader without a key can get the fingerprint.
+    pub(crate) async fn put(
+        &self,
+        name: &str,
+        content: &[u8],
+        fingerprint: Option<&Fingerprint>,
+    ) -> Result<Stored, Error> {
+        if !self.encryption.encrypts() {
+            return self.put_plain(name, content).await;
+        }
         let object = format::pack(content).map_err(|reason| Error::damaged(name, reason))?;
+        let note = fingerprint.map(Fingerprint::encode_to_vec).unwrap_or_default();
+        let encrypted = self.encryption.encrypt(&object, &note)?;
+        drop(object);
+        let checksum = Some(crc32c::crc32c(&encrypted));
+        let bytes = self.put_bytes(with_checksum(name, checksum), encrypted).await?;
+        Ok(Stored { bytes, checksum })
+    }
+
+    /// Stores an object that has no secret.
+    pub(crate) async fn put_plain(&self, name: &str, content: &[u8]) -> Result<Stored, Error> {
+        let object = format::pack(content).map_err(|reason| Error::damaged(name, reason))?;
+        Ok(Stored { bytes: self.put_bytes(name.to_owned(), object).await?, checksum: None })
+    }
+
+    async fn put_bytes(&self, name: String, object: Vec<u8>) -> Result<u64, Error> {
         let bytes = object.len() as u64;
-        let put = self.store.put(&Path::from(name), object.into()).await;
-        put.map_err(|error| self.failed(error)).map(|_| bytes)
+        let put = self.store.put(&Path::from(&*name), object.into()).await;
+        let e_tag = put.map_err(|error| self.failed(error))?.e_tag;
+        self.whole().insert(name, (bytes, e_tag.map(unquoted)));
+        Ok(bytes)
     }
 
     /// Removes an object, which may already be gone.
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
+        self.whole().remove(name);
         match self.store.delete(&Path::from(name)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.failed(error)),
         }
     }
 
-    pub(crate) async fn get(&self, name: &str) -> Result<Bytes, Error> {
+    /// The stored bytes. Compares the checksum of an encrypted object.
+    pub(crate) async fn get_stored(&self, name: &str) -> Result<Bytes, Error> {
         let got = self.store.get(&Path::from(name)).await;
         let got = got.map_err(|error| match error {
             object_store::Error::NotFound { .. } => Error::Missing { name: name.to_owned() },
@@ -110,7 +156,30 @@ impl Place {
             return Err(Error::damaged(name, "it is too large"));
         }
         let object = got.bytes().await.map_err(|error| self.failed(error))?;
+        if checksum_in(name).is_some_and(|checksum| checksum != crc32c::crc32c(&object)) {
+            return Err(Error::damaged(name, "its checksum is wrong"));
+        }
+        Ok(object)
+    }
+
+    /// The contents of an object.
+    pub(crate) async fn get(&self, name: &str) -> Result<Bytes, Error> {
+        let mut object = self.get_stored(name).await?;
+        if checksum_in(name).is_some() {
+            object = self.encryption.decrypt(name, &object)?.into();
+        }
         format::unpack(&object).map(Bytes::from).map_err(|reason| Error::damaged(name, reason))
+    }
+
+    /// Whether [`get`](Self::get) should work for an object of any writer.
+    pub(crate) fn can_read(&self, name: &str) -> bool {
+        checksum_in(name).is_none() || self.encryption.has_identity()
+    }
+
+    /// The fingerprint of an encrypted object.
+    pub(crate) async fn fingerprint(&self, name: &str) -> Result<Option<Fingerprint>, Error> {
+        let note = note_in(&self.get_stored(name).await?);
+        Ok(note.and_then(|note| Fingerprint::decode(&*note).ok()))
     }
 
     /// A message in an object.
@@ -124,103 +193,51 @@ impl Place {
             name: object.location.into(),
             bytes: object.size,
             stored: object.last_modified.timestamp_millis(),
+            e_tag: object.e_tag.map(unquoted),
         });
         objects.try_collect().await.map_err(|error| self.failed(error))
     }
 
-    /// The last parts of the names of all objects in a folder.
-    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<String>, Error> {
-        let objects = self.store.list(Some(&Path::from(folder)));
-        let names = objects.map_ok(|object| object.location.filename().map(str::to_owned));
-        let names: Vec<_> = names.try_collect().await.map_err(|error| self.failed(error))?;
-        Ok(names.into_iter().flatten().collect())
-    }
-
-    /// The folders at the top, and whether there are objects beside them.
+    /// The folders at the top, and whether there are objects at the top too.
     pub(crate) async fn folders(&self) -> Result<(Vec<String>, bool), Error> {
         let top = self.store.list_with_delimiter(None).await.map_err(|error| self.failed(error))?;
         let names = top.common_prefixes.iter().filter_map(|path| path.filename());
-        Ok((names.map(str::to_owned).collect(), !top.objects.is_empty()))
+        // "Create folder" makes an object with the name of the prefix. Some tools add an empty file instead.
+        let is_marker = |object: &ObjectMeta| {
+            let is_placeholder =
+                |name| matches!(name, ".keep" | ".bzEmpty" | ".emptyFolderPlaceholder");
+            object.location.filename().is_none_or(is_placeholder)
+        };
+        Ok((names.map(str::to_owned).collect(), !top.objects.iter().all(is_marker)))
+    }
+
+    /// Whether an object has changed since this process stored or checked it; None if it has done neither.
+    pub(crate) fn has_changed(&self, object: &Object) -> Option<bool> {
+        let whole = self.whole();
+        let (bytes, e_tag) = whole.get(&object.name)?;
+        let both = e_tag.as_ref().zip(object.e_tag.as_ref());
+        Some(*bytes != object.bytes || both.is_some_and(|(then, now)| then != now))
+    }
+
+    pub(crate) fn note_whole(&self, object: &Object) {
+        self.whole().insert(object.name.clone(), (object.bytes, object.e_tag.clone()));
+    }
+
+    /// Forgets that the objects with these names were whole.
+    pub(crate) fn forget(&self, is_needless: impl Fn(&str) -> bool) {
+        self.whole().retain(|name, _| !is_needless(name));
+    }
+
+    fn whole(&self) -> MutexGuard<'_, Versions> {
+        self.whole.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn failed(&self, error: object_store::Error) -> Error {
-        Error::Storage { place: self.name.clone(), error }
+        Error::Storage { place: self.name.clone(), error: error.into(), hint: self.hint }
     }
 }
 
-/// Opens an object store with the credentials in the environment.
-fn remote(url: &Url, scheme: &ObjectStoreScheme) -> object_store::Result<Arc<dyn ObjectStore>> {
-    let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-    Ok(match scheme {
-        ObjectStoreScheme::GoogleCloudStorage => Arc::new(
-            GoogleCloudStorageBuilder::from_env()
-                .with_url(url.as_str())
-                .with_retry(retry)
-                .build()?,
-        ),
-        ObjectStoreScheme::MicrosoftAzure => Arc::new(
-            MicrosoftAzureBuilder::from_env().with_url(url.as_str()).with_retry(retry).build()?,
-        ),
-        _ => Arc::new(
-            s3(AmazonS3Builder::from_env()).with_url(url.as_str()).with_retry(retry).build()?,
-        ),
-    })
-}
-
-/// Allows an endpoint without TLS, if somebody has chosen it.
-fn s3(builder: AmazonS3Builder) -> AmazonS3Builder {
-    match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
-        Some(endpoint) if endpoint.starts_with("http://") => builder.with_allow_http(true),
-        _ => builder,
-    }
-}
-
-/// An object store with the prefix in it, or a folder.
-type Target = Result<(Url, ObjectStoreScheme, Path), PathBuf>;
-
-fn url(name: &str) -> Result<Target, Error> {
-    if !name.contains("://") {
-        return Ok(Err(FilePath::new(name).to_owned()));
-    }
-    let refused = || Error::NoPlace(name.to_owned());
-    let url = Url::parse(name).map_err(|_| refused())?;
-    let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|_| refused())?;
-    match scheme {
-        ObjectStoreScheme::Local => Ok(Err(url.to_file_path().map_err(|()| refused())?)),
-        ObjectStoreScheme::AmazonS3
-        | ObjectStoreScheme::GoogleCloudStorage
-        | ObjectStoreScheme::MicrosoftAzure => Ok(Ok((url, scheme, prefix))),
-        // Memory would be lost at the end, and a plain web server has no list of names.
-        _ => Err(refused()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use object_store::ClientConfigKey;
-
-    use super::*;
-
-    #[test]
-    fn an_endpoint_without_tls_needs_no_other_setting() {
-        for (endpoint, allowed) in
-            [("http://127.0.0.1:9000", "true"), ("https://127.0.0.1:9000", "false")]
-        {
-            let builder = s3(AmazonS3Builder::new().with_endpoint(endpoint));
-            let key = AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp);
-            assert_eq!(builder.get_config_value(&key).as_deref(), Some(allowed), "{endpoint}");
-        }
-    }
-
-    #[test]
-    fn folders_and_urls_of_object_stores_are_places_and_others_are_refused() {
-        assert_eq!(url("/var/backups").unwrap(), Err(PathBuf::from("/var/backups")));
-        assert_eq!(url("file:///var/backups").unwrap(), Err(PathBuf::from("/var/backups")));
-        for store in ["s3://bucket/prefix", "gs://bucket", "az://container/prefix"] {
-            assert!(url(store).unwrap().is_ok(), "{store}");
-        }
-        for wrong in ["memory://", "memory:///a", "http://127.0.0.1/a", "ftp://a/b", "://"] {
-            assert!(matches!(url(wrong), Err(Error::NoPlace(_))), "{wrong}");
-        }
-    }
+/// A list has an ETag with or without its quotes.
+fn unquoted(e_tag: String) -> String {
+    e_tag.trim_matches('"').to_owned()
 }

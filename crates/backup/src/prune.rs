@@ -5,17 +5,20 @@
 //!   one base of each day   all bases and changes
 //! ```
 //! The changes begin at the last base before `now - hours`, so that each moment after it can be restored.
+//!
+//! The last state of a lost cluster is the most valuable one. So the end of each timeline, and the last revision before
+//! each gap, stay as long as the states of the days do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use etched_mvcc::Revision;
 
 use crate::backup::Backup;
+use crate::check::{Depth, check_base, too_old};
 use crate::error::Error;
 use crate::names::{Base, Millis, Piece, StateName, now};
 use crate::place::{Object, Place};
-use crate::snapshot::check_snapshot;
-use crate::timeline::Timeline;
+use crate::timeline::{Span, Timeline};
 
 const HOUR: Millis = 3_600_000;
 const DAY: Millis = 24 * HOUR;
@@ -32,10 +35,11 @@ pub struct Keep {
 }
 
 /// What was removed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
     pub bases: usize,
-    pub objects: usize,
+    /// The names of all objects.
+    pub objects: Vec<String>,
     pub bytes: u64,
 }
 
@@ -45,21 +49,26 @@ struct Old {
     bases: Vec<Base>,
     pieces: Vec<Piece>,
     states: Vec<StateName>,
-    /// If there are old pieces: the base that later revisions depend on without them. It must be whole.
+    /// The base that the last revisions depend on without the old objects. It must be whole.
     replaced_by: Option<Base>,
 }
 
-/// Removes what is too old. The newest state of each cluster always stays.
+/// Removes what is too old. The newest state of each cluster always stays. With `is_dry_run`, only finds these objects.
 ///
 /// # Errors
 /// Those of the storage, and damage of the base that would replace older data. The rest of the backup can still be
 /// restored, and another call continues.
-pub async fn prune(backup: &Backup, keep: Keep) -> Result<Pruned, Error> {
-    prune_at(backup, keep, now()).await
+pub async fn prune(backup: &Backup, keep: Keep, is_dry_run: bool) -> Result<Pruned, Error> {
+    prune_at(backup, keep, is_dry_run, now()).await
 }
 
-pub(crate) async fn prune_at(backup: &Backup, keep: Keep, now: Millis) -> Result<Pruned, Error> {
-    let mut pruned = Pruned::default();
+pub(crate) async fn prune_at(
+    backup: &Backup,
+    keep: Keep,
+    is_dry_run: bool,
+    now: Millis,
+) -> Result<Pruned, Error> {
+    let (place, mut pruned, mut damage) = (backup.place(), Pruned::default(), None);
     for (at, timeline) in backup.timelines.iter().enumerate() {
         // A timeline without a base replaces nothing.
         let replaces =
@@ -67,11 +76,25 @@ pub(crate) async fn prune_at(backup: &Backup, keep: Keep, now: Millis) -> Result
         let is_last = !backup.timelines[at + 1..].iter().any(replaces);
         let old = old(timeline, is_last, keep, now);
         if let Some(base) = old.replaced_by {
-            check_snapshot(backup.place(), timeline.name, base).await?;
+            match check_base(place, timeline.name, base, Depth::Contents).await {
+                Ok(held) if held >= base.revision => {}
+                checked => {
+                    damage = damage.or(Some(
+                        checked
+                            .map_or_else(|error| error, |held| too_old(timeline.name, base, held)),
+                    ));
+                    continue;
+                }
+            }
         }
-        remove(backup.place(), timeline, &old, now, &mut pruned).await?;
+        let Pruned { bases, objects, bytes } = old_objects(place, timeline, &old, now).await?;
+        for name in objects.iter().filter(|_| !is_dry_run) {
+            place.delete(name).await?;
+        }
+        (pruned.bases, pruned.bytes) = (pruned.bases + bases, pruned.bytes + bytes);
+        pruned.objects.extend(objects);
     }
-    Ok(pruned)
+    damage.map_or(Ok(pruned), Err)
 }
 
 fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
@@ -87,44 +110,68 @@ fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
     let days = (0..Millis::from(keep.days)).map(|day| (now / DAY - day + 1) * DAY - 1);
     let days = days.take_while(|end| *end >= first.time);
     let daily = days.filter(|end| is_last || end - DAY < ended).filter_map(last_base);
-    let kept: BTreeSet<Base> = daily.copied().collect();
-    let is_recent = |time| all_since.is_some_and(|base| time >= base.time);
-    let is_old = |base: &Base| !is_recent(base.time) && !kept.contains(base);
-    let end = all_since.map(|base| Revision::start_of(base.revision + 1));
-    // The last record before a base describes the cluster at that time.
-    let described = |base: &Base| {
-        let states = timeline.states.iter().filter(|state| state.revision <= base.revision);
-        states.max_by_key(|state| state.time).copied()
+    let ends = ends(timeline, is_last, now - Millis::from(keep.days) * DAY);
+    let kept: BTreeSet<Base> = daily.copied().chain(ends.iter().map(|(base, _)| *base)).collect();
+    // After a step of the clock, a later revision may have an earlier time.
+    let is_recent = |revision, time| {
+        all_since.is_some_and(|base| time >= base.time || revision > base.revision)
     };
-    let described: BTreeSet<StateName> =
-        kept.iter().chain(all_since).filter_map(described).collect();
-    let is_replaced =
-        |piece: &Piece| end.is_none_or(|end| piece.end <= end && !is_recent(piece.until));
-    let pieces: Vec<Piece> = timeline.pieces.iter().copied().filter(is_replaced).collect();
+    let is_old = |base: &Base| !is_recent(base.revision, base.time) && !kept.contains(base);
+    // The last record up to a revision describes the cluster at that revision.
+    let described =
+        |revision| timeline.states.iter().rfind(|state| state.revision <= revision).copied();
+    let revisions = kept.iter().chain(all_since).map(|base| base.revision);
+    let revisions = revisions.chain(ends.iter().map(|(_, end)| end.main - 1));
+    let described: BTreeSet<StateName> = revisions.filter_map(described).collect();
+    let is_needed = |piece: &Piece| {
+        let follows = |base: &Base| {
+            let start = Revision::start_of(base.revision + 1);
+            piece.end > start || (piece.end == start && piece.until >= base.time)
+        };
+        is_recent(0, piece.until)
+            || all_since.is_some_and(follows)
+            || ends.iter().any(|(base, end)| follows(base) && piece.end <= *end)
+    };
+    let bases: Vec<Base> = timeline.bases.iter().copied().filter(is_old).collect();
+    let pieces: Vec<Piece> =
+        timeline.pieces.iter().copied().filter(|piece| !is_needed(piece)).collect();
+    let last = all_since.or(timeline.bases.last().filter(|base| kept.contains(base)));
+    let is_old =
+        |state: &StateName| !is_recent(state.revision, state.time) && !described.contains(state);
     Old {
-        bases: timeline.bases.iter().copied().filter(is_old).collect(),
-        replaced_by: all_since.copied().filter(|_| !pieces.is_empty()),
+        replaced_by: last.copied().filter(|_| !pieces.is_empty() || !bases.is_empty()),
+        bases,
         pieces,
-        states: timeline
-            .states
-            .iter()
-            .copied()
-            .filter(|state| !is_recent(state.time) && !described.contains(state))
-            .collect(),
+        states: timeline.states.iter().copied().filter(is_old).collect(),
     }
+}
+
+/// The bases whose pieces end before a gap or with the timeline, later than `since`; each with the end of these pieces.
+fn ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
+    let spans = timeline.spans_of_bases().into_iter().zip(&timeline.bases).enumerate();
+    let end = |(at, (span, base)): (usize, (Span, &Base))| {
+        let is_end = match timeline.bases.get(at + 1) {
+            // A base of a day has no pieces any more.
+            Some(next) => base.revision < span.last && span.last < next.revision,
+            None => !is_last,
+        };
+        (is_end && span.until > since).then_some((*base, Revision::start_of(span.last + 1)))
+    };
+    spans.filter_map(end).collect()
 }
 
 fn by_time(base: &&Base) -> (Millis, i64) {
     (base.time, base.revision)
 }
 
-async fn remove(
+/// The old objects, in the order in which they can be removed.
+async fn old_objects(
     place: &Place,
     timeline: &Timeline,
     old: &Old,
     now: Millis,
-    pruned: &mut Pruned,
-) -> Result<(), Error> {
+) -> Result<Pruned, Error> {
+    let mut pruned = Pruned::default();
     let name = timeline.name;
     // Bases first. Without its base, nobody reads a snapshot.
     let bases = old.bases.iter().map(|base| format!("{name}/bases/{base}"));
@@ -135,7 +182,7 @@ async fn remove(
     let removed: BTreeSet<u32> = old.bases.iter().map(|base| base.id).collect();
     let known: BTreeSet<u32> = timeline.bases.iter().map(|base| base.id).collect();
     let snapshots = format!("{name}/snapshots/");
-    for Object { name, bytes, stored } in place.objects(&name.to_string()).await? {
+    for Object { name, bytes, stored, .. } in place.objects(&name.to_string()).await? {
         let folder = name.strip_prefix(&snapshots).and_then(|part| part.split('/').next());
         let id = folder.and_then(|id| u32::from_str_radix(id, 16).ok());
         let is_unfinished = |id| !known.contains(&id) && stored < now - UNFINISHED_MAX;
@@ -145,12 +192,9 @@ async fn remove(
         sizes.insert(name, bytes);
     }
     pruned.bases += old.bases.len();
-    for name in names {
-        place.delete(&name).await?;
-        pruned.objects += 1;
-        pruned.bytes += sizes.get(&name).copied().unwrap_or_default();
-    }
-    Ok(())
+    pruned.bytes += names.iter().filter_map(|name| sizes.get(name)).sum::<u64>();
+    pruned.objects = names;
+    Ok(pruned)
 }
 
 #[cfg(test)]
@@ -169,6 +213,7 @@ mod tests {
             end: Revision::start_of(hour + 2),
             since: hour * HOUR,
             until: (hour + 1) * HOUR,
+            checksum: None,
         };
         let mut timeline = Timeline {
             name: TimelineName { cluster: 1, serial: 1 },

@@ -1,15 +1,14 @@
-//! Makes a data directory with the data of one revision.
+//! Makes a data directory or a snapshot file with the data of one revision.
 //!
 //! ```text
-//! base ────> temporary file, a bbolt database ──records up to the base──┐
-//! pieces ──one at a time─────────────────────records up to the revision─┴──> restore of `etched_datadir`
+//! View ──records that the cluster had not compacted──> restore of `etched_datadir` ──> directory ──> snapshot file
 //! ```
-//! The restore blocks, so it has a thread of its own. The directory appears complete or not at all.
+//! The restore blocks, so it has a thread of its own. The result appears complete or not at all.
 //!
 //! All members of a new cluster need equal data, also if they are restored at different times. So the directory has only
 //! the leases that keys are attached to at the revision, and no alarms, which concern the old members.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -17,25 +16,25 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_bolt::{Bucket, Database, etcd};
+use etched_bolt::{Bucket, etcd};
 use etched_datadir::buckets::contents::RestoreSource;
 use etched_datadir::error::RestoreError as DirectoryError;
 use etched_datadir::import::{Import, ImportError};
 use etched_datadir::progress::Progress;
 use etched_datadir::restore::{Restore, io};
+use etched_mvcc::Revision;
 use etched_proto::leasepb::Lease;
-use etched_proto::mvccpb::KeyValue;
-use etched_proto::mvccpb::event::EventType;
 use prost::Message as _;
-use tokio::sync::mpsc;
 
 use crate::backup::Backup;
-use crate::changes::{Change, Keys, Part};
-use crate::directory::{Server, make_directory};
+use crate::changes::{self, Keys};
+use crate::directory::{Server, make_directory, scratch_plan, write_snapshot};
 use crate::error::Error;
 use crate::format::{Auth, BaseContent};
 use crate::names::{Base, Millis};
+use crate::snapshot::base_name;
 use crate::timeline::Timeline;
+use crate::view::{View, key_of};
 
 /// The TTL in seconds of a lease that had ended before the backup could ask for its TTL. Its keys exist at the restored
 /// revision, and must end too.
@@ -59,10 +58,21 @@ pub struct Restored {
     pub old_users: Option<Millis>,
     /// Leases whose TTL the backup does not have. They get [`UNKNOWN_TTL`].
     pub unknown_leases: usize,
+    /// Earlier revisions are compacted.
+    pub floor: i64,
 }
 
-/// Makes the data directory of `plan`, whose fields `snapshot` and `skip_hash_check` are not used. Puts a temporary file
-/// of the size of the database into it.
+/// The old values that a restore keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum History {
+    /// Those that the cluster had not compacted. So the result is about as large as the cluster was.
+    OfCluster,
+    /// Those from this revision on. It must not be above the restored one.
+    From(i64),
+}
+
+/// Makes the data directory of `plan`, whose fields `snapshot` and `skip_hash_check` are not used. Puts temporary files
+/// into it, of the size of the base and of the changes after it.
 ///
 /// # Errors
 /// [`RestoreError`]. Then nothing is left behind.
@@ -70,6 +80,7 @@ pub async fn restore(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
+    history: History,
     plan: &Restore,
     server: Server,
     progress: &Arc<Progress>,
@@ -79,7 +90,19 @@ pub async fn restore(
     let is_new = !dir.exists();
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     made.map_err(io("mkdir", &dir))?;
-    let restored = fill(backup, timeline, revision, plan, server, progress).await;
+    // A raised revision marks everything as compacted.
+    let history = plan.bump_revision.map_or(history, |_| History::From(revision));
+    let progress = Arc::clone(progress);
+    let restored = async {
+        let (contents, restored) =
+            Contents::fetch(backup, timeline, revision, history, &dir).await?;
+        let making = tokio::task::spawn_blocking(move || {
+            make_directory(&plan, &contents, server, &mut |done, total| progress.set(done, total))?;
+            Ok(Restored { unknown_leases: contents.unknown_leases.get(), ..restored })
+        });
+        making.await.expect("a restore does not panic")
+    };
+    let restored = restored.await;
     if restored.is_err() && is_new {
         // This fails if there is something in it, which is then not ours.
         let _ = std::fs::remove_dir(&dir);
@@ -87,150 +110,85 @@ pub async fn restore(
     restored
 }
 
-async fn fill(
+/// Makes a new file as `etcdctl snapshot save` does. Needs a temporary folder in the folder of the file.
+///
+/// # Errors
+/// [`RestoreError`]. Then nothing is left behind.
+pub async fn restore_snapshot(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
-    plan: Restore,
-    server: Server,
+    history: History,
+    file: &Path,
     progress: &Arc<Progress>,
 ) -> Result<Restored, RestoreError> {
-    let Fetched { base, snapshot, old_users, damaged_bases } =
-        fetch_base(backup, timeline, revision, &plan.data_dir).await?;
-    let mut changes = backup.changes(timeline, base.revision + 1..=revision, Keys::all())?;
-    let database = Database::open(snapshot).map_err(Error::from)?;
-    let (parts, to_come) = mpsc::channel(1);
-    let contents = Contents {
-        database,
-        last_record: base.revision.min(revision),
-        parts: to_come.into(),
-        failure: RefCell::default(),
-        unknown_leases: Cell::default(),
-    };
-    let progress = Arc::clone(progress);
-    let making = tokio::task::spawn_blocking(move || make(&plan, &contents, server, &progress));
-    loop {
-        let part = changes.next().await;
-        let is_last = !matches!(part, Ok(Some(_)));
-        // If nobody takes the part, the restore has failed, and its result says why.
-        if parts.send(part).await.is_err() || is_last {
-            break;
-        }
+    if file.symlink_metadata().is_ok() {
+        return Err(io("create", file)(std::io::ErrorKind::AlreadyExists.into()).into());
     }
-    let unknown_leases = making.await.expect("a restore does not panic")?;
-    Ok(Restored { damaged_bases, old_users, unknown_leases })
-}
-
-/// The snapshot of a base, in a temporary file.
-struct Fetched {
-    base: Base,
-    snapshot: File,
-    old_users: Option<Millis>,
-    damaged_bases: Vec<String>,
-}
-
-/// Fetches the best base that is whole. If there is none, the error is that of the best one.
-async fn fetch_base(
-    backup: &Backup,
-    timeline: &Timeline,
-    revision: i64,
-    folder: &Path,
-) -> Result<Fetched, Error> {
-    let (mut timeline, mut damages) = (timeline.clone(), Vec::new());
-    loop {
-        let (base, old_users) = match base_for(backup, &timeline, revision).await {
-            Err(error @ Error::NoRevision(_)) => {
-                return Err(damages.into_iter().next().unwrap_or(error));
-            }
-            found => found?,
-        };
-        let mut snapshot = tempfile::tempfile_in(folder)?;
-        match backup.fetch_snapshot(&timeline, base, &mut snapshot).await {
-            Ok(()) => {
-                let damaged_bases = damages.iter().map(Error::to_string).collect();
-                return Ok(Fetched { base, snapshot, old_users, damaged_bases });
-            }
-            Err(error) if error.is_damage() => damages.push(error),
-            Err(error) => return Err(error),
-        }
-        timeline.bases.retain(|other| *other != base);
-    }
-}
-
-/// The base to begin with. If it has other users than the revision had, also returns its time. Passwords are only in
-/// snapshots, so the next base after the revision or an older one may be the better one.
-async fn base_for(
-    backup: &Backup,
-    timeline: &Timeline,
-    revision: i64,
-) -> Result<(Base, Option<Millis>), Error> {
-    let newest = timeline.newest_base(revision)?;
-    let state = match backup.state(timeline, revision).await {
-        // Then it is not known which users the revision had.
-        Err(error) if error.is_damage() => return Ok((newest, Some(newest.time))),
-        state => state?,
-    };
-    let Some(auth) = state.and_then(|state| state.auth) else { return Ok((newest, None)) };
-    let next = timeline.bases.iter().find(|base| base.revision > revision);
-    let next = next.filter(|base| base.floor <= revision).copied();
-    let is_older = |base: &&Base| **base < newest && timeline.reaches(base, revision);
-    let older = timeline.bases.iter().rev().filter(is_older).copied();
-    for base in [Some(newest), next].into_iter().flatten().chain(older) {
-        match backup.users_of(timeline, base).await {
-            Ok(users) if users != Some(auth) => {}
-            Err(error) if !error.is_damage() => return Err(error),
-            // The caller finds the same damage, and leaves such a base out.
-            _ => return Ok((base, None)),
-        }
-    }
-    Ok((newest, Some(newest.time)))
-}
-
-/// Returns the number of leases whose TTL is not known.
-fn make(
-    plan: &Restore,
-    contents: &Contents,
-    server: Server,
-    progress: &Progress,
-) -> Result<usize, RestoreError> {
-    let mut tell = |done, total| progress.set(done, total);
-    let made = make_directory(plan, contents, server, &mut tell);
-    match contents.failure.take() {
-        Some(error) => Err(error.into()),
-        None => Ok(made.map(|()| contents.unknown_leases.get())?),
-    }
+    let folder = file.parent().filter(|folder| *folder != Path::new("")).unwrap_or(Path::new("."));
+    let scratch = tempfile::tempdir_in(folder).map_err(io("create", file))?;
+    let plan = scratch_plan(scratch.path());
+    let restored =
+        restore(backup, timeline, revision, history, &plan, Server::Etched, progress).await?;
+    write_snapshot(&plan.data_dir, folder, file)?;
+    Ok(restored)
 }
 
 /// The data of one revision.
 struct Contents {
-    database: Database<File>,
-    /// The last revision whose records come from the database. Later ones come from the pieces.
-    last_record: i64,
-    parts: RefCell<mpsc::Receiver<Result<Option<Part>, Error>>>,
-    /// Why the pieces could not be read.
-    failure: RefCell<Option<Error>>,
+    view: View,
+    /// The revision of a compaction that the snapshot does not have.
+    compaction: Option<i64>,
     unknown_leases: Cell<usize>,
 }
 
-impl RestoreSource for Contents {
-    fn check(&self) -> Result<(), DirectoryError> {
-        RestoreSource::check(&self.database)
+impl Contents {
+    async fn fetch(
+        backup: &Backup,
+        timeline: &Timeline,
+        revision: i64,
+        history: History,
+        scratch: &Path,
+    ) -> Result<(Self, Restored), Error> {
+        let (auth, is_known) = match backup.state(timeline, revision).await {
+            Err(error) if error.is_damage() => (None, false),
+            state => (state?.and_then(|state| state.auth), true),
+        };
+        let mut bases: Vec<Base> = timeline.bases_for(revision).collect();
+        if let Some(at) = base_with(backup, timeline, &bases, auth).await? {
+            bases[..=at].rotate_right(1);
+        }
+        if let History::From(floor) = history {
+            bases.sort_by_key(|base| base.floor > floor);
+        }
+        let view =
+            View::of_first_whole(backup, timeline, bases, revision, Keys::all(), scratch).await?;
+        let floor = match history {
+            History::OfCluster => view.floor.max(last_floor(backup, timeline, revision).await?),
+            History::From(floor) => floor.max(view.base().floor),
+        };
+        let has_users = is_known && auth.is_none_or(|auth| auth == view.auth);
+        let restored = Restored {
+            damaged_bases: view.damages().to_vec(),
+            old_users: (!has_users).then_some(view.base().time),
+            unknown_leases: 0,
+            floor,
+        };
+        let compaction = (floor > view.base().floor).then_some(floor);
+        Ok((Self { view, compaction, unknown_leases: Cell::default() }, restored))
     }
 
-    fn size(&self) -> u64 {
-        self.database.size()
-    }
-
-    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
-        let mut leases = Leases::default();
-        let mut buckets = self.database.root().entries()?;
+    fn give_all(&self, filling: &mut Import<'_, '_>) -> Result<(), Error> {
+        let mut leases =
+            Leases { ttls: self.view.leases.clone().into_iter().collect(), ..Leases::default() };
+        let mut buckets = self.view.database.root().entries()?;
         while let Some(entry) = buckets.next()? {
             let name = String::from_utf8_lossy(entry.key).into_owned();
             let bucket = buckets.bucket()?;
             let bucket = bucket.ok_or_else(|| ImportError::Unknown(format!("key {name:?}")))?;
             filling.begin(&name)?;
             match &*name {
-                etcd::KEY => self.give_records(&bucket, &mut leases, filling)?,
+                etcd::KEY => self.give_records(&mut leases, filling)?,
                 etcd::LEASE => leases.read(&bucket)?,
                 etcd::ALARM => {}
                 _ => give_pairs(&name, &bucket, filling)?,
@@ -239,41 +197,95 @@ impl RestoreSource for Contents {
         for (id, ttl) in leases.attached() {
             self.unknown_leases.update(|count| count + usize::from(ttl.is_none()));
             let lease = Lease { id, ttl: ttl.unwrap_or(UNKNOWN_TTL), remaining_ttl: 0 };
-            let row = lease.encode_to_vec().into();
-            filling.pair(etcd::LEASE, &lease.id.to_be_bytes(), row)?;
+            filling.pair(etcd::LEASE, &id.to_be_bytes(), lease.encode_to_vec().into())?;
+        }
+        if let Some(main) = self.compaction {
+            let mut buffer = [0; etcd::Revision::BYTES_MAX];
+            let row = etcd::Revision { main, sub: 0, tombstone: false }.bytes(&mut buffer);
+            for name in [etcd::meta::SCHEDULED_COMPACT_REV, etcd::meta::FINISHED_COMPACT_REV] {
+                filling.pair(etcd::META, name.as_bytes(), Bytes::copy_from_slice(row))?;
+            }
         }
         Ok(())
     }
+
+    /// Leaves out what the compaction removes. A server would remove it too, but its file would stay as large.
+    fn give_records(&self, leases: &mut Leases, filling: &mut Import<'_, '_>) -> Result<(), Error> {
+        let (floor, remaining) = (self.compaction.unwrap_or_default(), self.remaining()?);
+        self.view.each_stored(&mut |at, value| {
+            if at.main <= floor && remaining.binary_search(&at).is_err() {
+                return Ok(());
+            }
+            let value = Bytes::copy_from_slice(value);
+            leases.note(&Attachment::decode(value.clone()).unwrap_or_default());
+            Ok(filling.pair(etcd::KEY, at.bytes(&mut [0; etcd::Revision::BYTES_MAX]), value)?)
+        })
+    }
+
+    /// The records up to the compaction that remain, in ascending order: the last one of each key. A deletion remains only
+    /// in the revision of the compaction itself.
+    fn remaining(&self) -> Result<Vec<etcd::Revision>, Error> {
+        let Some(floor) = self.compaction else { return Ok(Vec::new()) };
+        let mut last = HashMap::new();
+        self.view.each_stored(&mut |at, value| {
+            if at.main < floor && at.tombstone {
+                last.remove(&key_of(value)?);
+            } else if at.main <= floor {
+                last.insert(key_of(value)?, at);
+            }
+            Ok(())
+        })?;
+        let mut remaining: Vec<_> = last.into_values().collect();
+        remaining.sort_unstable();
+        Ok(remaining)
+    }
 }
 
-impl Contents {
-    fn give_records(
-        &self,
-        bucket: &Bucket<'_, File>,
-        leases: &mut Leases,
-        filling: &mut Import<'_, '_>,
-    ) -> Result<(), ImportError> {
-        let mut records = bucket.entries()?;
-        while let Some(record) = records.next()? {
-            // The import reports a key that is no revision.
-            if etcd::Revision::read(record.key).is_some_and(|at| at.main > self.last_record) {
-                break;
-            }
-            let value = Bytes::copy_from_slice(record.value);
-            leases.note(&Attachment::decode(value.clone()).unwrap_or_default());
-            filling.pair(etcd::KEY, record.key, value)?;
+impl RestoreSource for Contents {
+    fn check(&self) -> Result<(), DirectoryError> {
+        RestoreSource::check(&self.view.database)
+    }
+
+    fn size(&self) -> u64 {
+        self.view.database.size() + self.view.changes_end
+    }
+
+    fn import_into(&self, filling: &mut Import<'_, '_>) -> Result<(), ImportError> {
+        self.give_all(filling).map_err(|error| match error {
+            Error::Import(error) => error,
+            Error::Database(error) => error.into(),
+            Error::Io(error) => etched_bolt::Error::Io(error).into(),
+            error => etched_bolt::Error::Io(std::io::Error::other(error)).into(),
+        })
+    }
+}
+
+/// The place of the first base with these users and roles. Passwords are only in snapshots, so the next base after a
+/// revision or an older one may be better than the newest one.
+async fn base_with(
+    backup: &Backup,
+    timeline: &Timeline,
+    bases: &[Base],
+    auth: Option<Auth>,
+) -> Result<Option<usize>, Error> {
+    for (at, base) in bases.iter().enumerate().filter(|_| auth.is_some()) {
+        match backup.place().read::<BaseContent>(&base_name(timeline.name, *base)).await {
+            Ok(content) if content.auth == auth => return Ok(Some(at)),
+            Err(error) if !error.is_damage() => return Err(error),
+            _ => {}
         }
-        loop {
-            match self.parts.borrow_mut().blocking_recv() {
-                Some(Ok(Some(part))) => give_changes(part, leases, filling)?,
-                Some(Ok(None)) => return Ok(()),
-                ended => {
-                    // This error only ends the import. The caller gets the one of the backup.
-                    *self.failure.borrow_mut() = ended.and_then(Result::err);
-                    return Err(ImportError::Unknown("an unreadable piece".to_owned()));
-                }
-            }
-        }
+    }
+    Ok(None)
+}
+
+/// The last compaction while this revision was the newest one. Only a piece without changes may know it.
+async fn last_floor(backup: &Backup, timeline: &Timeline, revision: i64) -> Result<i64, Error> {
+    let end = Revision::start_of(revision + 1);
+    let idle = timeline.pieces.iter().rfind(|piece| piece.start == end && piece.end == end);
+    let Some(piece) = idle else { return Ok(0) };
+    match changes::read(backup.place(), timeline.name, *piece).await {
+        Err(error) if error.is_damage() => Ok(0),
+        part => Ok(part?.floors.into_iter().filter(|floor| *floor <= revision).max().unwrap_or(0)),
     }
 }
 
@@ -285,27 +297,6 @@ fn give_pairs(
     let mut pairs = bucket.entries()?;
     while let Some(pair) = pairs.next()? {
         filling.pair(name, pair.key, Bytes::copy_from_slice(pair.value))?;
-    }
-    Ok(())
-}
-
-fn give_changes(
-    part: Part,
-    leases: &mut Leases,
-    filling: &mut Import<'_, '_>,
-) -> Result<(), ImportError> {
-    leases.ttls.extend(part.ttls());
-    for Change { revision, event, .. } in part.changes {
-        let tombstone = event.r#type() == EventType::Delete;
-        let mut kv = event.kv.unwrap_or_default();
-        if tombstone {
-            // As in the store of a server.
-            kv = KeyValue { key: kv.key, ..KeyValue::default() };
-        }
-        leases.note(&Attachment { key: kv.key.clone(), lease: kv.lease });
-        let at = etcd::Revision { main: revision.main, sub: revision.sub, tombstone };
-        let mut buffer = [0; etcd::Revision::BYTES_MAX];
-        filling.pair(etcd::KEY, at.bytes(&mut buffer), kv.encode_to_vec().into())?;
     }
     Ok(())
 }
@@ -353,14 +344,5 @@ impl Leases {
     fn attached(self) -> impl Iterator<Item = (i64, Option<i64>)> {
         let ids: BTreeSet<i64> = self.of_keys.into_values().collect();
         ids.into_iter().map(move |id| (id, self.ttls.get(&id).copied().filter(|ttl| *ttl > 0)))
-    }
-}
-
-impl Backup {
-    /// The state of users and roles in the snapshot of a base.
-    async fn users_of(&self, timeline: &Timeline, base: Base) -> Result<Option<Auth>, Error> {
-        let name = format!("{}/bases/{base}", timeline.name);
-        let content: BaseContent = self.place().read(&name).await?;
-        Ok(content.auth)
     }
 }

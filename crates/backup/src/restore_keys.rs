@@ -8,15 +8,20 @@
 //! A transaction changes nothing if one of its keys has changed since the revision that was read. The same call again
 //! then finds what is left. Restored keys get new revisions.
 //!
+//! If the cluster refuses a transaction as too large, it gets smaller ones. A value that is too large for any transaction
+//! is compared first and then put, so a write of another client between these two requests is overwritten.
+//!
 //! A key that had a lease gets it again. If the lease has ended, it is granted once more with its id and TTL, so that the
 //! key ends too unless a client renews the lease.
 
 use std::collections::BTreeSet;
 
+use etched_client::Access;
+
 use crate::difference::{Difference, differences};
 use crate::error::Error;
 use crate::restore::UNKNOWN_TTL;
-use crate::run::cluster::{Access, Cluster, ClusterError, Session};
+use crate::run::cluster::{Changed, Cluster, ClusterError, Session};
 use crate::view::View;
 
 /// Changes in one transaction: etcd's default of `--max-txn-ops`.
@@ -150,11 +155,20 @@ impl Batch<'_> {
                 self.granted.insert(lease);
             }
         }
-        if let Some(key) = self.session.change(&self.changes).await.map_err(stopped)? {
-            return Err(KeysError::Changed { key, revision, made });
+        let mut count = self.changes.len();
+        while !self.changes.is_empty() {
+            let (made, some) = (self.made, &self.changes[..count.min(self.changes.len())]);
+            match self
+                .session
+                .change(some)
+                .await
+                .map_err(|error| KeysError::Stopped { made, error })?
+            {
+                Changed::All => self.made += self.changes.drain(..some.len()).len(),
+                Changed::TooLarge => count = some.len() / 2,
+                Changed::Conflict(key) => return Err(KeysError::Changed { key, revision, made }),
+            }
         }
-        self.made += self.changes.len();
-        self.changes.clear();
         self.bytes = 0;
         Ok(())
     }

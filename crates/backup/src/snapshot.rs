@@ -2,15 +2,16 @@
 //!
 //! A snapshot has what a watch cannot report: the history since the last compaction, and the passwords of users.
 
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 
-use etched_bolt::snapshot::{HASH_BYTES, Hashed, has_hash, verify};
+use bytes::Bytes;
+use etched_bolt::snapshot::{HASH_BYTES, Hashed, has_hash};
 use prost::Message as _;
 
 use crate::error::Error;
-use crate::format::{Auth, BaseContent};
-use crate::names::{Base, Millis, TimelineName};
+use crate::format::{Auth, BaseContent, Fingerprint};
+use crate::held::{Held, Pages};
+use crate::names::{Base, Millis, TimelineName, with_checksum};
 use crate::place::Place;
 
 /// Bytes of a part before compression.
@@ -22,15 +23,11 @@ pub struct BaseWriter {
     timeline: TimelineName,
     id: u32,
     part: Vec<u8>,
-    parts: u32,
-    bytes: u64,
+    parts: Parts,
+    content: BaseContent,
     /// Bytes of the stored parts.
     stored: u64,
-    /// The last bytes that have arrived. They may be the hash at the end.
-    tail: Vec<u8>,
-    hash: Hashed<io::Sink>,
-    /// Whether the hash at the end was right.
-    whole: bool,
+    hash: EndHash,
 }
 
 impl BaseWriter {
@@ -40,16 +37,14 @@ impl BaseWriter {
             timeline,
             id: getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?,
             part: Vec::with_capacity(PART_BYTES),
-            parts: 0,
-            bytes: 0,
+            parts: Parts::default(),
+            content: BaseContent { is_checked: true, ..BaseContent::default() },
             stored: 0,
-            tail: Vec::new(),
-            hash: Hashed::new(io::sink()),
-            whole: false,
+            hash: EndHash::new(),
         })
     }
 
-    /// Adds the next bytes of the snapshot. Call it with the same bytes again after an error.
+    /// Adds the next bytes of the snapshot.
     ///
     /// # Errors
     /// [`Error::Storage`].
@@ -58,18 +53,16 @@ impl BaseWriter {
             self.store_part().await?;
         }
         self.part.extend_from_slice(bytes);
-        self.bytes += bytes.len() as u64;
-        self.tail.extend_from_slice(bytes);
-        let hashed = self.tail.len().saturating_sub(HASH_BYTES);
-        self.hash.write_all(&self.tail[..hashed])?;
-        self.tail.drain(..hashed);
-        Ok(())
+        Ok(self.hash.add(bytes)?)
     }
 
     async fn store_part(&mut self) -> Result<(), Error> {
-        let name = part_name(self.timeline, self.id, self.parts);
-        self.stored += self.place.put(&name, &self.part).await?;
-        self.parts += 1;
+        let name = part_name(self.timeline, self.id, self.content.parts);
+        let stored = self.place.put(&name, &self.part, None).await?;
+        self.stored += stored.bytes;
+        self.content.parts += 1;
+        self.content.checksums.extend(stored.checksum);
+        self.parts.push(with_checksum(&name, stored.checksum), self.part.len());
         self.part.clear();
         Ok(())
     }
@@ -79,9 +72,8 @@ impl BaseWriter {
     /// # Errors
     /// [`Error::Storage`].
     pub async fn discard(self) -> Result<(), Error> {
-        // After an error, nobody knows whether the next part was stored.
-        for part in 0..=self.parts {
-            self.place.delete(&part_name(self.timeline, self.id, part)).await?;
+        for part in self.place.objects(&parts_folder(self.timeline, self.id)).await? {
+            self.place.delete(&part.name).await?;
         }
         Ok(())
     }
@@ -91,72 +83,148 @@ impl BaseWriter {
         self.stored
     }
 
-    /// Completes the base. All changes up to `revision` must have been applied when the snapshot began, and `floor`
-    /// must be at least the revision of the last compaction in it. `auth` is the state of users and roles at that time.
-    /// May be called again after an error of the storage.
+    /// The users and roles in the snapshot, after [`finish`](Self::finish).
+    pub(crate) fn auth(&self) -> Option<Auth> {
+        self.content.auth
+    }
+
+    pub(crate) fn set_fingerprint(&mut self, fingerprint: Option<Fingerprint>) {
+        self.content.fingerprint = fingerprint;
+    }
+
+    /// Completes the base, if the stored snapshot has the `revision` that the cluster had at `time`.
     ///
     /// # Errors
-    /// [`Error::Snapshot`] if the snapshot is not whole, [`Error::Storage`].
-    pub async fn finish(
-        &mut self,
-        revision: i64,
-        floor: i64,
-        time: Millis,
-        auth: Auth,
-    ) -> Result<Base, Error> {
-        if !self.whole {
-            let (_, hash) = std::mem::replace(&mut self.hash, Hashed::new(io::sink())).finish();
-            self.whole = has_hash(self.bytes) && hash == *self.tail;
-        }
-        if !self.whole {
+    /// [`Error::Snapshot`] if the snapshot is not whole, [`Error::OldSnapshot`], [`Error::Storage`].
+    pub async fn finish(&mut self, revision: i64, time: Millis) -> Result<Base, Error> {
+        if !std::mem::replace(&mut self.hash, EndHash::new()).ends_with_hash() {
             return Err(Error::Snapshot);
         }
-        if !self.part.is_empty() {
-            self.store_part().await?;
+        self.store_part().await?;
+        self.part = Vec::new();
+        let held = self.parts.held(&self.place, revision).await?;
+        // It is higher if the member was compacted beyond the revision in the meantime.
+        if held.revision != revision {
+            return Err(Error::OldSnapshot { held: held.revision, wanted: revision });
         }
-        let base = Base { revision, floor, time, id: self.id };
-        let content = BaseContent { bytes: self.bytes, parts: self.parts, auth: Some(auth) };
-        let content = content.encode_to_vec();
-        self.place.put(&format!("{}/bases/{base}", self.timeline), &content).await?;
+        let base = Base { revision, floor: held.floor, time, id: self.id };
+        (self.content.bytes, self.content.auth) = (self.parts.length(), Some(held.auth));
+        self.place
+            .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())
+            .await?;
         Ok(base)
     }
 }
 
-fn part_name(timeline: TimelineName, id: u32, part: u32) -> String {
-    format!("{timeline}/snapshots/{id:08x}/{part:06}.zst")
+pub(crate) fn base_name(timeline: TimelineName, base: Base) -> String {
+    format!("{timeline}/bases/{base}")
 }
 
-/// Checks that each part of a snapshot is there and has the right checksum.
-pub(crate) async fn check_snapshot(
-    place: &Place,
+pub(crate) fn parts_folder(timeline: TimelineName, id: u32) -> String {
+    format!("{timeline}/snapshots/{id:08x}")
+}
+
+fn part_name(timeline: TimelineName, id: u32, part: u32) -> String {
+    format!("{}/{part:06}.zst", parts_folder(timeline, id))
+}
+
+/// The names of the parts of a base, in their order.
+pub(crate) fn part_names(
     timeline: TimelineName,
     base: Base,
-) -> Result<(), Error> {
-    let content: BaseContent = place.read(&format!("{timeline}/bases/{base}")).await?;
-    for part in 0..content.parts {
-        place.get(&part_name(timeline, base.id, part)).await?;
-    }
-    Ok(())
+    content: &BaseContent,
+) -> impl Iterator<Item = String> {
+    (0..content.parts).map(move |part| {
+        let checksum = content.checksums.get(part as usize).copied();
+        with_checksum(&part_name(timeline, base.id, part), checksum)
+    })
 }
 
-/// Puts the parts of a snapshot together, and checks the whole.
+/// Writes the parts of a snapshot to `out`, and checks the whole.
 pub(crate) async fn fetch_snapshot(
     place: &Place,
     timeline: TimelineName,
     base: Base,
-    file: &mut File,
-) -> Result<(), Error> {
-    let name = format!("{timeline}/bases/{base}");
+    mut out: impl Write,
+) -> Result<Parts, Error> {
+    let name = base_name(timeline, base);
     let content: BaseContent = place.read(&name).await?;
-    let mut bytes = 0;
-    for part in 0..content.parts {
-        let part = place.get(&part_name(timeline, base.id, part)).await?;
-        file.write_all(&part)?;
-        bytes += part.len() as u64;
+    let (mut parts, mut hash) = (Parts::default(), EndHash::new());
+    for name in part_names(timeline, base, &content) {
+        let part = place.get(&name).await?;
+        out.write_all(&part)?;
+        hash.add(&part)?;
+        parts.push(name, part.len());
     }
-    if bytes != content.bytes {
-        return Err(Error::damaged(&name, "its parts have another length"));
+    if parts.length() != content.bytes || !hash.ends_with_hash() {
+        return Err(Error::damaged(&name, "its parts are not those of its snapshot"));
     }
-    verify(&*file).map_err(|error| Error::damaged(&name, error))?;
-    Ok(())
+    Ok(parts)
+}
+
+/// The names of the stored parts of a snapshot, with the offset at which each one ends.
+#[derive(Default)]
+pub(crate) struct Parts(Vec<(String, u64)>);
+
+impl Parts {
+    fn push(&mut self, name: String, bytes: usize) {
+        self.0.push((name, self.length() + bytes as u64));
+    }
+
+    fn length(&self) -> u64 {
+        self.0.last().map_or(0, |(_, end)| *end)
+    }
+
+    /// Looks into the stored snapshot. That needs a few parts, one at a time, and no file.
+    pub(crate) async fn held(&self, place: &Place, wanted: i64) -> Result<Held, Error> {
+        let mut pages = Pages { length: self.length(), ..Pages::default() };
+        let mut last: Option<(usize, Bytes)> = None;
+        loop {
+            let held = Held::of(&pages, wanted);
+            let Some((offset, length)) = pages.wanted.take() else { return Ok(held?) };
+            let mut bytes = Vec::with_capacity(length);
+            while bytes.len() < length {
+                let next = offset + bytes.len() as u64;
+                let at = self.0.partition_point(|(_, end)| *end <= next);
+                let (name, end) = &self.0[at];
+                let part = match last.take() {
+                    Some((number, part)) if number == at => part,
+                    _ => place.get(name).await?,
+                };
+                let start =
+                    usize::try_from(end - next).ok().and_then(|rest| part.len().checked_sub(rest));
+                let rest = &part[start.ok_or_else(|| Error::damaged(name, "it has changed"))?..];
+                bytes.extend_from_slice(&rest[..rest.len().min(length - bytes.len())]);
+                last = Some((at, part));
+            }
+            pages.fetched.get_mut().insert((offset, length), bytes);
+        }
+    }
+}
+
+/// Compares the bytes of a snapshot with the hash at their end, while they pass.
+struct EndHash {
+    hash: Hashed<io::Sink>,
+    /// The last bytes so far. They may be the hash.
+    tail: Vec<u8>,
+    bytes: u64,
+}
+
+impl EndHash {
+    fn new() -> Self {
+        Self { hash: Hashed::new(io::sink()), tail: Vec::new(), bytes: 0 }
+    }
+
+    fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.bytes += bytes.len() as u64;
+        self.tail.extend_from_slice(bytes);
+        let hashed = self.tail.len().saturating_sub(HASH_BYTES);
+        self.hash.write_all(&self.tail[..hashed])?;
+        self.tail.drain(..hashed);
+        Ok(())
+    }
+
+    fn ends_with_hash(self) -> bool {
+        has_hash(self.bytes) && self.hash.finish().1 == *self.tail
+    }
 }

@@ -2,9 +2,10 @@
 
 use etched_mvcc::Revision;
 
+use crate::clock::Order;
 use crate::error::Error;
 use crate::names::{Base, Millis, Piece, StateName, TimelineName};
-use crate::place::Place;
+use crate::place::{Object, Place};
 
 /// The names of all objects of a timeline, in ascending order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,16 +29,25 @@ pub struct Span {
 
 impl Timeline {
     pub(crate) async fn list(place: &Place, name: TimelineName) -> Result<Self, Error> {
+        Ok(Self::list_with_pieces(place, name).await?.0)
+    }
+
+    /// Also returns the objects of the pieces.
+    pub(crate) async fn list_with_pieces(
+        place: &Place,
+        name: TimelineName,
+    ) -> Result<(Self, Vec<Object>), Error> {
         // Bases first: then the list of pieces has everything that follows the last base.
-        let bases = names(place, &format!("{name}/bases")).await?;
-        let states = names(place, &format!("{name}/states")).await?;
-        let pieces = names(place, &format!("{name}/changes")).await?;
-        let mut timeline = Self { name, bases, pieces, states };
+        let bases = names(&place.objects(&format!("{name}/bases")).await?);
+        let states = names(&place.objects(&format!("{name}/states")).await?);
+        let mut objects = place.objects(&format!("{name}/changes")).await?;
+        let mut timeline = Self { name, bases, pieces: names(&objects), states };
         if timeline.missing().is_some() {
             // A list that is made during a merge may have neither the small pieces nor the large one.
-            timeline.pieces = names(place, &format!("{name}/changes")).await?;
+            objects = place.objects(&format!("{name}/changes")).await?;
+            timeline.pieces = names(&objects);
         }
-        Ok(timeline)
+        Ok((timeline, objects))
     }
 
     /// Leaves out the states after a time, except the first one. A change of users does not raise the revision, so only
@@ -65,20 +75,38 @@ impl Timeline {
 
     /// For each base, the revisions that can be restored from it.
     pub fn spans_of_bases(&self) -> Vec<Span> {
+        let order = Order::of(&self.pieces);
         let span = |base: &Base| {
             let start = Revision::start_of(base.revision + 1);
             let end = self.chain(start).last().map_or(start, |piece| piece.end);
-            // Later pieces without changes say that this revision was still the newest one.
-            let times =
-                self.pieces.iter().filter(|piece| piece.end == end).map(|piece| piece.until);
             Span {
                 first: base.floor.max(1),
                 last: end.main - 1,
                 since: base.time,
-                until: times.max().unwrap_or(base.time).max(base.time),
+                until: self.last_seen(&order, end).unwrap_or(base.time).max(base.time),
             }
         };
         self.bases.iter().map(span).collect()
+    }
+
+    /// The last time at which the change before `end` was the newest one. Pieces without changes say that too.
+    pub(crate) fn last_seen(&self, order: &Order, end: Revision) -> Option<Millis> {
+        let ending = self.pieces.iter().filter(|piece| piece.end == end);
+        ending.map(|piece| order.set_back_after(*piece).unwrap_or(piece.until)).max()
+    }
+
+    /// The ranges of time that a clock has passed twice, because it was set back.
+    pub fn doubtful_times(&self) -> Vec<(Millis, Millis)> {
+        let order = Order::of(&self.pieces);
+        let doubtful = |piece: Piece| Some((order.set_back_after(piece)?, piece.until));
+        let mut ranges: Vec<_> = self.moments().filter_map(doubtful).collect();
+        ranges.sort_unstable();
+        ranges.dedup_by(|next, range| {
+            let joined = next.0 <= range.1;
+            range.1 = if joined { range.1.max(next.1) } else { range.1 };
+            joined
+        });
+        ranges
     }
 
     /// The first and the last revision that are missing after the last span, if later changes are stored.
@@ -103,16 +131,22 @@ impl Timeline {
     pub(crate) fn moments(&self) -> impl Iterator<Item = Piece> {
         let bases = self.bases.iter().map(|base| {
             let end = Revision::start_of(base.revision + 1);
-            Piece { start: end, end, since: base.time, until: base.time }
+            Piece { start: end, end, since: base.time, until: base.time, checksum: None }
         });
         self.pieces.iter().copied().chain(bases)
     }
 
-    /// The first and the last moment. None if there is no base.
+    /// When the timeline began and ended. None if there is no base. A clock that was wrong in between changes neither.
     pub(crate) fn times(&self) -> Option<(Millis, Millis)> {
         self.bases.first()?;
-        let since = self.moments().map(|moment| moment.since).min();
-        since.zip(self.moments().map(|moment| moment.until).max())
+        let order = Order::of(&self.pieces);
+        let ends = self.moments().filter(|moment| order.set_back_after(*moment).is_none());
+        let until = ends.map(|moment| moment.until).max()?;
+        let first = self.bases.iter().min_by_key(|base| (base.revision, base.time))?;
+        let leading = self.pieces.iter().filter(|piece| piece.start.main <= first.revision + 1);
+        let since = leading.map(|piece| piece.since).fold(first.time, Millis::min);
+        let earliest = || self.moments().map(|moment| moment.since).min();
+        Some((if since <= until { since } else { earliest()? }, until))
     }
 
     /// Times in which nothing was watching, or whose pieces were removed. A change from such a time may be in the backup,
@@ -142,19 +176,14 @@ impl Timeline {
     /// # Errors
     /// [`Error::NoRevision`].
     pub fn newest_base(&self, revision: i64) -> Result<Base, Error> {
-        let below = self.bases.iter().rev().filter(|base| base.revision <= revision);
-        let above = self.bases.iter().filter(|base| base.revision > revision);
-        let mut bases = below.chain(above).copied();
-        bases.find(|base| self.reaches(base, revision)).ok_or(Error::NoRevision(revision))
+        self.bases_for(revision).next().ok_or(Error::NoRevision(revision))
     }
 
-    /// The base from which the longest history leads to a revision.
-    ///
-    /// # Errors
-    /// [`Error::NoRevision`].
-    pub fn oldest_base(&self, revision: i64) -> Result<Base, Error> {
-        let bases = self.bases.iter().filter(|base| self.reaches(base, revision));
-        bases.min_by_key(|base| base.floor).copied().ok_or(Error::NoRevision(revision))
+    /// The bases from which a revision can be restored, those with the fewest pieces after them first.
+    pub(crate) fn bases_for(&self, revision: i64) -> impl Iterator<Item = Base> {
+        let below = self.bases.iter().rev().filter(move |base| base.revision <= revision);
+        let above = self.bases.iter().filter(move |base| base.revision > revision);
+        below.chain(above).copied().filter(move |base| self.reaches(base, revision))
     }
 
     pub(crate) fn reaches(&self, base: &Base, revision: i64) -> bool {
@@ -186,13 +215,12 @@ impl Timeline {
     }
 }
 
-/// The names of one kind in a folder, in ascending order. Passes over names that no writer gives, such as those of
-/// unfinished files.
-async fn names<N: std::str::FromStr + Ord>(place: &Place, folder: &str) -> Result<Vec<N>, Error> {
-    let names = place.list(folder).await?;
-    let mut names: Vec<N> = names.iter().filter_map(|name| name.parse().ok()).collect();
+/// The names of one kind, in ascending order. Passes over names that no writer gives, such as those of unfinished files.
+fn names<N: std::str::FromStr + Ord>(objects: &[Object]) -> Vec<N> {
+    let name = |object: &Object| object.name.splitn(3, '/').nth(2)?.parse().ok();
+    let mut names: Vec<N> = objects.iter().filter_map(name).collect();
     names.sort_unstable();
-    Ok(names)
+    names
 }
 
 #[cfg(test)]
@@ -207,6 +235,7 @@ mod tests {
             end: Revision::start_of(end),
             since: start,
             until: end,
+            checksum: None,
         };
         let mut pieces: Vec<_> = pieces.iter().map(piece).collect();
         pieces.sort_unstable();

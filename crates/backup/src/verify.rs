@@ -1,14 +1,18 @@
-//! Restores a backup into a temporary store, and compares it with the cluster.
+//! Restores a backup into a temporary folder, with the code of a restore, and compares it with the cluster.
 
-use etched_migrate::plan::CopyError;
-use etched_migrate::scratch_store::ScratchStore;
+use std::sync::Arc;
+
+use etched_client::Access;
+use etched_datadir::error::StartError;
+use etched_datadir::offline::{Offline, store_file};
 use etched_mvcc::KvHash;
 
 use crate::backup::Backup;
-use crate::changes::Keys;
+use crate::directory::{Server, scratch_plan};
 use crate::error::Error;
-use crate::names::TimelineName;
-use crate::run::cluster::{Access, Cluster, ClusterError};
+use crate::names::{Base, TimelineName};
+use crate::restore::{History, RestoreError, restore};
+use crate::run::cluster::{Cluster, ClusterError};
 use crate::timeline::Timeline;
 
 /// A revision that can be restored.
@@ -29,7 +33,11 @@ pub enum VerifyError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     #[error("cannot restore the backup: {0}")]
-    Restore(#[from] CopyError),
+    Restore(etched_datadir::error::RestoreError),
+    #[error("cannot read the restored store: {0}")]
+    Store(Box<StartError>),
+    #[error("{damage}; revision {revision} can still be restored from another base")]
+    DamagedBase { revision: i64, damage: String },
     #[error("the backup has nothing of the cluster {0:016x}")]
     OtherCluster(u64),
     #[error(
@@ -60,7 +68,10 @@ pub async fn verify(
     if let Some(id) = id.filter(|_| !backup.timelines.iter().any(is_asked)) {
         return Err(VerifyError::OtherCluster(id));
     }
-    let timeline = backup.newest(is_asked)?.ok_or(Error::NoBase)?;
+    let timeline = match revision {
+        Some(_) => backup.newest(is_asked)?.ok_or(Error::NoBase)?,
+        None => backup.present(is_asked)?,
+    };
     let revision = match revision {
         Some(revision) => revision,
         None => timeline.last_span()?.last,
@@ -71,39 +82,61 @@ pub async fn verify(
     if let Some(cluster) = &cluster {
         theirs = Some(cluster.hash(revision).await?);
     }
-    let ours =
+    let (ours, damage) =
         restored_hash(backup, timeline, revision, theirs.map(|hash| hash.compact_revision)).await?;
     match theirs {
         Some(theirs) if theirs.hash != ours.hash => {
             Err(VerifyError::Differs { revision, ours: ours.hash, theirs: theirs.hash })
         }
-        _ => Ok(Verified { timeline: timeline.name, hash: ours, is_compared: theirs.is_some() }),
+        _ => match damage {
+            Some(damage) => Err(VerifyError::DamagedBase { revision, damage }),
+            None => {
+                Ok(Verified { timeline: timeline.name, hash: ours, is_compared: theirs.is_some() })
+            }
+        },
     }
 }
 
-/// The hash at a revision after a compaction at `floor`; None is that of the base.
+/// Restores a base alone, with the changes up to the next base.
+///
+/// # Errors
+/// [`VerifyError`].
+pub async fn verify_base(
+    backup: &Backup,
+    timeline: &Timeline,
+    base: Base,
+) -> Result<Verified, VerifyError> {
+    let alone = Timeline { bases: vec![base], ..timeline.clone() };
+    let last = alone.spans().pop().map_or(base.revision, |span| span.last);
+    let next = timeline.bases.iter().find(|next| **next > base);
+    let revision = next.map_or(last, |next| next.revision.min(last));
+    let (hash, _) = restored_hash(backup, &alone, revision, None).await?;
+    Ok(Verified { timeline: timeline.name, hash, is_compared: false })
+}
+
+/// The hash at a revision after a compaction at `floor`; None is the one that the backup knows. Also returns what
+/// is wrong with the base that was left out first.
 async fn restored_hash(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
     floor: Option<i64>,
-) -> Result<KvHash, VerifyError> {
-    let mut base = timeline.newest_base(revision)?;
-    if floor.is_some_and(|floor| base.floor > floor.max(1)) {
-        // The cluster hashes records that this base does not have.
-        base = timeline.oldest_base(revision)?;
-        if floor.is_some_and(|floor| base.floor > floor.max(1)) {
-            return Err(VerifyError::NotComparable(revision));
-        }
-    }
+) -> Result<(KvHash, Option<String>), VerifyError> {
     let folder = tempfile::tempdir().map_err(Error::from)?;
-    let mut store = ScratchStore::new(folder.path())?;
-    let mut snapshot = store.snapshot_file()?;
-    backup.fetch_snapshot(timeline, base, &mut snapshot).await?;
-    let last = store.fill(snapshot, timeline.name.cluster)?;
-    let mut changes = backup.changes(timeline, last + 1..=revision, Keys::all())?;
-    while let Some(part) = changes.next().await? {
-        store.add(part.changes.into_iter().map(|change| change.event).collect())?;
+    let (plan, progress) = (scratch_plan(folder.path()), Arc::default());
+    let floor = floor.map(|floor| floor.max(1));
+    let history = floor.map_or(History::OfCluster, History::From);
+    let restored =
+        restore(backup, timeline, revision, history, &plan, Server::Etched, &progress).await;
+    let restored = restored.map_err(|error| match error {
+        RestoreError::Backup(error) => VerifyError::Backup(error),
+        RestoreError::Directory(error) => VerifyError::Restore(error),
+    })?;
+    // The cluster hashes records that no base has.
+    if floor.is_some_and(|floor| restored.floor > floor) {
+        return Err(VerifyError::NotComparable(revision));
     }
-    Ok(store.hash(floor.unwrap_or(base.floor), revision)?)
+    let hash = Offline::default().hash_kv(&store_file(&plan.data_dir), revision, &progress);
+    let hash = hash.map_err(|error| VerifyError::Store(error.into()))?;
+    Ok((hash, restored.damaged_bases.into_iter().next()))
 }

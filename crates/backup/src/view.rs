@@ -24,7 +24,10 @@ use prost::Message as _;
 use crate::backup::Backup;
 use crate::changes::{Change, Keys};
 use crate::error::Error;
+use crate::format::Auth;
+use crate::held::Held;
 use crate::names::Base;
+use crate::snapshot::{base_name, fetch_snapshot};
 use crate::timeline::Timeline;
 
 /// Bytes of the keys in one index, with [`ENTRY_BYTES`] for each.
@@ -37,13 +40,19 @@ const LENGTH_BYTES: usize = 4;
 /// Some keys of a cluster at one revision.
 #[derive(Debug)]
 pub struct View {
-    database: Database<File>,
+    pub(crate) database: Database<File>,
     changes: File,
-    changes_end: u64,
+    pub(crate) changes_end: u64,
     revision: i64,
     keys: Keys,
+    /// With the revision and the floor that its snapshot really has.
     base: Base,
-    leases: BTreeMap<i64, i64>,
+    pub(crate) leases: BTreeMap<i64, i64>,
+    /// The users and roles in the snapshot.
+    pub(crate) auth: Auth,
+    /// The last compaction of the cluster up to the revision, as far as the base and the pieces know.
+    pub(crate) floor: i64,
+    damages: Vec<String>,
 }
 
 /// A row of the file of changes.
@@ -65,7 +74,7 @@ struct KeyOnly {
 }
 
 /// Gets a record of the snapshot: an encoded [`KeyValue`].
-type VisitRecord<'a> = dyn FnMut(etcd::Revision, &[u8]) -> Result<(), Error> + 'a;
+pub(crate) type VisitRecord<'a> = dyn FnMut(etcd::Revision, &[u8]) -> Result<(), Error> + 'a;
 
 /// Where the newest value of a key is.
 #[derive(Debug, Clone, Copy)]
@@ -88,8 +97,8 @@ impl View {
         keys: Keys,
         scratch: &Path,
     ) -> Result<Self, Error> {
-        let base = timeline.newest_base(revision)?;
-        Self::open(backup, timeline, base, revision, keys, scratch).await
+        let bases = timeline.bases_for(revision).collect();
+        Self::of_first_whole(backup, timeline, bases, revision, keys, scratch).await
     }
 
     /// The same from the oldest base, for the longest [`history`](Self::history).
@@ -103,41 +112,136 @@ impl View {
         keys: Keys,
         scratch: &Path,
     ) -> Result<Self, Error> {
-        let base = timeline.oldest_base(revision)?;
-        Self::open(backup, timeline, base, revision, keys, scratch).await
+        let mut bases: Vec<Base> = timeline.bases_for(revision).collect();
+        bases.sort_by_key(|base| (base.floor, base.revision));
+        Self::of_first_whole(backup, timeline, bases, revision, keys, scratch).await
     }
 
-    async fn open(
+    /// Uses the first of these bases that is whole. If there is none, the error is that of the first one.
+    pub(crate) async fn of_first_whole(
         backup: &Backup,
         timeline: &Timeline,
-        base: Base,
+        bases: Vec<Base>,
         revision: i64,
         keys: Keys,
         scratch: &Path,
     ) -> Result<Self, Error> {
-        let mut snapshot = tempfile::tempfile_in(scratch)?;
-        backup.fetch_snapshot(timeline, base, &mut snapshot).await?;
-        let mut rows = BufWriter::new(tempfile::tempfile_in(scratch)?);
-        let (mut changes_end, mut leases) = (0, BTreeMap::new());
-        let mut changes = backup.changes(timeline, base.revision + 1..=revision, keys.clone())?;
+        let (mut damages, mut damaged_after) = (Vec::new(), 0);
+        for base in bases {
+            // An older base needs all pieces that a later one needs.
+            if base.revision <= damaged_after {
+                continue;
+            }
+            let opened = match Self::of_base(
+                backup,
+                timeline,
+                base,
+                revision,
+                keys.clone(),
+                scratch,
+            )
+            .await
+            {
+                Ok(mut view) => {
+                    let added = view.add_changes(backup, timeline).await;
+                    damaged_after = view.base.revision;
+                    added.map(|()| view)
+                }
+                failed => failed,
+            };
+            match opened {
+                Ok(view) => {
+                    return Ok(Self {
+                        damages: damages.iter().map(Error::to_string).collect(),
+                        ..view
+                    });
+                }
+                Err(error) if error.is_damage() => damages.push(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(damages.into_iter().next().unwrap_or(Error::NoRevision(revision)))
+    }
+
+    /// Fetches a snapshot. If it has fewer revisions than its name says, the pieces must have the others.
+    async fn of_base(
+        backup: &Backup,
+        timeline: &Timeline,
+        named: Base,
+        revision: i64,
+        keys: Keys,
+        scratch: &Path,
+    ) -> Result<Self, Error> {
+        let snapshot = tempfile::tempfile_in(scratch)?;
+        fetch_snapshot(backup.place(), timeline.name, named, &snapshot).await?;
+        let Held { revision: held, floor, auth } = Held::of(&snapshot, named.revision)?;
+        let base = Base { revision: held, floor, ..named };
+        if !timeline.reaches(&base, revision) {
+            let reason = format!(
+                "its snapshot has only the revisions {floor} to {held}, and no pieces lead to {revision}"
+            );
+            return Err(Error::damaged(&base_name(timeline.name, named), reason));
+        }
+        let (database, changes) = (Database::open(snapshot)?, tempfile::tempfile_in(scratch)?);
+        let (leases, damages) = Default::default();
+        Ok(Self {
+            database,
+            changes,
+            changes_end: 0,
+            revision,
+            keys,
+            base,
+            leases,
+            auth,
+            floor,
+            damages,
+        })
+    }
+
+    async fn add_changes(&mut self, backup: &Backup, timeline: &Timeline) -> Result<(), Error> {
+        let mut rows = BufWriter::new(&self.changes);
+        let revisions = self.base.revision + 1..=self.revision;
+        let mut changes = backup.changes(timeline, revisions, self.keys.clone())?;
         while let Some(part) = changes.next().await? {
-            leases.extend(part.ttls());
+            self.leases.extend(part.ttls());
+            let floors = part.floors.into_iter().filter(|floor| *floor <= self.revision);
+            self.floor = floors.fold(self.floor, i64::max);
             for Change { revision, time, event } in part.changes {
                 let row = Row { time, sub: revision.sub, event: Some(event) }.encode_to_vec();
                 let length = u32::try_from(row.len()).expect("an object has at most 1 GiB");
                 rows.write_all(&length.to_le_bytes())?;
                 rows.write_all(&row)?;
-                changes_end += (LENGTH_BYTES + row.len()) as u64;
+                self.changes_end += (LENGTH_BYTES + row.len()) as u64;
             }
         }
-        let changes = rows.into_inner().map_err(std::io::IntoInnerError::into_error)?;
-        let database = Database::open(snapshot)?;
-        Ok(Self { database, changes, changes_end, revision, keys, base, leases })
+        Ok(rows.flush()?)
     }
 
     /// The base of the view. The times of earlier changes are not known.
     pub fn base(&self) -> Base {
         self.base
+    }
+
+    /// What is wrong with each base that was left out.
+    pub fn damages(&self) -> &[String] {
+        &self.damages
+    }
+
+    /// Visits the records that the store of a server would have, in their order. The view must have all keys.
+    pub(crate) fn each_stored(&self, visit: &mut VisitRecord<'_>) -> Result<(), Error> {
+        self.each_record(&mut |at, value| {
+            if at.main <= self.base.revision { visit(at, value) } else { Ok(()) }
+        })?;
+        self.each_row(&mut |_, Row { sub, event, .. }| {
+            let event = event.unwrap_or_default();
+            let tombstone = event.r#type() == EventType::Delete;
+            let mut kv = event.kv.unwrap_or_default();
+            let at = etcd::Revision { main: kv.mod_revision, sub, tombstone };
+            if tombstone {
+                kv = KeyValue { key: kv.key, ..KeyValue::default() };
+            }
+            visit(at, &kv.encode_to_vec())
+        })
     }
 
     pub(crate) fn keys(&self) -> &Keys {
@@ -334,7 +438,7 @@ impl Iterator for Rows<'_> {
     }
 }
 
-fn key_of(value: &[u8]) -> Result<Bytes, Error> {
+pub(crate) fn key_of(value: &[u8]) -> Result<Bytes, Error> {
     Ok(decode::<KeyOnly>(value)?.key)
 }
 

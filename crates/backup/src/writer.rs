@@ -15,7 +15,7 @@ use prost::Message as _;
 
 use crate::changes::follow;
 use crate::error::Error;
-use crate::format::{EncodedPiece, LastChange, State, memory};
+use crate::format::{EncodedPiece, Fingerprint, LastChange, State, memory};
 use crate::names::{Millis, Piece, StateName, TimelineName};
 use crate::place::Place;
 
@@ -42,6 +42,10 @@ pub struct Writer {
     /// The time of the last stored change. The next piece covers no earlier time.
     pub(crate) stored_time: Millis,
     pub(crate) last_change: Option<LastChange>,
+    /// Of the last complete revision.
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// The revision of the cluster's last compaction, as far as it is known.
+    floor: i64,
     content: EncodedPiece,
     /// The time of the last collected change, unless it is stored.
     collected_time: Option<Millis>,
@@ -68,6 +72,8 @@ impl Writer {
             awaited: None,
             stored_time: now,
             last_change: None,
+            fingerprint: None,
+            floor: 1,
             content: EncodedPiece::default(),
             collected_time: None,
             leases: BTreeSet::new(),
@@ -156,6 +162,28 @@ impl Writer {
         self.until = self.until.max(time).max(self.since);
     }
 
+    /// Continues with the time of a clock that was set. The collected changes must have been stored.
+    pub(crate) fn set_clock(&mut self, now: Millis) {
+        (self.since, self.until, self.stored_time, self.awaited) = (now, now, now, None);
+    }
+
+    pub(crate) fn floor(&self) -> i64 {
+        self.floor
+    }
+
+    /// Notes that the cluster has compacted the revisions before this one.
+    pub(crate) fn note_floor(&mut self, floor: i64) {
+        if floor > self.floor {
+            // A restore of an earlier revision in this piece needs the earlier floor.
+            self.content.floors.push(std::mem::replace(&mut self.floor, floor));
+        }
+    }
+
+    /// The place of the first change that is not stored.
+    pub(crate) fn start(&self) -> Revision {
+        self.start
+    }
+
     /// Whether the piece must be stored before more events are added.
     pub fn is_full(&self) -> bool {
         self.bytes >= PIECE_BYTES
@@ -202,10 +230,16 @@ impl Writer {
         if start == end && since == until {
             return Ok(None);
         }
-        let piece = Piece { start, end, since, until };
+        let mut piece = Piece { start, end, since, until, checksum: None };
         let name = format!("{}/changes/{piece}", self.timeline);
         self.content.last_change = self.last_change.clone();
-        self.stored += self.place.put(&name, &self.content.encode_to_vec()).await?;
+        self.content.fingerprint = self.fingerprint.clone();
+        self.content.floors.push(self.floor);
+        self.content.floors.dedup();
+        let content = self.content.encode_to_vec();
+        let stored = self.place.put(&name, &content, self.fingerprint.as_ref()).await?;
+        self.stored += stored.bytes;
+        piece.checksum = stored.checksum;
         self.stored_time = self.collected_time.take().unwrap_or(self.stored_time);
         (self.start, self.since) = (end, until);
         (self.content, self.leases, self.bytes) = Default::default();
@@ -217,8 +251,8 @@ impl Writer {
     /// # Errors
     /// [`Error::Storage`].
     pub async fn save_state(&self, state: &State) -> Result<(), Error> {
-        let name = StateName { revision: state.revision, time: state.time };
+        let name = StateName { revision: state.revision, time: state.time, checksum: None };
         let name = format!("{}/states/{name}", self.timeline);
-        self.place.put(&name, &state.encode_to_vec()).await.map(drop)
+        self.place.put(&name, &state.encode_to_vec(), None).await.map(drop)
     }
 }

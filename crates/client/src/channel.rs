@@ -1,55 +1,82 @@
 //! A gRPC connection to one endpoint of an etcd, for the generated clients.
 //!
-//! tonic has a channel of its own. It does not know etcd's rules for certificates, and needs a dozen more crates.
+//! tonic has a channel of its own. It reconnects unnoticed, perhaps to another member, and does not know etcd's rules for
+//! certificates.
 
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use etched_proto::etcdserverpb::AuthenticateRequest;
-use etched_proto::etcdserverpb::auth_client::AuthClient;
+use etched_proto::etcdserverpb as pb;
 use http::header::HeaderValue;
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 
+use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
+use crate::error::Error;
 
-/// Pause between two pings on a silent connection. etcd disconnects clients that ping more often than every 5 s.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for the answer to a ping. It is long because a copy writes its file on the same thread.
-const PING_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for the answer to a short request, unless the user has chosen another one.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes that the server may send ahead. This is enough for a long fast line.
 const WINDOW_BYTES: u32 = 8 << 20;
+/// Bytes of one answer, as many as a gRPC server can send. A larger one is an error.
+const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// etcd's answer to a login when authentication is disabled.
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
-/// etcd's answers to a token that a new login replaces.
-const TOKEN_IS_OLD: [&str; 2] =
-    ["etcdserver: revision of auth store is old", "etcdserver: user name is empty"];
 
-/// The connection, and the token that each of its requests carries.
+/// The connection, and the token that each of its requests carries. It ends with the last clone.
 #[derive(Clone)]
 pub struct Channel {
     sender: http2::SendRequest<Body>,
     /// Scheme and authority of the requests.
-    pub origin: Uri,
+    origin: Uri,
+    command_timeout: Duration,
+    pub endpoint: Arc<Endpoint>,
     pub token: Option<HeaderValue>,
 }
 
+/// The state of a cluster by a linearizable read. The member of the channel has applied at least that much.
+#[derive(Debug, Clone, Copy)]
+pub struct ClusterStatus {
+    pub cluster_id: u64,
+    pub revision: i64,
+    pub raft_term: u64,
+    /// Enabling authentication does not change `auth_revision`.
+    pub auth_enabled: bool,
+    pub auth_revision: u64,
+}
+
+/// Defines a method that returns the client of one service.
+macro_rules! service {
+    ($name:ident, $module:ident :: $client:ident) => {
+        pub fn $name(&self) -> pb::$module::$client<Self> {
+            pb::$module::$client::with_origin(self.clone(), self.origin.clone())
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        }
+    };
+}
+
 impl Channel {
-    /// Connects to an endpoint. The connection ends with the last clone of the channel.
-    pub async fn open(endpoint: &Endpoint, tls: &etched_tls::Client) -> io::Result<Self> {
+    pub(crate) async fn open(
+        endpoint: Arc<Endpoint>,
+        tls: &etched_tls::Client,
+        timeouts: Timeouts,
+    ) -> io::Result<Self> {
         let socket = endpoint.connect(tls).await?;
         let connecting = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
+            .keep_alive_interval(timeouts.keepalive)
+            .keep_alive_timeout(timeouts.keepalive_answer)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .handshake(TokioIo::new(socket));
@@ -59,26 +86,62 @@ impl Channel {
         let scheme = if endpoint.secure { "https" } else { "http" };
         let origin = Uri::builder().scheme(scheme).authority(&*endpoint.authority);
         let origin = origin.path_and_query("/").build().map_err(io::Error::other)?;
-        Ok(Self { sender, origin, token: None })
+        let command_timeout = timeouts.command.unwrap_or(COMMAND_TIMEOUT);
+        Ok(Self { sender, origin, command_timeout, endpoint, token: None })
+    }
+
+    service!(auth, auth_client::AuthClient);
+    service!(cluster, cluster_client::ClusterClient);
+    service!(kv, kv_client::KvClient);
+    service!(lease, lease_client::LeaseClient);
+    service!(maintenance, maintenance_client::MaintenanceClient);
+    service!(watch, watch_client::WatchClient);
+
+    /// Waits for the answer to a short request.
+    ///
+    /// # Errors
+    /// That of the request, or the code Unavailable after the time limit.
+    pub async fn in_time<T>(
+        &self,
+        request: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        match timeout(self.command_timeout, request).await {
+            Ok(answer) => answer.map(tonic::Response::into_inner),
+            Err(_) => Err(Status::unavailable("no answer")),
+        }
     }
 
     /// Logs in. Without authentication there is no token, and that is no error.
-    pub async fn log_in(&mut self, (name, password): (String, String)) -> Result<(), Status> {
-        let mut client = AuthClient::with_origin(self.clone(), self.origin.clone());
-        match client.authenticate(AuthenticateRequest { name, password }).await {
-            Err(status) if status.message() == AUTH_NOT_ENABLED => {}
-            answer => {
-                let token = HeaderValue::from_str(&answer?.into_inner().token);
-                self.token = Some(token.map_err(|error| Status::unknown(error.to_string()))?);
+    pub(crate) async fn log_in(&mut self, (name, password): (String, String)) -> Result<(), Error> {
+        let request = pb::AuthenticateRequest { name, password };
+        let token = match self.in_time(self.auth().authenticate(request)).await {
+            Ok(answer) => answer.token,
+            Err(status) if status.message() == AUTH_NOT_ENABLED => return Ok(()),
+            Err(status) => {
+                return Err(match status.into() {
+                    Error::Refused(reason) => Error::Login(reason),
+                    // etcd has no code for a user who was added without a password.
+                    Error::Lost(reason) if reason.contains("authentication failed") => {
+                        Error::Login(reason)
+                    }
+                    error => error,
+                });
             }
-        }
+        };
+        let token = HeaderValue::from_str(&token);
+        self.token = Some(token.map_err(|error| Error::Lost(error.to_string()))?);
         Ok(())
     }
-}
 
-/// Whether a new login can help: users or roles have changed since the last one, or the server does not know the token.
-pub fn is_token_old(status: &Status) -> bool {
-    TOKEN_IS_OLD.contains(&status.message())
+    /// # Errors
+    /// [`Error`].
+    pub async fn status(&self) -> Result<ClusterStatus, Error> {
+        // The only linearizable request whose answer has the auth revision as well.
+        let told = self.in_time(self.auth().auth_status(pb::AuthStatusRequest {})).await?;
+        let pb::AuthStatusResponse { header, enabled: auth_enabled, auth_revision } = told;
+        let pb::ResponseHeader { cluster_id, revision, raft_term, .. } = header.unwrap_or_default();
+        Ok(ClusterStatus { cluster_id, revision, raft_term, auth_enabled, auth_revision })
+    }
 }
 
 impl Service<Request<Body>> for Channel {

@@ -6,9 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::net::sockopt::{
-    set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout,
-};
+use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -17,6 +15,7 @@ use tokio_rustls::TlsConnector;
 /// Time between two TCP keepalive probes on a silent connection. The kernel of the server answers them.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The connection ends if the server does not acknowledge sent data within this time; as in gRPC's clients.
+#[cfg(target_os = "linux")]
 const SILENCE_MILLIS_MAX: u32 = 20_000;
 
 /// A connection, whatever its transport.
@@ -24,7 +23,7 @@ pub trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for S {}
 
 /// One endpoint of a cluster.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     address: Address,
     pub secure: bool,
@@ -32,7 +31,7 @@ pub struct Endpoint {
     pub authority: String,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Address {
     Tcp(String),
     Unix(String),
@@ -42,13 +41,13 @@ impl Endpoint {
     /// Reads an endpoint. `secure` decides whether one without a scheme uses TLS.
     pub fn read(text: &str, secure: bool) -> Self {
         let text = text.trim();
-        let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+        let (scheme, rest) = split(text);
         let unix = |rest: &str, secure| Self {
             address: Address::Unix(rest.to_owned()),
             secure,
             authority: "localhost".to_owned(),
         };
-        match scheme {
+        match &*scheme {
             "unix" => unix(rest, secure),
             "unixs" => unix(rest, true),
             _ => {
@@ -58,6 +57,27 @@ impl Endpoint {
                 Self { address: Address::Tcp(authority.clone()), secure, authority }
             }
         }
+    }
+
+    /// Refuses a text that [`read`](Self::read) would take for something else, such as a mistyped scheme.
+    ///
+    /// # Errors
+    /// The reason.
+    pub fn check(text: &str) -> Result<(), &'static str> {
+        let (scheme, rest) = split(text.trim());
+        let authority = rest.split('/').next().unwrap_or_default();
+        let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        match &*scheme {
+            "unix" | "unixs" => Ok(()),
+            "" | "http" | "https" if authority.contains('@') => Err("a user belongs in --user"),
+            "" | "http" | "https" => port.map(drop).ok_or("it needs a port, such as 2379"),
+            _ => Err("its scheme must be http, https, unix or unixs"),
+        }
+    }
+
+    /// The same address with TLS.
+    pub(crate) fn with_tls(&self) -> Self {
+        Self { secure: true, ..self.clone() }
     }
 
     /// The name that its certificate must be for.
@@ -97,11 +117,24 @@ impl Endpoint {
     }
 }
 
+/// The scheme in lower case, which may be empty, and the rest.
+fn split(text: &str) -> (String, &str) {
+    let short = || {
+        text.split_once(':').filter(|(scheme, rest)| {
+            matches!(*scheme, "unix" | "unixs") && rest.parse::<u16>().is_err()
+        })
+    };
+    let (scheme, rest) = text.split_once("://").or_else(short).unwrap_or(("", text));
+    (scheme.to_ascii_lowercase(), rest)
+}
+
 /// Makes the system end the connection if the server disappears without closing it.
 fn probe(stream: &TcpStream) -> io::Result<()> {
     set_tcp_keepidle(stream, PROBE_INTERVAL)?;
     set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
-    set_tcp_user_timeout(stream, SILENCE_MILLIS_MAX)?;
+    // Other systems have no such option. There, the pings of HTTP/2 end the connection.
+    #[cfg(target_os = "linux")]
+    rustix::net::sockopt::set_tcp_user_timeout(stream, SILENCE_MILLIS_MAX)?;
     Ok(set_socket_keepalive(stream, true)?)
 }
 
@@ -129,5 +162,16 @@ mod tests {
         assert!(Endpoint::read("unixs:///run/etcd", false).secure);
         assert_eq!(tcp("[::1]:1", true).host(), "::1");
         assert_eq!(tcp("a.b:1", true).host(), "a.b");
+    }
+
+    #[test]
+    fn a_mistyped_endpoint_is_refused_and_not_used_without_tls() {
+        assert_eq!(Endpoint::read("HTTPS://a:1", false), tcp("a:1", true));
+        for right in ["a:1", "https://[::1]:1/", "unix:///run/etcd", "unixs:etcd.sock"] {
+            assert_eq!(Endpoint::check(right), Ok(()), "{right}");
+        }
+        for wrong in ["htps://a:1", "https:/a:1", "a", "https://a", "http://u:p@a:1", ""] {
+            assert!(Endpoint::check(wrong).is_err(), "{wrong}");
+        }
     }
 }

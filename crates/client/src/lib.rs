@@ -1,8 +1,22 @@
-//! Clients of other etcd clusters: one copies their data, one finds the members of a new cluster.
+//! The one client of other etcd clusters: endpoints, TLS, login, failover and the classes of errors.
+//!
+//! ```text
+//! Access ──> Client ──connect──> Channel ──> tonic's generated clients
+//! ```
+//! A [`Channel`] is one connection to one member, and never reconnects. So a caller knows which answers come from the
+//! same member. The crate knows neither the store nor raft.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
-pub mod channel;
+mod access;
+mod channel;
+mod client;
 pub mod discovery;
 pub mod endpoint;
+mod error;
 pub mod metrics_page;
+
+pub use access::{Access, Timeouts};
+pub use channel::{Channel, ClusterStatus};
+pub use client::Client;
+pub use error::{Error, is_too_large};

@@ -15,7 +15,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use etched_backup::{Error, Keys, Millis, Place, Timeline, View, block_on};
+use etched_backup::{Encryption, Error, Keys, Millis, Place, Timeline, View, block_on};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use prost::Message;
@@ -52,6 +52,7 @@ impl From<Error> for BackupError {
 
 pub(crate) struct Backup {
     place: String,
+    encryption: Encryption,
     cluster: u64,
     /// Held while the place is read. A request that ends while it waits here reads nothing.
     reading: Arc<tokio::sync::Mutex<()>>,
@@ -89,10 +90,15 @@ pub(crate) struct Change {
 impl Backup {
     /// # Errors
     /// [`BackupError`] if the place has no backup of this cluster.
-    pub(crate) async fn open(place: String, cluster: u64) -> Result<Self, BackupError> {
-        list(&place, cluster).await?;
+    pub(crate) async fn open(
+        place: String,
+        encryption: Encryption,
+        cluster: u64,
+    ) -> Result<Self, BackupError> {
+        let (backup, timeline) = list(&place, &encryption, cluster).await?;
+        backup.check_identity(&timeline).await?;
         let (pasts, changes) = (Kept::new(PASTS_MAX), Kept::new(CHANGES_MAX));
-        Ok(Self { place, cluster, reading: Arc::default(), pasts, changes })
+        Ok(Self { place, encryption, cluster, reading: Arc::default(), pasts, changes })
     }
 
     /// Answers as the cluster did before its compaction, but without a header.
@@ -146,10 +152,11 @@ impl Backup {
             return Ok(found);
         }
         let (place, cluster, kept) = (self.place.clone(), self.cluster, kept.clone());
+        let encryption = self.encryption.clone();
         let work = move || {
             let _reading = reading;
             block_on(async {
-                let (backup, timeline) = list(&place, cluster).await?;
+                let (backup, timeline) = list(&place, &encryption, cluster).await?;
                 Ok(kept.add(read(&backup, &timeline).await?))
             })?
         };
@@ -158,8 +165,13 @@ impl Backup {
 }
 
 /// Lists the place. Each read does this again, because a running backup adds and removes objects.
-async fn list(place: &str, cluster: u64) -> Result<(etched_backup::Backup, Timeline), BackupError> {
-    let backup = etched_backup::Backup::open(Place::open(place, false)?).await?;
+async fn list(
+    place: &str,
+    encryption: &Encryption,
+    cluster: u64,
+) -> Result<(etched_backup::Backup, Timeline), BackupError> {
+    let backup =
+        etched_backup::Backup::open(Place::open(place, false)?.with(encryption.clone())).await?;
     let timeline = backup.timelines.iter().rfind(|timeline| timeline.name.cluster == cluster);
     match timeline.cloned() {
         Some(timeline) => Ok((backup, timeline)),

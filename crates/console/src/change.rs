@@ -1,6 +1,7 @@
 //! Changes of keys, only with `--write`.
 //!
-//! Each change is a transaction that has an effect only if the key has not changed since the page showed it.
+//! Each change is a transaction that has an effect only if the key has not changed since the page showed it. A value that is
+//! too large for a transaction is compared first, and then put.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
@@ -8,10 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::difference::{Difference, difference_of_values};
 use crate::keys::Key;
-use crate::store::{Store, StoreError, client};
+use crate::store::{Store, StoreError};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::kv_client::KvClient;
 use pb::request_op::Request;
 
 #[derive(Debug, Deserialize)]
@@ -95,17 +95,41 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, St
     };
     let transaction = pb::TxnRequest {
         compare: vec![unchanged],
-        success: vec![pb::RequestOp { request: Some(request) }],
+        success: vec![pb::RequestOp { request: Some(request.clone()) }],
         failure: Vec::new(),
     };
     let answer = store
         .write(|channel| {
             let transaction = transaction.clone();
-            async move { client!(channel, KvClient).txn(transaction).await }
+            async move { channel.kv().txn(transaction).await }
         })
-        .await?;
-    if !answer.succeeded {
+        .await;
+    let header = match (answer, request) {
+        (Err(StoreError::TooLarge(_)), Request::RequestPut(put)) => {
+            put_alone(store, put, change.seen).await?
+        }
+        (Ok(answer), _) if !answer.succeeded => return Err(StoreError::Changed),
+        (answer, _) => answer?.header,
+    };
+    Ok(Changed { revision: header.map_or(0, |header| header.revision) })
+}
+
+/// Puts a value that leaves no space for a comparison in the same request.
+async fn put_alone(
+    store: &Store,
+    mut put: pb::PutRequest,
+    seen: i64,
+) -> Result<Option<pb::ResponseHeader>, StoreError> {
+    let request = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
+    let now = store.range_of_cluster(request).await?.kvs.pop().unwrap_or_default();
+    if now.mod_revision != seen {
         return Err(StoreError::Changed);
     }
-    Ok(Changed { revision: answer.header.map_or(0, |header| header.revision) })
+    // The field needs two bytes of the request.
+    put.ignore_lease = now.lease != 0;
+    let write = store.write(|channel| {
+        let put = put.clone();
+        async move { channel.kv().put(put).await }
+    });
+    Ok(write.await?.header)
 }

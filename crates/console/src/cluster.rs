@@ -3,16 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etched_client::Channel;
 use etched_proto::etcdserverpb as pb;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::store::{Store, StoreError, client};
-
-use pb::cluster_client::ClusterClient;
-use pb::lease_client::LeaseClient;
-use pb::maintenance_client::MaintenanceClient;
+use crate::store::{Store, StoreError};
 
 /// Time for the status of another member. A member that hangs accepts connections, and never answers.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -99,12 +96,12 @@ pub(crate) async fn members(store: &Arc<Store>) -> Result<Members, StoreError> {
 
 async fn status(store: &Store) -> Result<pb::StatusResponse, StoreError> {
     let ask =
-        |channel| async { client!(channel, MaintenanceClient).status(pb::StatusRequest {}).await };
+        |channel: Channel| async move { channel.maintenance().status(pb::StatusRequest {}).await };
     store.read(ask).await
 }
 
 async fn status_at(store: &Store, url: &str) -> Result<pb::StatusResponse, StoreError> {
-    let mut client = client!(store.member(url).await?, MaintenanceClient);
+    let mut client = store.member(url).await?.maintenance();
     Ok(client.status(pb::StatusRequest {}).await?.into_inner())
 }
 
@@ -207,9 +204,9 @@ fn buckets(page: &str) -> Vec<(String, f64)> {
 }
 
 async fn list(store: &Store) -> Result<pb::MemberListResponse, StoreError> {
-    let ask = |channel| async {
+    let ask = |channel: Channel| async move {
         let request = pb::MemberListRequest { linearizable: false };
-        client!(channel, ClusterClient).member_list(request).await
+        channel.cluster().member_list(request).await
     };
     store.read(ask).await
 }
@@ -235,8 +232,8 @@ struct Lease {
 pub(crate) async fn leases(store: &Store) -> Result<Leases, StoreError> {
     let began = Instant::now();
     let listed = store
-        .read(|channel| async {
-            client!(channel, LeaseClient).lease_leases(pb::LeaseLeasesRequest {}).await
+        .read(|channel: Channel| async move {
+            channel.lease().lease_leases(pb::LeaseLeasesRequest {}).await
         })
         .await?;
     let mut leases = Leases { count: listed.leases.len(), asked: 0, soonest: Vec::new() };
@@ -245,9 +242,8 @@ pub(crate) async fn leases(store: &Store) -> Result<Leases, StoreError> {
             break;
         }
         let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
-        let ask = |channel| async move {
-            client!(channel, LeaseClient).lease_time_to_live(request).await
-        };
+        let ask =
+            |channel: Channel| async move { channel.lease().lease_time_to_live(request).await };
         let answer = store.read(ask).await?;
         leases.asked += 1;
         // A lease that has just ended has a negative time.

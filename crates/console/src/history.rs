@@ -18,10 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{Backup, BackupError};
 use crate::keys::Key;
-use crate::store::{Store, StoreError, client};
+use crate::store::{Store, StoreError};
 use crate::view::{Change, last_change};
-
-use pb::kv_client::KvClient;
 
 /// Revisions in one answer.
 const REVISIONS_MAX: usize = 20;
@@ -232,7 +230,7 @@ async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, Sto
     let answer = store
         .read(|channel| {
             let request = request.clone();
-            async move { client!(channel, KvClient).txn(request).await }
+            async move { channel.kv().txn(request).await }
         })
         .await?;
     let count = |answer: &pb::ResponseOp| match &answer.response {

@@ -49,16 +49,12 @@ use store::{Store, StoreError};
 /// The cluster to show, and the credentials for it.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Addresses of members. One is enough.
-    pub endpoints: Vec<String>,
-    /// Certificate, key and CA of the client.
-    pub tls: TlsInfo,
-    /// Accept any certificate of the cluster.
-    pub skip_verify: bool,
-    /// Name and password of a user.
-    pub user: Option<(String, String)>,
+    /// The cluster.
+    pub access: etched_client::Access,
     /// The place of a backup of the cluster, for revisions that are compacted.
     pub backup: Option<String>,
+    /// The keys of that backup, if it is encrypted.
+    pub encryption: etched_backup::Encryption,
     /// Whether the page may change keys.
     pub may_write: bool,
     /// The port on loopback; 0 is any free port.
@@ -102,14 +98,13 @@ async fn serve(
     settings: &Settings,
     tell: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<(), ConsoleError> {
-    let Settings { endpoints, tls, skip_verify, user, backup, may_write, port } = settings;
-    let is_secure = !tls.is_empty() || tls.trusted_ca_file.is_some() || *skip_verify;
-    let client = etched_tls::Client::new(tls, *skip_verify)?;
-    let mut store = Store::new(endpoints, client, is_secure, user.clone(), common_name(tls));
+    let Settings { access, backup, encryption, may_write, port } = settings;
+    let mut store = Store::new(etched_client::Client::new(access)?, common_name(&access.tls));
     let refused = |error: StoreError| ConsoleError::Cluster(error.to_string());
     store.channel().await.map_err(refused)?;
     if let Some(place) = backup.clone() {
-        let opened = Backup::open(place, cluster::id(&store).await.map_err(refused)?).await;
+        let cluster = cluster::id(&store).await.map_err(refused)?;
+        let opened = Backup::open(place, encryption.clone(), cluster).await;
         store.backup = Some(opened.map_err(|error| ConsoleError::Backup(error.to_string()))?);
     }
 

@@ -12,9 +12,8 @@ use tonic::codegen::tokio_stream::{self, StreamExt as _};
 use tonic::metadata::MetadataValue;
 
 use crate::keys::{Key, prefix_end, prefix_start};
-use crate::store::{Store, StoreError, client};
+use crate::store::{Store, StoreError};
 
-use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 
 #[derive(Debug, Deserialize)]
@@ -68,7 +67,7 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
                 // A page that stops reading would block all other requests of a shared connection.
                 let channel = store.separate_channel().await;
                 let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-                let answers = client!(channel.clone(), WatchClient).watch(requests).await?;
+                let answers = channel.watch().watch(requests).await?;
                 Ok(answers.map(|answers| (channel, answers)))
             }
         })

@@ -6,15 +6,16 @@
 //! If there is a backup, it answers the reads of keys at compacted revisions.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use etched_client::channel::{Channel, is_token_old};
 use etched_client::endpoint::Endpoint;
 use etched_client::metrics_page::metrics_page;
+use etched_client::{Channel, Client, Error, is_too_large};
 use etched_proto::etcdserverpb as pb;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -22,26 +23,10 @@ use tonic::{Code, Status};
 
 use crate::backup::{Backup, BackupError};
 
-use pb::kv_client::KvClient;
-
-/// Time for a connection and a login.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for an answer. etcd needs seconds to count many millions of keys.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// etcd's answer for a revision before the last compaction.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
-/// Its answer to a client without a user.
-const NO_USER: &str = "etcdserver: user name is empty";
-
-/// A client of one service over a channel.
-macro_rules! client {
-    ($channel:expr, $client:ident) => {{
-        let channel: etched_client::channel::Channel = $channel;
-        let origin = channel.origin.clone();
-        $client::with_origin(channel, origin).max_decoding_message_size(i32::MAX as usize)
-    }};
-}
-pub(crate) use client;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
@@ -66,18 +51,32 @@ pub(crate) enum StoreError {
     Exists,
     #[error("the connection was lost before the answer came; look whether the change was made")]
     Unknown,
+    /// The cluster accepts no request of this size.
+    #[error("{0}")]
+    TooLarge(String),
     #[error("{0}")]
     BadRequest(&'static str),
 }
 
+impl From<Error> for StoreError {
+    fn from(error: Error) -> Self {
+        match error {
+            _ if error.needs_user() => Self::NoUser,
+            Error::Lost(_) | Error::Tls { .. } => Self::Unreachable(error.to_string()),
+            Error::Denied(reason) => Self::Denied(reason),
+            error => Self::Refused(error.to_string()),
+        }
+    }
+}
+
 impl From<Status> for StoreError {
     fn from(status: Status) -> Self {
-        match status.message() {
-            COMPACTED => Self::Compacted,
-            NO_USER => Self::NoUser,
-            message if status.code() == Code::PermissionDenied => Self::Denied(message.to_owned()),
-            message if is_lost(&status) => Self::Unreachable(message.to_owned()),
-            message => Self::Refused(message.to_owned()),
+        let message = status.message().to_owned();
+        match Error::from(status.clone()) {
+            _ if message == COMPACTED => Self::Compacted,
+            _ if is_too_large(&status) => Self::TooLarge(message),
+            Error::Lost(_) if !is_lost(&status) => Self::Refused(message),
+            error => error.into(),
         }
     }
 }
@@ -86,7 +85,7 @@ impl IntoResponse for StoreError {
     fn into_response(self) -> Response {
         let status = match &self {
             Self::Unreachable(_) | Self::Unknown => StatusCode::BAD_GATEWAY,
-            Self::Refused(_) | Self::NoUser => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Refused(_) | Self::TooLarge(_) | Self::NoUser => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Denied(_) => StatusCode::FORBIDDEN,
             Self::Compacted | Self::Backup(BackupError::NoRevision) => StatusCode::GONE,
             Self::Backup(_) => StatusCode::BAD_GATEWAY,
@@ -97,20 +96,20 @@ impl IntoResponse for StoreError {
     }
 }
 
-/// Whether the connection or the member was lost. Errors of the connection itself have the code Unknown.
+/// Whether the connection or the member was lost. Errors of the connection itself have the code Unknown. A full disk or
+/// an alarm passes too, but the page shows it as a refusal.
 fn is_lost(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
+        && matches!(status.clone().into(), Error::Lost(_))
 }
 
 /// Whether a new login can help.
 fn is_logged_out(status: &Status) -> bool {
-    is_token_old(status) || status.code() == Code::Unauthenticated
+    matches!(status.clone().into(), Error::LoggedOut(_))
 }
 
 pub(crate) struct Store {
-    endpoints: Vec<Endpoint>,
-    tls: etched_tls::Client,
-    user: Option<(String, String)>,
+    client: Client,
     /// The common name of the client's certificate. A cluster can take it for the name of a user.
     common_name: String,
     connection: Mutex<Connection>,
@@ -119,33 +118,28 @@ pub(crate) struct Store {
 
 #[derive(Default)]
 struct Connection {
-    /// Index of the endpoint in use.
-    at: usize,
     channel: Option<Channel>,
     /// Counts the connections, so that one loss of a connection is handled once.
     number: u64,
 }
 
 impl Store {
-    pub(crate) fn new(
-        endpoints: &[String],
-        tls: etched_tls::Client,
-        is_secure: bool,
-        user: Option<(String, String)>,
-        common_name: String,
-    ) -> Self {
-        let endpoints = endpoints.iter().map(|text| Endpoint::read(text, is_secure)).collect();
-        Self { endpoints, tls, user, common_name, connection: Mutex::default(), backup: None }
+    pub(crate) fn new(client: Client, common_name: String) -> Self {
+        Self { client, common_name, connection: Mutex::default(), backup: None }
     }
 
     /// The user of the console, as far as it is known here.
     pub(crate) fn user_name(&self) -> Option<String> {
-        let given = self.user.as_ref().map(|(name, _)| name);
-        given.or(Some(&self.common_name).filter(|name| !name.is_empty())).cloned()
+        let of_certificate = Some(&*self.common_name).filter(|name| !name.is_empty());
+        self.client.user_name().or(of_certificate).map(str::to_owned)
     }
 
     pub(crate) fn names(&self) -> Vec<&str> {
-        self.endpoints.iter().map(|endpoint| &*endpoint.authority).collect()
+        self.client.endpoints().iter().map(|endpoint| &*endpoint.authority).collect()
+    }
+
+    fn answer_timeout(&self) -> Duration {
+        self.client.timeouts().command.unwrap_or(ANSWER_TIMEOUT)
     }
 
     /// The present connection, or a new one to the next endpoint that answers.
@@ -157,65 +151,28 @@ impl Store {
         if let Some(channel) = &connection.channel {
             return Ok((channel.clone(), connection.number));
         }
-        let mut last = StoreError::Unreachable("there are no endpoints".to_owned());
-        for _ in 0..self.endpoints.len() {
-            let endpoint = &self.endpoints[connection.at];
-            match timeout(DIAL_TIMEOUT, self.open(endpoint)).await {
-                Ok(Ok(channel)) => {
-                    connection.number += 1;
-                    connection.channel = Some(channel.clone());
-                    return Ok((channel, connection.number));
-                }
-                Ok(Err(StoreError::Unreachable(error))) => {
-                    last = StoreError::Unreachable(format!("{}: {error}", endpoint.authority));
-                }
-                Ok(Err(error)) => return Err(error),
-                Err(_) => {
-                    let text = format!("{}: no answer", endpoint.authority);
-                    last = StoreError::Unreachable(text);
-                }
-            }
-            connection.at = (connection.at + 1) % self.endpoints.len();
-        }
-        Err(last)
-    }
-
-    async fn open(&self, endpoint: &Endpoint) -> Result<Channel, StoreError> {
-        let opened = Channel::open(endpoint, &self.tls).await;
-        let mut channel = opened.map_err(|error| StoreError::Unreachable(error.to_string()))?;
-        if let Some(user) = self.user.clone() {
-            channel.log_in(user).await?;
-        }
-        Ok(channel)
-    }
-
-    async fn endpoint(&self) -> &Endpoint {
-        &self.endpoints[self.connection.lock().await.at]
+        let channel = self.client.connect_to_any().await?;
+        connection.number += 1;
+        connection.channel = Some(channel.clone());
+        Ok((channel, connection.number))
     }
 
     /// Another connection to the present endpoint, with a login of its own.
     pub(crate) async fn separate_channel(&self) -> Result<Channel, StoreError> {
-        self.open(self.endpoint().await).await
+        Ok(self.client.open(self.client.current()?).await?)
     }
 
-    /// A connection to a member at its client URL. It uses the login of the present connection, unless that has TLS and
-    /// the URL has none.
+    /// A connection to a member at its client URL, with the login of the present connection.
     pub(crate) async fn member(&self, url: &str) -> Result<Channel, StoreError> {
         let (present, _) = self.channel().await?;
-        let endpoint = Endpoint::read(url, false);
-        let opened = timeout(DIAL_TIMEOUT, Channel::open(&endpoint, &self.tls)).await;
-        let opened = opened.map_err(|_| StoreError::Unreachable("no answer".to_owned()))?;
-        let mut channel = opened.map_err(|error| StoreError::Unreachable(error.to_string()))?;
-        let is_safe = endpoint.secure || present.origin.scheme_str() == Some("http");
-        channel.token = present.token.filter(|_| is_safe);
-        Ok(channel)
+        Ok(self.client.dial_as(&present, &Arc::new(Endpoint::read(url, false))).await?)
     }
 
     /// The metrics of a member, from its client URL. Without a URL, those of the present endpoint.
     pub(crate) async fn metrics(&self, url: Option<&str>) -> Result<String, StoreError> {
         let page = match url {
-            Some(url) => metrics_page(&Endpoint::read(url, false), &self.tls).await,
-            None => metrics_page(self.endpoint().await, &self.tls).await,
+            Some(url) => metrics_page(&Endpoint::read(url, false), self.client.tls()).await,
+            None => metrics_page(self.client.current()?, self.client.tls()).await,
         };
         page.map_err(|error| StoreError::Unreachable(error.to_string()))
     }
@@ -224,7 +181,7 @@ impl Store {
     async fn drop_channel(&self, number: u64, try_next: bool) {
         let mut connection = self.connection.lock().await;
         if connection.number == number && connection.channel.take().is_some() && try_next {
-            connection.at = (connection.at + 1) % self.endpoints.len();
+            self.client.fail_over();
         }
     }
 
@@ -236,11 +193,11 @@ impl Store {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let mut attempts = self.endpoints.len() + 1;
+        let mut attempts = self.client.endpoints().len() + 1;
         loop {
             attempts -= 1;
             let (channel, number) = self.channel().await?;
-            let answer = timeout(ANSWER_TIMEOUT, ask(channel)).await;
+            let answer = timeout(self.answer_timeout(), ask(channel)).await;
             let status = match answer {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) => status,
@@ -264,10 +221,10 @@ impl Store {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let mut may_log_in = self.user.is_some();
+        let mut may_log_in = self.client.user_name().is_some();
         loop {
             let (channel, number) = self.channel().await?;
-            let Ok(answer) = timeout(ANSWER_TIMEOUT, ask(channel)).await else {
+            let Ok(answer) = timeout(self.answer_timeout(), ask(channel)).await else {
                 return Err(StoreError::Unknown);
             };
             match answer {
@@ -308,7 +265,7 @@ impl Store {
     ) -> Result<pb::RangeResponse, StoreError> {
         self.read(|channel| {
             let request = request.clone();
-            async move { client!(channel, KvClient).range(request).await }
+            async move { channel.kv().range(request).await }
         })
         .await
     }
@@ -329,27 +286,5 @@ impl Store {
             ..Default::default()
         };
         Ok(self.range(request).await?.kvs.pop())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use axum::http::{HeaderValue, Uri};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_token_that_came_with_tls_is_not_sent_without_it() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let tls = etched_tls::Client::new(&etched_tls::TlsInfo::default(), true).unwrap();
-        let store = Store::new(std::slice::from_ref(&url), tls, false, None, String::new());
-        let (mut present, _) = store.channel().await.unwrap();
-        present.token = Some(HeaderValue::from_static("token"));
-        for (origin, is_sent) in [("http://127.0.0.1/", true), ("https://127.0.0.1/", false)] {
-            present.origin = Uri::from_static(origin);
-            store.connection.lock().await.channel = Some(present.clone());
-            assert_eq!(store.member(&url).await.unwrap().token.is_some(), is_sent, "{origin}");
-        }
     }
 }

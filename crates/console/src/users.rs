@@ -1,13 +1,12 @@
 //! Users and roles of the cluster. etcd tells root about all of them, and other users about themselves.
 
+use etched_client::Channel;
 use etched_proto::authpb::permission::Type as Access;
 use etched_proto::etcdserverpb as pb;
 use serde::Serialize;
 
 use crate::keys::Key;
-use crate::store::{Store, StoreError, client};
-
-use pb::auth_client::AuthClient;
+use crate::store::{Store, StoreError};
 
 /// Users, and roles, in one answer.
 const NAMES_MAX: usize = 100;
@@ -43,7 +42,10 @@ struct Permission {
 /// Sends a request to the service of users and roles.
 macro_rules! ask {
     ($store:expr, $method:ident, $request:expr) => {{
-        let ask = |channel| async { client!(channel, AuthClient).$method($request).await };
+        let ask = |channel: Channel| {
+            let request = $request;
+            async move { channel.auth().$method(request).await }
+        };
         $store.read(ask).await
     }};
 }

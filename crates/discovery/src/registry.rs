@@ -3,35 +3,26 @@
 //! A request tries the endpoints in turn, beginning with the one that answered last. Each endpoint gets an equal share
 //! of the remaining time, so that an endpoint that never answers does not use up the time of the others.
 
-use std::io;
 use std::time::Duration;
 
+use etched_client::{Access, Channel, Client, Error, Timeouts};
 use etched_cluster::initial::Discovery;
 use etched_datadir::error::StartError;
 use etched_proto::etcdserverpb as pb;
-use etched_proto::etcdserverpb::kv_client::KvClient;
 use etched_tls::TlsInfo;
 use http::header::HeaderValue;
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::service::{DiscoveryService, KeyValue, ServiceError};
-use etched_client::channel::{Channel, is_token_old};
-use etched_client::endpoint::Endpoint;
 
 /// The reason when an endpoint takes too long.
 const TOO_LATE: &str = "context deadline exceeded";
 
 /// A client of the discovery service.
 pub struct Registry {
-    endpoints: Vec<Endpoint>,
-    /// Index of the endpoint that answered last.
-    at: usize,
-    tls: etched_tls::Client,
-    dial_timeout: Duration,
+    client: Client,
     request_timeout: Duration,
-    /// Name and password.
-    user: Option<(String, String)>,
     token: Option<HeaderValue>,
 }
 
@@ -39,76 +30,62 @@ impl Registry {
     /// # Errors
     /// [`StartError::Tls`].
     pub fn new(config: &Discovery) -> Result<Self, StartError> {
-        let info = TlsInfo {
-            cert_file: config.cert_file.clone(),
-            key_file: config.key_file.clone(),
-            trusted_ca_file: config.ca_file.clone(),
-            ..TlsInfo::default()
-        };
-        let secure = info != TlsInfo::default() || !config.insecure || config.skip_verify;
-        let endpoints = config.endpoints.iter().map(|text| Endpoint::read(text, secure));
-        Ok(Self {
-            endpoints: endpoints.collect(),
-            at: 0,
-            tls: etched_tls::Client::new(&info, config.skip_verify)?,
-            dial_timeout: config.dial_timeout,
-            request_timeout: config.request_timeout,
+        let (dial, request_timeout) = (config.dial_timeout, config.request_timeout);
+        let access = Access {
+            endpoints: config.endpoints.clone(),
+            tls: TlsInfo {
+                cert_file: config.cert_file.clone(),
+                key_file: config.key_file.clone(),
+                trusted_ca_file: config.ca_file.clone(),
+                ..TlsInfo::default()
+            },
+            skip_verify: config.skip_verify,
+            needs_tls: !config.insecure,
             user: config.user.clone(),
-            token: None,
-        })
+            timeouts: Timeouts { dial, command: Some(request_timeout), ..Timeouts::default() },
+        };
+        Ok(Self { client: Client::new(&access)?, request_timeout, token: None })
     }
 
     /// Tries one endpoint after the other, until one gives an answer that does not depend on the endpoint.
     async fn ask<A>(
         &mut self,
-        ask: impl AsyncFn(KvClient<Channel>) -> Result<Response<A>, Status>,
+        ask: impl AsyncFn(Channel) -> Result<Response<A>, Status>,
     ) -> Result<A, ServiceError> {
-        let mut last = ServiceError("there are no endpoints".to_owned());
+        let mut last = "there are no endpoints".to_owned();
         let deadline = Instant::now() + self.request_timeout;
-        for others in (1..=self.endpoints.len()).rev() {
+        for others in (1..=self.client.endpoints().len()).rev() {
             let left = deadline.saturating_duration_since(Instant::now());
             let share = left / u32::try_from(others).unwrap_or(u32::MAX);
-            let answer = timeout(share, async { ask(self.connect().await?).await }).await;
-            let status = match answer {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded(TOO_LATE),
+            let answer = timeout(share, async { Ok(ask(self.connect().await?).await?) }).await;
+            last = match answer.unwrap_or_else(|_| Err(Error::Lost(TOO_LATE.to_owned()))) {
+                Ok(answer) => return Ok(answer.into_inner()),
+                Err(Error::Lost(reason) | Error::Tls { reason, .. }) => reason,
+                Err(Error::LoggedOut(reason)) => {
+                    self.token = None;
+                    return Err(ServiceError(reason));
+                }
+                // The server has other flags than those that the text of a failed login names.
+                Err(Error::Login(reason) | Error::Denied(reason) | Error::Refused(reason)) => {
+                    return Err(ServiceError(reason));
+                }
             };
-            if status.code() == Code::Unauthenticated || is_token_old(&status) {
-                self.token = None;
-            }
-            last = ServiceError(status.message().to_owned());
-            if is_final(status.code()) {
-                return Err(last);
-            }
-            self.at = (self.at + 1) % self.endpoints.len();
+            self.client.fail_over();
         }
-        Err(last)
+        Err(ServiceError(last))
     }
 
-    /// A client of the current endpoint, with a token if the service has authentication.
-    async fn connect(&mut self) -> Result<KvClient<Channel>, Status> {
-        let failed = |error: io::Error| Status::unavailable(error.to_string());
-        let opening = Channel::open(&self.endpoints[self.at], &self.tls);
-        let opened = timeout(self.dial_timeout, opening).await.map_err(io::Error::from);
-        let mut channel = opened.and_then(|opened| opened).map_err(failed)?;
-        channel.token.clone_from(&self.token);
-        if let (None, Some(user)) = (&self.token, &self.user) {
-            channel.log_in(user.clone()).await?;
-            self.token.clone_from(&channel.token);
-        }
-        let origin = channel.origin.clone();
-        Ok(KvClient::with_origin(channel, origin))
+    /// A connection to the current endpoint, with a token if the service has authentication.
+    async fn connect(&mut self) -> Result<Channel, Error> {
+        let endpoint = self.client.current()?;
+        let mut channel = match self.token {
+            Some(_) => self.client.dial(endpoint).await?,
+            None => self.client.open(endpoint).await?,
+        };
+        self.token = self.token.take().or(channel.token);
+        channel.token = self.token.clone();
+        Ok(channel)
     }
-}
-
-/// Whether the status refuses the request itself, so that every endpoint would do the same.
-const fn is_final(code: Code) -> bool {
-    use Code::{FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated};
-    matches!(
-        code,
-        InvalidArgument | NotFound | PermissionDenied | FailedPrecondition | Unauthenticated
-    )
 }
 
 impl DiscoveryService for Registry {
@@ -126,7 +103,7 @@ impl DiscoveryService for Registry {
             range_end: end.unwrap_or_default().into(),
             ..Default::default()
         };
-        let told = self.ask(async |mut client| client.range(request.clone()).await).await?;
+        let told = self.ask(async |channel| channel.kv().range(request.clone()).await).await?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let pairs = told.kvs.iter().map(|pair| KeyValue {
             key: text(&pair.key),
@@ -139,7 +116,7 @@ impl DiscoveryService for Registry {
     async fn put(&mut self, key: &str, value: &str) -> Result<(), ServiceError> {
         let (key, value) = (key.to_owned().into(), value.to_owned().into());
         let request = pb::PutRequest { key, value, ..Default::default() };
-        self.ask(async |mut client| client.put(request.clone()).await).await.map(drop)
+        self.ask(async |channel| channel.kv().put(request.clone()).await).await.map(drop)
     }
 }
 
@@ -206,16 +183,9 @@ mod tests {
     }
 
     fn registry(endpoints: &[&str]) -> Registry {
-        let endpoints = endpoints.iter().map(|text| Endpoint::read(text, false));
-        Registry {
-            endpoints: endpoints.collect(),
-            at: 0,
-            tls: etched_tls::Client::new(&TlsInfo::default(), false).expect("nothing to read"),
-            dial_timeout: WITHIN,
-            request_timeout: WITHIN,
-            user: None,
-            token: None,
-        }
+        let endpoints = endpoints.iter().map(|text| (*text).to_owned()).collect();
+        let client = Client::new(&Access { endpoints, ..Access::default() });
+        Registry { client: client.expect("nothing to read"), request_timeout: WITHIN, token: None }
     }
 
     fn counted(count: &AtomicUsize) -> usize {

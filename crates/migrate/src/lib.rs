@@ -22,6 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use etched_client::Access;
+use etched_datadir::restore::Restore;
 use signal_hook::consts::SIGINT;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -29,7 +31,6 @@ use tokio::time::{sleep, timeout};
 use crate::plan::{Copied, CopyError, CopyPlan, RESTARTS_MAX, Stop};
 
 pub mod plan;
-pub mod scratch_store;
 mod source;
 mod target;
 
@@ -60,18 +61,26 @@ const INTERRUPTED: i32 = 130;
 /// # Errors
 /// [`CopyError`].
 pub fn copy(plan: &CopyPlan, tell: &mut (dyn FnMut(&str) + Send)) -> Result<Copied, CopyError> {
+    let CopyPlan { endpoints, tls, skip_verify, user, follow, target } = plan.clone();
+    let access = Access { endpoints, tls, skip_verify, user, ..Access::default() };
+    copy_from(&access, &target, follow, tell)
+}
+
+/// The same as [`copy`], with all settings of a client.
+///
+/// # Errors
+/// [`CopyError`].
+pub fn copy_from(
+    access: &Access,
+    target: &Restore,
+    follow: bool,
+    tell: &mut (dyn FnMut(&str) + Send),
+) -> Result<Copied, CopyError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let source = Source::new(plan)?;
-    let target = Target::open(&plan.target)?;
-    let copying = Copying {
-        follow: plan.follow,
-        source,
-        target,
-        tell,
-        interrupted: None,
-        reached: false,
-        restarts: 0,
-    };
+    let source = Source::new(access)?;
+    let target = Target::open(target)?;
+    let copying =
+        Copying { follow, source, target, tell, interrupted: None, reached: false, restarts: 0 };
     runtime.map_err(CopyError::Begin)?.block_on(copying.run())
 }
 
@@ -128,7 +137,7 @@ impl Copying<'_> {
                     return Err(CopyError::Unreachable(reason));
                 }
                 Err(Stop::LoggedOut(reason)) if !self.source.has_user() => {
-                    return Err(CopyError::Refused(reason));
+                    return Err(CopyError::Refused(format!("{reason}; add --user")));
                 }
                 Err(Stop::Lost(reason) | Stop::LoggedOut(reason)) => {
                     (self.tell)(&format!("lost the source, trying again: {reason}"));

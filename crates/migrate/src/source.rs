@@ -3,41 +3,24 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::time::Duration;
 
 use bytes::Bytes;
+use etched_client::{Access, Channel, Client, Error};
 use etched_mvcc::KvHash;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
 use prost::Message as _;
-use tokio::time::timeout;
 use tonic::codegen::tokio_stream;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
-use super::plan::{CopyError, CopyPlan, Stop};
-use etched_client::channel::{Channel, is_token_old};
-use etched_client::endpoint::Endpoint;
+use super::plan::{CopyError, Stop};
 
-use pb::auth_client::AuthClient;
-use pb::lease_client::LeaseClient;
-use pb::maintenance_client::MaintenanceClient;
-use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 
-/// Time for a connection to one endpoint.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of one message, as many as a gRPC server can send. Larger answers of a watch are split, so this limits one
-/// event.
-const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
-
-/// The endpoints of the source, and the credentials for it.
+/// The members of the source.
 pub(super) struct Source {
-    endpoints: Vec<Endpoint>,
-    /// Index of the endpoint that is tried next.
-    at: usize,
-    tls: etched_tls::Client,
-    user: Option<(String, String)>,
+    client: Client,
 }
 
 /// The state of the source by a linearizable read: it includes everything that was acknowledged before.
@@ -61,78 +44,37 @@ pub(super) struct Session {
     channel: Channel,
 }
 
+impl From<etched_client::ClusterStatus> for ClusterStatus {
+    fn from(status: etched_client::ClusterStatus) -> Self {
+        let auth = AuthState { enabled: status.auth_enabled, revision: status.auth_revision };
+        Self { cluster_id: status.cluster_id, revision: status.revision, auth }
+    }
+}
+
 impl Source {
     /// # Errors
     /// [`CopyError::Tls`].
-    pub(super) fn new(plan: &CopyPlan) -> Result<Self, CopyError> {
-        let secure = !plan.tls.is_empty() || plan.skip_verify;
-        let endpoints = plan.endpoints.iter().map(|text| Endpoint::read(text, secure));
-        Ok(Self {
-            endpoints: endpoints.collect(),
-            at: 0,
-            tls: etched_tls::Client::new(&plan.tls, plan.skip_verify)?,
-            user: plan.user.clone(),
-        })
+    pub(super) fn new(access: &Access) -> Result<Self, CopyError> {
+        Ok(Self { client: Client::new(access)? })
     }
 
     /// Whether there is a user for a new login.
     pub(super) fn has_user(&self) -> bool {
-        self.user.is_some()
+        self.client.user_name().is_some()
     }
 
     /// Connects to the next endpoint that can answer a linearizable read, and logs in.
-    ///
-    /// # Errors
-    /// The error of the last endpoint.
     pub(super) async fn open(&mut self) -> Result<(Session, ClusterStatus), Stop> {
-        let mut last = Stop::Lost("there are no endpoints".to_owned());
-        for _ in 0..self.endpoints.len() {
-            let endpoint = &self.endpoints[self.at];
-            self.at = (self.at + 1) % self.endpoints.len();
-            let opened = async {
-                let session = timeout(DIAL_TIMEOUT, self.connect(endpoint)).await;
-                let session = session.map_err(io::Error::from)??;
-                let now = session.now().await?;
-                Ok((session, now))
-            };
-            last = match opened.await {
-                Ok(opened) => return Ok(opened),
-                Err(Stop::Lost(reason)) => Stop::Lost(format!("{}: {reason}", endpoint.authority)),
-                Err(stop) => return Err(stop),
-            };
-        }
-        Err(last)
+        let (channel, status) = self.client.connect().await?;
+        self.client.fail_over();
+        Ok((Session { channel }, status.into()))
     }
-
-    async fn connect(&self, endpoint: &Endpoint) -> Result<Session, Stop> {
-        let mut channel = Channel::open(endpoint, &self.tls).await?;
-        if let Some(user) = self.user.clone() {
-            channel.log_in(user).await?;
-        }
-        Ok(Session { channel })
-    }
-}
-
-/// A client of one service over this connection.
-macro_rules! client {
-    ($session:expr, $client:ident) => {
-        $client::with_origin($session.channel.clone(), $session.channel.origin.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-    };
 }
 
 impl Session {
     /// The state of the source. The member of this connection has applied at least that much.
     pub(super) async fn now(&self) -> Result<ClusterStatus, Stop> {
-        // The only linearizable request whose answer has the auth revision as well.
-        let told = client!(self, AuthClient).auth_status(pb::AuthStatusRequest {}).await?;
-        let pb::AuthStatusResponse { header, enabled, auth_revision } = told.into_inner();
-        let pb::ResponseHeader { cluster_id, revision, .. } = header.unwrap_or_default();
-        Ok(ClusterStatus {
-            cluster_id,
-            revision,
-            auth: AuthState { enabled, revision: auth_revision },
-        })
+        Ok(self.channel.status().await?.into())
     }
 
     /// Writes a snapshot into `file`. Calls `progress` with the received and the remaining bytes.
@@ -141,7 +83,7 @@ impl Session {
         file: &mut File,
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<(), Stop> {
-        let asked = client!(self, MaintenanceClient).snapshot(pb::SnapshotRequest {}).await;
+        let asked = self.channel.maintenance().snapshot(pb::SnapshotRequest {}).await;
         let (mut parts, mut bytes) = (asked?.into_inner(), 0);
         while let Some(part) = parts.message().await? {
             file.write_all(&part.blob).map_err(|error| CopyError::Snapshot(error.to_string()))?;
@@ -155,27 +97,27 @@ impl Session {
     pub(super) async fn hash(&self) -> Result<KvHash, Stop> {
         // Not by number: etcd could then return a hash that it computed at a compaction, over keys that are gone now.
         let request = pb::HashKvRequest { revision: 0 };
-        let told = client!(self, MaintenanceClient).hash_kv(request).await?.into_inner();
+        let told = self.channel.maintenance().hash_kv(request).await?.into_inner();
         let revision = told.header.unwrap_or_default().revision;
         Ok(KvHash { hash: told.hash, compact_revision: told.compact_revision, revision })
     }
 
     /// The active alarms, as rows of the store.
     pub(super) async fn alarms(&self) -> Result<BTreeSet<Bytes>, Stop> {
-        let told = client!(self, MaintenanceClient).alarm(pb::AlarmRequest::default()).await?;
+        let told = self.channel.maintenance().alarm(pb::AlarmRequest::default()).await?;
         Ok(told.into_inner().alarms.iter().map(|alarm| alarm.encode_to_vec().into()).collect())
     }
 
     /// Ids of all leases.
     pub(super) async fn leases(&self) -> Result<Vec<i64>, Stop> {
-        let told = client!(self, LeaseClient).lease_leases(pb::LeaseLeasesRequest {}).await?;
+        let told = self.channel.lease().lease_leases(pb::LeaseLeasesRequest {}).await?;
         Ok(told.into_inner().leases.iter().map(|lease| lease.id).collect())
     }
 
     /// The granted TTL of a lease in seconds; None if it has expired, even if it has not been revoked yet.
     pub(super) async fn granted(&self, id: i64) -> Result<Option<i64>, Stop> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let told = client!(self, LeaseClient).lease_time_to_live(request).await?.into_inner();
+        let told = self.channel.lease().lease_time_to_live(request).await?.into_inner();
         Ok(Some(told.granted_ttl).filter(|ttl| *ttl > 0))
     }
 
@@ -198,7 +140,7 @@ impl Session {
         let mut request = tonic::Request::new(requests);
         // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let answers = client!(self, WatchClient).watch(request).await?.into_inner();
+        let answers = self.channel.watch().watch(request).await?.into_inner();
         Ok(Watch { answers, held: Vec::new() })
     }
 }
@@ -222,7 +164,7 @@ impl Watch {
             )));
         }
         if told.canceled {
-            return Err(Stop::Lost(format!("the watch was canceled: {}", told.cancel_reason)));
+            return Err(Error::of_canceled_watch(&told.cancel_reason).into());
         }
         Ok(whole(&mut self.held, told.events, told.fragment))
     }
@@ -238,23 +180,20 @@ fn whole(held: &mut Vec<Event>, events: Vec<Event>, goes_on: bool) -> Vec<Event>
     held.drain(..whole).collect()
 }
 
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Lost(_) | Error::Tls { .. } => Self::Lost(error.to_string()),
+            Error::LoggedOut(reason) => Self::LoggedOut(reason),
+            Error::Denied(reason) => CopyError::NotRoot(reason).into(),
+            Error::Login(_) | Error::Refused(_) => CopyError::Refused(error.to_string()).into(),
+        }
+    }
+}
+
 impl From<Status> for Stop {
     fn from(status: Status) -> Self {
-        let message = status.message().to_owned();
-        let is_final = matches!(
-            status.code(),
-            Code::InvalidArgument
-                | Code::NotFound
-                | Code::FailedPrecondition
-                | Code::OutOfRange
-                | Code::Unimplemented
-        );
-        match status.code() {
-            Code::PermissionDenied => CopyError::NotRoot(message).into(),
-            _ if is_token_old(&status) => Self::LoggedOut(message),
-            _ if is_final => CopyError::Refused(message).into(),
-            _ => Self::Lost(message),
-        }
+        Error::from(status).into()
     }
 }
 
@@ -266,7 +205,6 @@ impl From<io::Error> for Stop {
 
 #[cfg(test)]
 mod tests {
-    use etched_datadir::restore::Restore;
     use etched_proto::authpb::UserAddOptions;
     use etched_proto::mvccpb::KeyValue;
     use etched_server::{Config, Listen};
@@ -277,25 +215,8 @@ mod tests {
     use pb::alarm_request::AlarmAction;
 
     fn of(address: &str) -> Source {
-        let target = Restore {
-            snapshot: "".into(),
-            skip_hash_check: false,
-            data_dir: "".into(),
-            wal_dir: None,
-            name: "default".to_owned(),
-            members: Default::default(),
-            token: "".to_owned(),
-            bump_revision: None,
-        };
-        let plan = CopyPlan {
-            endpoints: vec![address.to_owned()],
-            tls: Default::default(),
-            skip_verify: false,
-            user: None,
-            follow: false,
-            target,
-        };
-        Source::new(&plan).expect("no certificates")
+        let access = Access { endpoints: vec![address.to_owned()], ..Access::default() };
+        Source::new(&access).expect("no certificates")
     }
 
     #[test]
@@ -316,19 +237,19 @@ mod tests {
             assert_eq!(look(&copied).await, Some((1, false)));
 
             let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-            client!(session, LeaseClient).lease_grant(grant).await.expect("a lease");
+            session.channel.lease().lease_grant(grant).await.expect("a lease");
             assert_eq!(look(&copied).await, Some((1, true)));
             copied.leases.insert(7);
             assert_eq!(look(&copied).await, Some((1, false)));
 
             let (action, alarm) = (AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());
             let raise = pb::AlarmRequest { action, member_id: 1, alarm };
-            client!(session, MaintenanceClient).alarm(raise).await.expect("an alarm");
+            session.channel.maintenance().alarm(raise).await.expect("an alarm");
             assert_eq!(look(&copied).await, Some((1, true)));
             copied.alarms = session.alarms().await.ok().expect("it serves");
             assert_eq!(look(&copied).await, Some((1, false)));
 
-            let (name, mut auth) = ("root".to_owned(), client!(session, AuthClient));
+            let (name, mut auth) = ("root".to_owned(), session.channel.auth());
             let options = Some(UserAddOptions { no_password: true });
             let user = pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() };
             auth.user_add(user).await.expect("a user");

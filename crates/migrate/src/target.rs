@@ -250,13 +250,6 @@ impl Target {
         self.leases.insert(id, ttl);
     }
 
-    /// The hash that a server with these keys has at `revision`, after a compaction at `floor`.
-    pub(super) fn hash(&self, floor: i64, revision: i64) -> Result<KvHash, CopyError> {
-        self.put_rest(&BTreeSet::new(), floor)?;
-        let opened = LoadedStore::read(UNSERVED, self.storage(), None).map_err(unstartable)?;
-        opened.hash_kv(revision).map_err(unstartable)
-    }
-
     /// Completes the data directory, if its keys have the same hash as those of the source.
     pub(super) fn finish(self, alarms: &BTreeSet<Bytes>, theirs: &KvHash) -> Result<(), CopyError> {
         self.put_rest(alarms, theirs.compact_revision)?;

@@ -135,7 +135,6 @@ const ROOMS: [Room; 33] = [
             "etched-tls",
             "etched-datadir",
             "etched-client",
-            "etched-migrate",
         ],
         must_not_reach: &[],
     },

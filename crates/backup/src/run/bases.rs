@@ -1,7 +1,8 @@
 //! Decides when a new base is due, and stores it.
 //!
-//! A member reads its whole database for a base. So there is a base only if it makes restores faster, or if users or
-//! roles have changed, whose passwords are only in a snapshot. Bases take at most a small part of the time.
+//! A member reads its whole database for a base. So there is a base only if it makes restores faster, if users or roles
+//! have changed, whose passwords are only in a snapshot, or if the last one may not lead to the present data. Bases take
+//! at most a small part of the time.
 
 use std::time::Duration;
 
@@ -10,11 +11,10 @@ use tokio::time::Instant;
 use super::RunError;
 use super::cluster::{Cluster, ClusterError, Now, Session};
 use crate::error::Error;
-use crate::format::{Auth, BaseContent, LastChange};
+use crate::format::{Auth, BaseContent, Fingerprint, LastChange};
 use crate::names::{Base, Millis, TimelineName};
 use crate::place::Place;
 use crate::snapshot::BaseWriter;
-use crate::timeline::Timeline;
 
 /// Changes of this size are read fast enough, however small the last base is.
 const CHANGED_BYTES_MIN: u64 = 16 << 20;
@@ -40,45 +40,59 @@ pub(super) struct StoredBase {
 #[derive(Debug, Default)]
 pub(super) struct Bases {
     last: Option<StoredBase>,
-    /// The changes up to this revision have a gap. So an earlier base is of no use for later changes.
-    gap: i64,
+    /// The reasons for a new base so far, and those that there were when the last base began.
+    reasons: Reasons,
+    answered: Reasons,
     /// Bytes of the changes that were stored since the last base.
     pub(super) changed: u64,
     /// The present state of users and roles.
     pub(super) auth: Option<Auth>,
-    /// When the running task began, and how many bytes had changed by then.
-    running: Option<(Instant, u64)>,
+    /// When the running task began, and the bytes of changes and the reasons by then.
+    running: Option<(Instant, u64, Reasons)>,
     not_before: Option<Instant>,
     failures: u32,
 }
 
+/// Counts events that a base must follow. A base that had already begun is not enough.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+struct Reasons {
+    /// Later changes cannot be restored from an earlier base.
+    gaps: u64,
+    /// An earlier base may still work.
+    wishes: u64,
+}
+
 impl Bases {
-    /// Those of a timeline that is continued.
-    pub(super) async fn of(place: &Place, timeline: &Timeline) -> Result<Self, Error> {
-        let Some(&base) = timeline.bases.last() else { return Ok(Self::default()) };
-        let name = timeline.name;
-        let content: BaseContent = place.read(&format!("{name}/bases/{base}")).await?;
-        let (mut bytes, mut changed) = (0, 0);
-        for object in place.objects(&format!("{name}/snapshots/{:08x}", base.id)).await? {
-            bytes += object.bytes;
-        }
-        for object in place.objects(&format!("{name}/changes")).await? {
-            let piece = object.name.rsplit('/').next().and_then(|name| name.parse().ok());
-            let is_later = |piece: crate::names::Piece| piece.end.main > base.revision + 1;
-            changed += if piece.is_some_and(is_later) { object.bytes } else { 0 };
-        }
-        let last = Some(StoredBase { base, bytes, auth: content.auth });
-        Ok(Self { last, changed, ..Self::default() })
+    /// Those of a timeline that is continued. Nothing proves that the cluster has the passwords and all keys of its last
+    /// base, so a new one is due.
+    pub(super) fn after(base: Base, content: &BaseContent) -> Self {
+        let last = Some(StoredBase { base, bytes: 0, auth: content.auth });
+        Self { last, reasons: Reasons { gaps: 0, wishes: 1 }, ..Self::default() }
     }
 
     /// The revision of the last base, if there is no gap after it. Changes without such a base cannot be restored.
     pub(super) fn revision(&self) -> Option<i64> {
-        self.last.as_ref().map(|last| last.base.revision).filter(|revision| *revision >= self.gap)
+        self.last
+            .as_ref()
+            .map(|last| last.base.revision)
+            .filter(|_| self.reasons.gaps == self.answered.gaps)
     }
 
-    /// Notes that the changes continue after this revision, with a gap before them.
-    pub(super) fn note_gap(&mut self, revision: i64) {
-        (self.gap, self.not_before) = (revision, None);
+    /// Whether a new base is due or is being stored, for another reason than its age or size.
+    pub(super) fn is_pending(&self) -> bool {
+        self.reasons != self.answered || self.running.is_some()
+    }
+
+    /// Notes that later changes cannot be restored from the last base.
+    pub(super) fn note_gap(&mut self) {
+        self.reasons.gaps += 1;
+        self.not_before = None;
+    }
+
+    /// Asks for a base after the usual pause, or at once.
+    pub(super) fn wish(&mut self, at_once: bool) {
+        self.reasons.wishes += 1;
+        self.not_before = self.not_before.filter(|_| !at_once);
     }
 
     /// Whether to store a base now.
@@ -87,23 +101,23 @@ impl Bases {
             self.running.is_none() && self.not_before.is_none_or(|time| time <= Instant::now());
         let is_due = may_begin
             && self.last.as_ref().is_none_or(|last| {
-                last.base.revision < self.gap
+                self.reasons != self.answered
                     || self.changed > last.bytes.max(CHANGED_BYTES_MIN)
                     || (self.changed > 0 && now - last.base.time > AGE_MAX)
                     || (self.auth.is_some() && self.auth != last.auth)
             });
         if is_due {
-            self.running = Some((Instant::now(), self.changed));
+            self.running = Some((Instant::now(), self.changed, self.reasons));
         }
         is_due
     }
 
     /// Ends what [`begin`](Self::begin) began. None is a failure.
     pub(super) fn end(&mut self, stored: Option<StoredBase>) {
-        let Some((began, changed)) = self.running.take() else { return };
+        let Some((began, changed, reasons)) = self.running.take() else { return };
         let pause = match stored {
             Some(stored) => {
-                self.last = Some(stored);
+                (self.last, self.answered) = (Some(stored), reasons);
                 self.changed -= changed;
                 self.failures = 0;
                 let pause = PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR);
@@ -119,50 +133,50 @@ impl Bases {
     }
 }
 
-/// Stores a snapshot of the cluster as a base of this timeline. It has connections of its own, so that a slow place does
-/// not delay the watch. `last_change` is that of the timeline.
+/// Stores a snapshot of the cluster as a base of this timeline. It has a connection of its own, so that a slow place does
+/// not delay the watch. The member that names the revision also sends the snapshot. `last_change` and `fingerprint` are
+/// those of the timeline.
+///
+/// # Errors
+/// The reason, and the error of removing the parts.
 pub(super) async fn store_base(
     cluster: &Cluster,
     place: Place,
     timeline: TimelineName,
     last_change: Option<LastChange>,
-) -> Result<StoredBase, RunError> {
-    let (session, began) = cluster.connect().await?;
-    let is_other = match &last_change {
-        Some(change) => session.contradicts(change).await?,
-        None => false,
+    fingerprint: Option<Fingerprint>,
+) -> Result<StoredBase, (RunError, Option<Error>)> {
+    let connect = async {
+        let (session, began) = cluster.connect().await?;
+        let is_other = match &last_change {
+            Some(change) => session.contradicts(change).await?,
+            None => false,
+        };
+        if is_other || began.cluster_id != timeline.cluster {
+            return Err(ClusterError::Lost("another cluster has answered".to_owned()).into());
+        }
+        Ok((session, began, BaseWriter::new(place, timeline).map_err(Error::from)?))
     };
-    if is_other || began.cluster_id != timeline.cluster {
-        return Err(ClusterError::Lost("another cluster has answered".to_owned()).into());
-    }
-    let mut writer = BaseWriter::new(place, timeline).map_err(Error::from)?;
-    let streaming = cluster.for_stream(&session).await?;
-    let stored = fill(&mut writer, &session, &streaming, &began).await;
-    if stored.is_err() {
+    let (session, began, mut writer) = connect.await.map_err(|error| (error, None))?;
+    writer.set_fingerprint(fingerprint);
+    match fill(&mut writer, &session, &began).await {
+        Ok(stored) => Ok(stored),
         // Otherwise a full disk would become fuller with each attempt.
-        let _ = writer.discard().await;
+        Err(error) => Err((error, writer.discard().await.err())),
     }
-    stored
 }
 
 async fn fill(
     writer: &mut BaseWriter,
     session: &Session,
-    streaming: &Session,
     began: &Now,
 ) -> Result<StoredBase, RunError> {
-    let mut parts = streaming.snapshot().await?;
-    let mut floor = None;
+    let mut parts = session.snapshot().await?;
     while let Some(part) = parts.message().await.map_err(ClusterError::from)? {
-        // The first part shows that the snapshot has begun, so a later compaction is not in it.
-        if floor.is_none() {
-            floor = Some(session.oldest_revision(began.revision).await?);
-        }
         writer.write(&part.blob).await?;
     }
-    let floor = floor.ok_or(Error::Snapshot)?;
-    let base = writer.finish(began.revision, floor, began.time, began.auth).await?;
-    Ok(StoredBase { base, bytes: writer.stored_bytes(), auth: Some(began.auth) })
+    let base = writer.finish(began.revision, began.time).await?;
+    Ok(StoredBase { base, bytes: writer.stored_bytes(), auth: writer.auth() })
 }
 
 #[cfg(test)]
@@ -178,7 +192,7 @@ mod tests {
     fn a_base_that_began_before_a_gap_is_followed_by_another_one() {
         let mut bases = Bases::default();
         assert!(bases.begin(0));
-        bases.note_gap(50);
+        bases.note_gap();
         assert!(!bases.begin(0), "one at a time");
         bases.end(stored(10));
         assert_eq!(bases.revision(), None);
@@ -186,5 +200,8 @@ mod tests {
         bases.end(stored(50));
         assert_eq!(bases.revision(), Some(50));
         assert!(!bases.begin(0));
+        // Also if nothing has changed since.
+        bases.note_gap();
+        assert!(bases.revision().is_none() && bases.begin(0));
     }
 }

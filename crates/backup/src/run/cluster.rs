@@ -3,41 +3,26 @@
 //! A backup costs the cluster little more than one watcher. Some requests that only read are entries in etcd's log, such
 //! as those for users and alarms. So they are sent only if there may be news.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
-
 use bytes::Bytes;
-use etched_client::channel::{Channel, is_token_old};
-use etched_client::endpoint::Endpoint;
+use etched_client::{Access, Channel, Client, ClusterStatus};
 use etched_mvcc::KvHash;
 use etched_proto::authpb::{Role, User};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::{Event, KeyValue};
-use etched_tls::TlsInfo;
 use futures_util::stream;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use crate::format::{Auth, LastChange, State, checksum};
 use crate::names::{Millis, now};
 
 mod keys;
+mod sample;
 
-use pb::auth_client::AuthClient;
-use pb::cluster_client::ClusterClient;
-use pb::kv_client::KvClient;
-use pb::lease_client::LeaseClient;
-use pb::maintenance_client::MaintenanceClient;
-use pb::watch_client::WatchClient;
+pub(crate) use keys::Changed;
 use pb::watch_request::RequestUnion;
 
-/// Time for a connection, a login and the first answer of a member.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of one message, as many as a gRPC server can send. Larger answers of a watch are split, so this limits one
-/// event.
-const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// etcd's answer for a revision before the last compaction.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 /// etcd's answer for a revision that it has not reached.
@@ -45,59 +30,53 @@ const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 /// A key for reads that ask only whether a revision can be read.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
-/// Where a cluster is, and who the backup is for it.
-#[derive(Debug, Clone, Default)]
-pub struct Access {
-    /// Addresses of members. One is enough.
-    pub endpoints: Vec<String>,
-    /// Certificate, key and CA of the client.
-    pub tls: TlsInfo,
-    /// Accept any certificate of the cluster.
-    pub skip_verify: bool,
-    /// Name and password of a user with the role root.
-    pub user: Option<(String, String)>,
-}
-
-impl Access {
-    /// Asks the cluster for its id.
-    ///
-    /// # Errors
-    /// [`ClusterError`].
-    pub async fn cluster_id(&self) -> Result<u64, ClusterError> {
-        Cluster::new(self)?.id().await
-    }
+/// Asks a cluster for its id.
+///
+/// # Errors
+/// [`ClusterError`].
+pub async fn cluster_id(access: &Access) -> Result<u64, ClusterError> {
+    Cluster::new(access)?.id().await
 }
 
 /// The reason why a cluster gives no answer.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClusterError {
     #[error(transparent)]
-    Tls(std::sync::Arc<etched_tls::Error>),
+    TlsFiles(std::sync::Arc<etched_tls::Error>),
+    /// The settings of TLS do not fit the server.
+    #[error("{0}")]
+    Tls(String),
     /// Another attempt may succeed.
     #[error("{0}")]
     Lost(String),
+    /// The next connection begins with a new login.
+    #[error("{0}")]
+    LoggedOut(String),
     #[error("the cluster refuses: {0}")]
     Refused(String),
-    #[error("the cluster refuses: {0}; a backup needs a user with the role root")]
+    #[error("the cluster refuses: {0}; a backup needs a user with the role root in --user")]
     NotRoot(String),
     #[error("the cluster has compacted everything before revision {0}")]
     Compacted(i64),
 }
 
+impl From<etched_client::Error> for ClusterError {
+    fn from(error: etched_client::Error) -> Self {
+        use etched_client::Error;
+        let text = error.to_string();
+        match error {
+            Error::Lost(_) => Self::Lost(text),
+            Error::Tls { .. } => Self::Tls(text),
+            Error::LoggedOut(_) => Self::LoggedOut(text),
+            Error::Denied(_) => Self::NotRoot(text),
+            Error::Login(_) | Error::Refused(_) => Self::Refused(text),
+        }
+    }
+}
+
 impl From<Status> for ClusterError {
     fn from(status: Status) -> Self {
-        let message = status.message().to_owned();
-        match status.code() {
-            Code::PermissionDenied => Self::NotRoot(message),
-            // The next connection begins with a new login.
-            _ if is_token_old(&status) => Self::Lost(message),
-            Code::InvalidArgument
-            | Code::NotFound
-            | Code::FailedPrecondition
-            | Code::OutOfRange
-            | Code::Unimplemented => Self::Refused(message),
-            _ => Self::Lost(message),
-        }
+        etched_client::Error::from(status).into()
     }
 }
 
@@ -112,84 +91,63 @@ pub(crate) struct Now {
     pub(super) time: Millis,
 }
 
+impl From<ClusterStatus> for Now {
+    fn from(status: ClusterStatus) -> Self {
+        let ClusterStatus { cluster_id, revision, raft_term, auth_enabled, auth_revision } = status;
+        let auth = Auth { enabled: auth_enabled, revision: auth_revision };
+        Self { cluster_id, revision, raft_term, auth, time: now() }
+    }
+}
+
+/// How far the cluster was at a time, by a linearizable read.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Position {
+    pub(super) revision: i64,
+    /// Earlier revisions are compacted.
+    pub(super) floor: i64,
+    pub(super) time: Millis,
+}
+
 /// The members of a cluster.
 pub(crate) struct Cluster {
-    endpoints: Vec<Endpoint>,
-    /// Counts the attempts, so that each begins with the next endpoint.
-    attempts: AtomicUsize,
-    tls: etched_tls::Client,
-    user: Option<(String, String)>,
+    pub(super) client: Client,
 }
 
 /// A connection to one member.
 #[derive(Clone)]
 pub(crate) struct Session {
     channel: Channel,
-    /// The place of the member among the endpoints.
-    endpoint: usize,
-}
-
-/// A client of one service over this connection.
-macro_rules! client {
-    ($session:expr, $client:ident) => {
-        $client::with_origin($session.channel.clone(), $session.channel.origin.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-    };
 }
 
 impl Cluster {
     pub(crate) fn new(access: &Access) -> Result<Self, ClusterError> {
-        let Access { endpoints, tls, skip_verify, user } = access;
-        let secure = !tls.is_empty() || tls.trusted_ca_file.is_some() || *skip_verify;
-        let client = etched_tls::Client::new(tls, *skip_verify);
-        Ok(Self {
-            endpoints: endpoints.iter().map(|text| Endpoint::read(text, secure)).collect(),
-            attempts: AtomicUsize::new(0),
-            tls: client.map_err(|error| ClusterError::Tls(error.into()))?,
-            user: user.clone(),
-        })
+        let client = Client::new(access).map_err(|error| ClusterError::TlsFiles(error.into()))?;
+        Ok(Self { client })
     }
 
-    /// Connects to the next member that can answer a linearizable read.
+    /// Connects to a member that can answer a linearizable read.
     pub(crate) async fn connect(&self) -> Result<(Session, Now), ClusterError> {
-        let mut last = ClusterError::Lost("there are no endpoints".to_owned());
-        for _ in 0..self.endpoints.len() {
-            let endpoint = self.attempts.fetch_add(1, Ordering::Relaxed) % self.endpoints.len();
-            last = match in_time(self.open(endpoint)).await {
-                Err(ClusterError::Lost(reason)) => {
-                    ClusterError::Lost(format!("{}: {reason}", self.endpoints[endpoint].authority))
-                }
-                opened => return opened,
-            };
-        }
-        Err(last)
+        let (channel, status) =
+            self.client.connect().await.map_err(|error| self.without_user(error.into()))?;
+        Ok((Session { channel }, status.into()))
     }
 
-    /// Another connection to the same member, for a watch or a snapshot. While nobody reads such a stream, it can fill
-    /// the window of its connection, which the answers of other requests need too.
-    pub(super) async fn for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
-        let mut channel = in_time(self.dial(session.endpoint)).await?;
-        channel.token = session.channel.token.clone();
-        Ok(Session { channel, endpoint: session.endpoint })
-    }
-
-    async fn dial(&self, endpoint: usize) -> Result<Channel, ClusterError> {
-        let opened = Channel::open(&self.endpoints[endpoint], &self.tls).await;
-        opened.map_err(|error| ClusterError::Lost(error.to_string()))
-    }
-
-    async fn open(&self, endpoint: usize) -> Result<(Session, Now), ClusterError> {
-        let mut channel = self.dial(endpoint).await?;
-        if let Some(user) = self.user.clone() {
-            channel.log_in(user).await?;
-        }
-        let session = Session { channel, endpoint };
-        match session.ask_now().await {
-            Err(status) if self.user.is_none() && is_token_old(&status) => {
-                Err(ClusterError::NotRoot(status.message().to_owned()))
+    /// Without a user, no new login can help.
+    pub(super) fn without_user(&self, error: ClusterError) -> ClusterError {
+        match error {
+            ClusterError::LoggedOut(reason) if self.client.user_name().is_none() => {
+                ClusterError::NotRoot(reason)
             }
-            now => Ok((session, now?)),
+            error => error,
         }
+    }
+
+    /// Another connection to the same endpoint, for a watch. While nobody reads such a stream, it can fill the window of
+    /// its connection, which the answers of other requests need too. It may lead to another member.
+    pub(super) async fn for_stream(&self, session: &Session) -> Result<Session, ClusterError> {
+        Ok(Session {
+            channel: self.client.dial_as(&session.channel, &session.channel.endpoint).await?,
+        })
     }
 
     pub(crate) async fn id(&self) -> Result<u64, ClusterError> {
@@ -200,45 +158,59 @@ impl Cluster {
     pub(crate) async fn hash(&self, revision: i64) -> Result<KvHash, ClusterError> {
         let (session, _) = self.connect().await?;
         let request = pb::HashKvRequest { revision };
-        let told = client!(session, MaintenanceClient).hash_kv(request).await?.into_inner();
+        let told = session.channel.maintenance().hash_kv(request).await?.into_inner();
         Ok(KvHash { hash: told.hash, compact_revision: told.compact_revision, revision })
     }
 }
 
-/// Gives up a request after [`DIAL_TIMEOUT`].
-async fn in_time<T>(
-    request: impl Future<Output = Result<T, ClusterError>>,
-) -> Result<T, ClusterError> {
-    let answer = timeout(DIAL_TIMEOUT, request).await;
-    answer.unwrap_or_else(|_| Err(ClusterError::Lost("no answer".to_owned())))
-}
-
 impl Session {
-    async fn ask_now(&self) -> Result<Now, Status> {
-        // The only linearizable request whose answer has the auth revision as well.
-        let told = client!(self, AuthClient).auth_status(pb::AuthStatusRequest {}).await?;
-        let pb::AuthStatusResponse { header, enabled, auth_revision } = told.into_inner();
-        let pb::ResponseHeader { cluster_id, revision, raft_term, .. } = header.unwrap_or_default();
-        let auth = Auth { enabled, revision: auth_revision };
-        Ok(Now { cluster_id, revision, raft_term, auth, time: now() })
-    }
-
     pub(super) async fn now(&self) -> Result<Now, ClusterError> {
-        in_time(async { Ok(self.ask_now().await?) }).await
+        Ok(self.channel.status().await?.into())
     }
 
-    /// The revision of the cluster, by a linearizable read that adds nothing to its log.
+    /// The revision of the cluster, by a read that adds nothing to its log. None if the revision `at` is compacted.
+    async fn probe(&self, at: i64, serializable: bool) -> Result<Option<i64>, ClusterError> {
+        let request = pb::RangeRequest {
+            key: ANY_KEY,
+            revision: at,
+            serializable,
+            count_only: true,
+            ..Default::default()
+        };
+        match self.channel.in_time(self.channel.kv().range(request)).await {
+            Err(status) if status.message() == COMPACTED => Ok(None),
+            told => Ok(Some(told?.header.unwrap_or_default().revision)),
+        }
+    }
+
+    /// The revision of the cluster, by a linearizable read.
     pub(super) async fn revision(&self) -> Result<i64, ClusterError> {
-        let request = pb::RangeRequest { key: ANY_KEY, count_only: true, ..Default::default() };
-        let told = in_time(async { Ok(client!(self, KvClient).range(request).await?) }).await?;
-        Ok(told.into_inner().header.unwrap_or_default().revision)
+        Ok(self.probe(0, false).await?.unwrap_or_default())
+    }
+
+    /// Needs one read, unless the cluster was compacted after the revision `floor`. No answer has the new floor, so this
+    /// then looks for it with small reads.
+    pub(super) async fn position(&self, mut floor: i64) -> Result<Position, ClusterError> {
+        if let Some(revision) = self.probe(floor, false).await? {
+            return Ok(Position { revision, floor, time: now() });
+        }
+        let (revision, time) = (self.revision().await?, now());
+        let mut readable = revision;
+        while floor < readable {
+            let middle = floor.midpoint(readable);
+            match self.probe(middle, true).await? {
+                Some(_) => readable = middle,
+                None => floor = middle + 1,
+            }
+        }
+        Ok(Position { revision, floor, time })
     }
 
     /// The number of entries that the cluster has committed since it was made or restored.
     pub(super) async fn raft_index(&self) -> Result<u64, ClusterError> {
-        let mut client = client!(self, MaintenanceClient);
-        let told = in_time(async { Ok(client.status(pb::StatusRequest {}).await?) }).await?;
-        Ok(told.into_inner().raft_index)
+        let told =
+            self.channel.in_time(self.channel.maintenance().status(pb::StatusRequest {})).await;
+        Ok(told?.raft_index)
     }
 
     /// Whether the history of the cluster shows that it has not made this change. A compacted history shows nothing.
@@ -252,72 +224,45 @@ impl Session {
             // A key that is deleted has existed.
             Ok::<_, Status>(self.key_at(key, revision - 1).await?.is_none())
         };
-        in_time(async {
-            match compared.await {
-                Err(status) if status.message() == COMPACTED => Ok(false),
-                Err(status) if status.message() == FUTURE => Ok(true),
-                compared => Ok(compared?),
-            }
-        })
-        .await
+        match compared.await {
+            Err(status) if status.message() == COMPACTED => Ok(false),
+            Err(status) if status.message() == FUTURE => Ok(true),
+            compared => Ok(compared?),
+        }
     }
 
     /// A key at a revision that this member has applied.
     async fn key_at(&self, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
         let key = key.clone();
         let request = pb::RangeRequest { key, revision, serializable: true, ..Default::default() };
-        Ok(client!(self, KvClient).range(request).await?.into_inner().kvs.pop())
+        Ok(self.channel.in_time(self.channel.kv().range(request)).await?.kvs.pop())
     }
 
     /// A snapshot with everything that this member has applied.
     pub(super) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, ClusterError> {
-        let asked = client!(self, MaintenanceClient).snapshot(pb::SnapshotRequest {}).await;
+        let asked = self.channel.maintenance().snapshot(pb::SnapshotRequest {}).await;
         Ok(asked?.into_inner())
-    }
-
-    /// The oldest revision that can be read. No answer has this number, so this looks for it with small reads.
-    pub(super) async fn oldest_revision(&self, newest: i64) -> Result<i64, ClusterError> {
-        let (mut oldest, mut readable) = (1, newest + 1);
-        while oldest < readable {
-            let revision = oldest + (readable - oldest) / 2;
-            let request = pb::RangeRequest {
-                key: ANY_KEY,
-                revision,
-                serializable: true,
-                count_only: true,
-                ..Default::default()
-            };
-            match client!(self, KvClient).range(request).await {
-                Ok(_) => readable = revision,
-                Err(status) if status.message() == COMPACTED => oldest = revision + 1,
-                Err(status) => return Err(status.into()),
-            }
-        }
-        if oldest > newest {
-            return Err(ClusterError::Lost("it was compacted during the snapshot".to_owned()));
-        }
-        Ok(oldest)
     }
 
     /// The granted TTL of a lease in seconds; 0 if it has ended.
     pub(super) async fn granted_ttl(&self, id: i64) -> Result<i64, ClusterError> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let told = client!(self, LeaseClient).lease_time_to_live(request).await?;
+        let told = self.channel.lease().lease_time_to_live(request).await?;
         Ok(told.into_inner().granted_ttl)
     }
 
     /// What a watch does not report. `last` is the state that is known.
     pub(super) async fn state(&self, last: &State) -> Result<State, ClusterError> {
-        let now = self.ask_now().await?;
-        let status = client!(self, MaintenanceClient).status(pb::StatusRequest {}).await?;
+        let now = self.now().await?;
+        let status = self.channel.maintenance().status(pb::StatusRequest {}).await?;
         let mut alarms = Vec::new();
         if !status.into_inner().errors.is_empty() {
             let request = pb::AlarmRequest::default();
-            let told = client!(self, MaintenanceClient).alarm(request).await?;
+            let told = self.channel.maintenance().alarm(request).await?;
             alarms = told.into_inner().alarms;
         }
         let request = pb::MemberListRequest { linearizable: false };
-        let members = client!(self, ClusterClient).member_list(request).await?.into_inner().members;
+        let members = self.channel.cluster().member_list(request).await?.into_inner().members;
         let (users, roles) = match last.auth == Some(now.auth) {
             true => (last.users.clone(), last.roles.clone()),
             false => (self.users().await?, self.roles().await?),
@@ -335,7 +280,7 @@ impl Session {
     }
 
     async fn users(&self) -> Result<Vec<User>, ClusterError> {
-        let mut client = client!(self, AuthClient);
+        let mut client = self.channel.auth();
         let mut users = Vec::new();
         for name in client.user_list(pb::AuthUserListRequest {}).await?.into_inner().users {
             let request = pb::AuthUserGetRequest { name: name.clone() };
@@ -346,7 +291,7 @@ impl Session {
     }
 
     async fn roles(&self) -> Result<Vec<Role>, ClusterError> {
-        let mut client = client!(self, AuthClient);
+        let mut client = self.channel.auth();
         let mut roles = Vec::new();
         for role in client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles {
             let request = pb::AuthRoleGetRequest { role: role.clone() };
@@ -379,7 +324,7 @@ impl Session {
         let mut request = tonic::Request::new(asked);
         // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let answers = client!(self, WatchClient).watch(request).await?.into_inner();
+        let answers = self.channel.watch().watch(request).await?.into_inner();
         Ok(Watch { answers, requests, first })
     }
 }
@@ -419,8 +364,7 @@ impl Watch {
                 return Err(ClusterError::Compacted(told.compact_revision));
             }
             if told.canceled {
-                let reason = format!("the watch was canceled: {}", told.cancel_reason);
-                return Err(ClusterError::Lost(reason));
+                return Err(etched_client::Error::of_canceled_watch(&told.cancel_reason).into());
             }
             // The first answer says nothing of changes.
             if told.created {

@@ -38,6 +38,8 @@ pub(super) struct Figures {
     pub(super) bases: Figure,
     pub(super) errors: Figure,
     pub(super) gaps: Figure,
+    pub(super) losses: Figure,
+    pub(super) clock_steps: Figure,
     started: Figure,
     /// Everything before this time is stored; 0 if this run has not stored anything.
     stored_until: Figure,
@@ -55,7 +57,9 @@ impl Figures {
 
     fn render(&self) -> String {
         let until = self.stored_until.get();
-        let behind = (now() - until.max(self.started.get())).max(0) as f64 / 1000.0;
+        // After the clock was set back, the time of the backup may be in the future.
+        let behind =
+            (now() - if until > 0 { until } else { self.started.get() }).abs() as f64 / 1000.0;
         let mut text = String::new();
         for (name, kind, help, value) in [
             (
@@ -75,7 +79,7 @@ impl Figures {
             (
                 "errors_total",
                 "counter",
-                "Failed attempts to store something.",
+                "Failed attempts to store, read or remove something.",
                 self.errors.get() as f64,
             ),
             (
@@ -83,6 +87,18 @@ impl Figures {
                 "counter",
                 "Compactions that overtook the backup.",
                 self.gaps.get() as f64,
+            ),
+            (
+                "losses_total",
+                "counter",
+                "Times that a needed object was missing or damaged.",
+                self.losses.get() as f64,
+            ),
+            (
+                "clock_steps_total",
+                "counter",
+                "Times that the clock was set.",
+                self.clock_steps.get() as f64,
             ),
         ] {
             let name = format!("etched_backup_{name}");

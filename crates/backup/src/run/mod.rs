@@ -5,53 +5,58 @@
 //! snapshot ────────────base────────────────────────────────────────^
 //! members, alarms, users ──state when it has changed───────────────'
 //! ```
-//! The loop here owns the watch. Bases, states and merges of small pieces are tasks beside it, so that they never delay a
+//! The loop here owns the watch. Bases, states and merges of small pieces are other tasks, so that they never delay a
 //! change. A lost connection is replaced, and the next watch begins after the last collected change. While the place
 //! cannot store anything, the writer fills up, and then the watch is no longer read.
 //!
 //! If the cluster has compacted changes before they were read, there is a gap: a new base follows, and the gap is reported.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::{JoinError, JoinSet};
+use etched_client::Access;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::backup::Backup;
+use crate::clock::Clock;
+use crate::encryption::Encryption;
 use crate::error::Error;
 use crate::format::State;
-use crate::merge::merge;
-use crate::names::{Piece, now};
+use crate::names::now;
 use crate::place::Place;
-use crate::prune::{Keep, Pruned, prune};
+use crate::prune::Keep;
 
 mod bases;
 pub(crate) mod cluster;
 mod figures;
 mod leases;
+mod open;
 mod small;
+mod tasks;
 mod writing;
 
-use bases::{StoredBase, store_base};
-use cluster::{Access, Cluster, ClusterError, Now, Session};
+use cluster::{Answer, Cluster, ClusterError, Now, Position, Session, Watch};
 use figures::Figures;
+use open::{End, Report, Verdict};
+use tasks::{Done, Tasks};
 use writing::Writing;
 
-/// Time between two pieces while there are changes.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two looks at the revision of the cluster, and the shortest one between two pieces.
+const TICK: Duration = Duration::from_secs(1);
 /// Pauses before the next connection. Each is twice as long as the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// A member whose watch is silent must answer a read after each so many intervals.
-const SILENT_INTERVALS: u32 = 10;
-/// A watch that is silent for this many intervals is left. etcd needs minutes to split a revision with very many changes
+/// A watch that is silent for this many ticks is left. etcd needs minutes to split a revision with very many changes
 /// into fragments, and would begin anew for the next watch.
-const SILENT_INTERVALS_MAX: u32 = 1800;
-/// Time between two removals of old data.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
+const SILENT_TICKS_MAX: u32 = 1800;
+/// Time between two looks at what a watch does not report.
+const STATE_INTERVAL: Duration = Duration::from_secs(30);
+/// A cluster that was not seen for this long may have been replaced.
+const UNSEEN_MAX: Duration = Duration::from_secs(15);
+/// Failures of TLS at the start after which the command ends. A load balancer without a server looks the same at first.
+const TLS_FAILURES_MAX: u32 = 4;
 /// Time for the last piece after a signal.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,6 +66,9 @@ pub struct Settings {
     pub access: Access,
     /// A folder, or a URL of an object store.
     pub place: String,
+    pub encryption: Encryption,
+    /// Time between two pieces while there are changes. At least a second.
+    pub interval: Duration,
     /// Address for `/metrics`.
     pub metrics: Option<String>,
     /// What stays when old data is removed; None removes nothing.
@@ -74,56 +82,42 @@ pub enum RunError {
     Cluster(#[from] ClusterError),
     #[error(transparent)]
     Backup(#[from] Error),
+    #[error("the last changes are not stored: {0}")]
+    Unsaved(String),
     #[error("cannot listen on {0}: {1}")]
     Listen(String, io::Error),
     #[error("cannot begin: {0}")]
     Begin(io::Error),
 }
 
-/// Backs up a cluster until SIGINT or SIGTERM. Calls `tell` with one line for each event.
+/// Backs up a cluster until SIGINT or SIGTERM. SIGUSR1 asks for a base. Calls `tell` with one line for each event.
 ///
 /// # Errors
 /// [`RunError`], if another attempt would not help.
 pub fn run(settings: &Settings, tell: &mut dyn FnMut(&str)) -> Result<(), RunError> {
     // A backup has all secrets of the cluster.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(RunError::Begin)?.block_on(async {
+    let ran = block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::Begin)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(RunError::Begin)?;
-        let figures = Arc::new(Figures::default());
+        let mut running = Running::new(settings, tell)?;
         if let Some(address) = &settings.metrics {
             let address = address.trim_start_matches("http://").trim_end_matches('/');
-            let listening = figures::serve(address, Arc::clone(&figures)).await;
+            let listening = figures::serve(address, Arc::clone(&running.figures)).await;
             listening.map_err(|error| RunError::Listen(address.to_owned(), error))?;
         }
-        let mut running = Running {
-            cluster: Arc::new(Cluster::new(&settings.access)?),
-            place: Place::open(&settings.place, true)?,
-            figures,
-            tell,
-            writing: None,
-            session: None,
-            tasks: JoinSet::new(),
-            keep: settings.keep,
-            pruned: None,
-            lost: String::new(),
-            is_failing: false,
-        };
         // Each step can be dropped: changes are either in the writer or will come with the next watch.
         let ended = tokio::select! {
             ended = running.run() => ended,
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
         };
-        if let (Some(writing), Some(session)) = (&mut running.writing, &running.session) {
-            let _ = timeout(END_TIMEOUT, writing.save_now(session)).await;
-        }
-        ended
-    })
+        ended.and(running.end().await)
+    });
+    ran.map_err(RunError::Begin)?
 }
 
-/// Runs a future that reads a backup.
+/// Runs a future that reads or writes a backup.
 ///
 /// # Errors
 /// The system gives no thread.
@@ -137,118 +131,259 @@ struct Running<'t> {
     place: Place,
     figures: Arc<Figures>,
     tell: &'t mut dyn FnMut(&str),
+    interval: Duration,
+    base_signal: Signal,
+    clock: Clock,
     /// None until the cluster has answered once.
     writing: Option<Writing>,
     /// The last connection.
     session: Option<Session>,
-    tasks: JoinSet<Done>,
-    keep: Option<Keep>,
-    /// When the last removal of old data began.
-    pruned: Option<Instant>,
+    tasks: Tasks,
+    /// When the cluster last answered; None after a connection has failed.
+    seen: Option<Instant>,
     /// Why the cluster does not answer; empty while it does.
     lost: String,
-    /// Whether the place did not store the last piece.
-    is_failing: bool,
+    /// Why the place did not store the last piece; empty if it did.
+    refusal: String,
 }
 
-/// The result of a task.
-enum Done {
-    Base(Result<StoredBase, RunError>),
-    State(Result<State, ClusterError>),
-    Merged(usize, Result<Vec<Piece>, Error>),
-    Pruned(Result<Pruned, Error>),
+/// One connection with its watch. Its requests end with it.
+struct Following {
+    session: Session,
+    watch: Watch,
+    positions: JoinSet<Result<Position, ClusterError>>,
+    states: JoinSet<Result<State, ClusterError>>,
+    state_asked: Option<Instant>,
+    /// Ticks since the last answer of the watch.
+    silent: u32,
 }
 
-impl Running<'_> {
+enum Event {
+    Answer(Answer),
+    Tick(Instant),
+    Position(Position),
+    State(State),
+    Done(Done),
+    BaseSignal,
+}
+
+impl<'t> Running<'t> {
+    fn new(settings: &Settings, tell: &'t mut dyn FnMut(&str)) -> Result<Self, RunError> {
+        let cluster = Arc::new(Cluster::new(&settings.access)?);
+        let place = Place::open(&settings.place, true)?.with(settings.encryption.clone());
+        let figures = Arc::new(Figures::default());
+        Ok(Self {
+            tasks: Tasks::new(
+                Arc::clone(&cluster),
+                place.clone(),
+                Arc::clone(&figures),
+                settings.keep,
+            ),
+            cluster,
+            place,
+            figures,
+            tell,
+            // Pieces are stored at ticks, and these are not exact.
+            interval: settings.interval.saturating_sub(TICK * 3 / 4),
+            base_signal: signal(SignalKind::user_defined1()).map_err(RunError::Begin)?,
+            clock: Clock::new(),
+            writing: None,
+            session: None,
+            seen: None,
+            lost: String::new(),
+            refusal: String::new(),
+        })
+    }
+
     async fn run(&mut self) -> Result<(), RunError> {
-        let mut pause = PAUSE_MIN;
+        let (mut pause, mut tls_failures) = (PAUSE_MIN, 0);
         loop {
             let began = Instant::now();
-            let Err(error) = self.follow().await;
+            let Err(error) = self.follow().await else { continue };
             match error {
-                RunError::Cluster(ClusterError::Lost(reason)) if reason == self.lost => {}
-                RunError::Cluster(ClusterError::Lost(reason)) => {
-                    (self.tell)(&format!("the cluster does not answer, trying again: {reason}"));
-                    self.lost = reason;
-                }
-                RunError::Cluster(ClusterError::Compacted(oldest)) => self.note_gap(oldest),
+                RunError::Cluster(error) => match self.cluster.without_user(error) {
+                    ClusterError::Tls(reason) if self.writing.is_none() => {
+                        tls_failures += 1;
+                        if tls_failures == TLS_FAILURES_MAX {
+                            return Err(ClusterError::Tls(reason).into());
+                        }
+                    }
+                    ClusterError::Lost(reason)
+                    | ClusterError::LoggedOut(reason)
+                    | ClusterError::Tls(reason) => {
+                        self.note_lost(reason);
+                    }
+                    ClusterError::Compacted(oldest) => self.note_gap(oldest),
+                    error => return Err(error.into()),
+                },
                 RunError::Backup(Error::Gap { got, .. }) => self.note_gap(got),
                 RunError::Backup(error @ Error::Storage { .. }) if self.writing.is_some() => {
-                    self.note_failure(&error);
+                    self.note_refusal(&error);
                 }
                 error => return Err(error),
             }
+            self.store_collected().await;
             let was_long = began.elapsed() > PAUSE_MAX;
             pause = if was_long { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
             sleep(pause).await;
         }
     }
 
-    /// Stores what one connection reports, until an error.
-    async fn follow(&mut self) -> Result<Infallible, RunError> {
-        let (session, began) = self.cluster.connect().await?;
-        self.begin(&session, &began).await?;
-        let mut writing = self.writing.as_mut().expect("it has begun");
-        self.session = Some(session.clone());
-        let first = writing.begin_watch(&session, &began).await?;
-        let streaming = self.cluster.for_stream(&session).await?;
-        let mut watch = streaming.watch(first).await?;
-        if !std::mem::take(&mut self.lost).is_empty() {
-            (self.tell)("the cluster answers again");
+    /// Stores the changes of a connection that has ended. They may be the last ones of a cluster that is lost.
+    async fn store_collected(&mut self) {
+        let writing = self.writing.as_mut().filter(|writing| writing.writer.has_changes());
+        let Some(writing) = writing else { return };
+        match writing.store().await {
+            Ok(()) => self.figures.note(writing),
+            Err(error) => self.note_refusal(&error),
         }
-        let mut tick = interval(SAVE_INTERVAL);
+    }
+
+    /// Stores the last piece.
+    async fn end(&mut self) -> Result<(), RunError> {
+        let (Some(writing), Some(session)) = (&mut self.writing, &self.session) else {
+            return Ok(());
+        };
+        let reason = match timeout(END_TIMEOUT, writing.save_now(session)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("{} does not answer", self.place.name()),
+        };
+        if writing.writer.has_changes() {
+            return Err(RunError::Unsaved(reason));
+        }
+        (self.tell)(&reason);
+        Ok(())
+    }
+
+    /// Stores what one connection reports, until an error or a step of the clock.
+    async fn follow(&mut self) -> Result<(), RunError> {
+        let mut following = self.connect().await?;
+        let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut silent = 0;
         loop {
-            tokio::select! {
-                answer = watch.next(), if !writing.writer.is_full() => {
-                    silent = 0;
-                    let answer = answer?;
-                    if writing.writer.is_late(now()) {
-                        writing.writer.expect(session.revision().await?, now());
-                    }
-                    writing.add(answer)?;
-                    if writing.writer.is_full() {
-                        self.save(&session).await;
-                    }
-                }
-                due = tick.tick() => {
-                    self.save(&session).await;
-                    if due.elapsed() > SAVE_INTERVAL / 2 {
-                        // However slow the place is, the watch is read between two pieces.
-                        tick.reset_after(SAVE_INTERVAL / 2);
-                    }
-                    self.start_tasks(&session);
-                    watch.ask_for_progress();
-                    silent += 1;
-                    if silent % SILENT_INTERVALS == 0 {
-                        session.revision().await?;
-                    }
-                }
-                Some(done) = self.tasks.join_next() => self.finish(done).await?,
+            let is_full = self.writing().writer.is_full();
+            let event = tokio::select! {
+                answer = following.watch.next(), if !is_full => Event::Answer(answer?),
+                due = tick.tick() => Event::Tick(due),
+                Some(position) = following.positions.join_next() => Event::Position(answered(position)?),
+                Some(state) = following.states.join_next() => Event::State(answered(state)?),
+                Some(done) = self.tasks.next() => Event::Done(done?),
+                _ = self.base_signal.recv() => Event::BaseSignal,
+            };
+            // An answer may have a time from before the step, so it is asked for again.
+            if !matches!(event, Event::Done(_) | Event::BaseSignal) && self.note_step() {
+                return Ok(());
             }
-            writing = self.writing.as_mut().expect("it has begun");
+            let due = if let Event::Tick(due) = &event { Some(*due) } else { None };
+            self.handle(event, &mut following).await?;
+            if due.is_some_and(|due| due.elapsed() > TICK / 2) {
+                // However slow the place is, the watch is read between two pieces.
+                tick.reset_after(TICK / 2);
+            }
+            let writing = self.writing.as_ref().expect("it has begun");
             self.figures.note(writing);
             if writing.writer.is_full() {
                 // Nobody reads the watch now.
-                silent = 0;
-            } else if silent > SILENT_INTERVALS_MAX {
+                following.silent = 0;
+            } else if following.silent > SILENT_TICKS_MAX {
                 return Err(ClusterError::Lost("the watch is silent".to_owned()).into());
+            } else if writing.is_lagging() {
+                return Err(ClusterError::Lost("the member of the watch lags".to_owned()).into());
             }
         }
     }
 
+    fn writing(&mut self) -> &mut Writing {
+        self.writing.as_mut().expect("it has begun")
+    }
+
+    async fn handle(&mut self, event: Event, following: &mut Following) -> Result<(), RunError> {
+        let writing = self.writing.as_mut().expect("it has begun");
+        match event {
+            Event::Answer(answer) => {
+                following.silent = 0;
+                if writing.writer.is_late(now()) {
+                    writing.writer.expect(following.session.revision().await?, now());
+                }
+                writing.add(answer)?;
+                if writing.writer.is_full() {
+                    self.save(&following.session).await;
+                }
+            }
+            Event::Tick(_) => {
+                following.silent += 1;
+                following.ask(writing);
+                self.tasks.start(writing);
+                self.save(&following.session).await;
+            }
+            Event::Position(position) => {
+                self.seen = Some(Instant::now());
+                writing.add_position(position);
+                // Only now may a report without changes count: the member of the watch may lag.
+                following.watch.ask_for_progress();
+            }
+            Event::State(state) => writing.add_state(state).await?,
+            Event::Done(done) => self.tasks.finish(done, writing, self.tell)?,
+            Event::BaseSignal => writing.bases.wish(true),
+        }
+        Ok(())
+    }
+
+    async fn connect(&mut self) -> Result<Following, RunError> {
+        let seen = self.seen.take();
+        self.note_step();
+        let (session, began) = self.cluster.connect().await?;
+        let was_away = seen.is_none_or(|seen| seen.elapsed() > UNSEEN_MAX);
+        self.begin(&session, &began, was_away).await?;
+        (self.session, self.seen) = (Some(session.clone()), Some(Instant::now()));
+        let writing = self.writing.as_mut().expect("it has begun");
+        if std::mem::take(&mut writing.has_stepped) {
+            writing.writer.set_clock(began.time);
+            self.tasks.note_step(writing);
+        }
+        writing.begin_sample(&session).await?;
+        let first = writing.begin_watch(&session, &began).await?;
+        let watch = self.cluster.for_stream(&session).await?.watch(first).await?;
+        if !std::mem::take(&mut self.lost).is_empty() {
+            (self.tell)("the cluster answers again");
+        }
+        let (positions, states) = Default::default();
+        Ok(Following { session, watch, positions, states, state_asked: None, silent: 0 })
+    }
+
     /// Chooses where the changes of this cluster go.
-    async fn begin(&mut self, session: &Session, now: &Now) -> Result<(), RunError> {
+    async fn begin(
+        &mut self,
+        session: &Session,
+        now: &Now,
+        was_away: bool,
+    ) -> Result<(), RunError> {
         if let Some(writing) = &mut self.writing {
+            if was_away {
+                // A fingerprint does not cover passwords, old values and the higher keys of a large cluster.
+                writing.bases.wish(false);
+            }
             writing.store().await?;
-            if writing.is_followed_by(session, now).await? {
+            let end = End {
+                revision: writing.end(),
+                raft_term: writing.raft_term,
+                last_change: writing.writer.last_change.as_ref(),
+                fingerprint: writing.writer.fingerprint.as_ref(),
+            };
+            if now.cluster_id == writing.timeline.cluster
+                && let Verdict::Continues(sample) = end.compare(session, now).await?
+            {
+                writing.sample = sample;
                 writing.end_gap(&self.place, now);
                 return Ok(());
             }
+            writing.bases.end(None);
         }
-        self.tasks = JoinSet::new();
-        let writing = Writing::open(&self.place, session, now, self.tell).await?;
+        self.tasks.abort();
+        let mut report = Report { tell: self.tell, damages: 0 };
+        let writing = open::open(&self.place, session, now, &mut report).await?;
+        self.figures.losses.add(report.damages);
         let end = writing.writer.end().main - 1;
         let (cluster, timeline) = (now.cluster_id, writing.timeline);
         (self.tell)(&format!(
@@ -256,6 +391,32 @@ impl Running<'_> {
         ));
         self.writing = Some(writing);
         Ok(())
+    }
+
+    /// Says why the cluster does not answer, once for each reason. The next connection begins with another endpoint.
+    fn note_lost(&mut self, reason: String) {
+        if self.seen.is_some() {
+            self.cluster.client.fail_over();
+        }
+        if reason != self.lost {
+            (self.tell)(&format!("the cluster does not answer, trying again: {reason}"));
+            self.lost = reason;
+        }
+    }
+
+    /// Whether the clock was set since the last call.
+    fn note_step(&mut self) -> bool {
+        let Some(step) = self.clock.step() else { return false };
+        let (seconds, direction) =
+            ((step.abs() + 500) / 1000, if step > 0 { "forward" } else { "back" });
+        (self.tell)(&format!(
+            "the clock was set {direction} by {seconds} s; the times before or after this are wrong"
+        ));
+        self.figures.clock_steps.add(1);
+        if let Some(writing) = &mut self.writing {
+            writing.has_stepped = true;
+        }
+        true
     }
 
     /// Notes that the cluster has no changes before `oldest`.
@@ -277,100 +438,62 @@ impl Running<'_> {
 
     /// Stores the collected changes. They stay in the writer if that fails.
     async fn save(&mut self, session: &Session) {
-        let Some(writing) = &mut self.writing else { return };
-        match writing.save(session).await {
-            Ok(()) if self.is_failing => {
-                self.is_failing = false;
+        let interval = self.interval;
+        match self.writing().save(session, interval).await {
+            Ok(true) if !self.refusal.is_empty() => {
+                self.refusal.clear();
                 (self.tell)("the backup can be stored again");
             }
-            Ok(()) => {}
-            Err(error) => self.note_failure(&error),
+            Ok(_) => {}
+            Err(error) => self.note_refusal(&error),
         }
     }
 
-    /// Says that the place does not store anything, once until it does again.
-    fn note_failure(&mut self, error: &Error) {
+    /// Counts that the place has not stored a piece, and says so once for each reason.
+    fn note_refusal(&mut self, error: &Error) {
         self.figures.errors.add(1);
-        if !std::mem::replace(&mut self.is_failing, true) {
-            (self.tell)(&format!("{error}; trying again"));
+        let reason = error.to_string();
+        if reason != self.refusal {
+            (self.tell)(&format!("{reason}; trying again"));
+            self.refusal = reason;
         }
     }
+}
 
-    fn note_pruned(&mut self, pruned: Result<Pruned, Error>) {
-        match pruned {
-            Ok(Pruned { objects: 0, .. }) | Err(Error::Empty(_)) => {}
-            Ok(Pruned { objects, bytes, .. }) => {
-                (self.tell)(&format!("removed {objects} old objects with {bytes} bytes"));
-            }
-            Err(error) => {
-                self.figures.errors.add(1);
-                (self.tell)(&format!("cannot remove old data, trying again later: {error}"));
-            }
-        }
-    }
-
-    fn start_tasks(&mut self, session: &Session) {
-        let Some(writing) = &mut self.writing else { return };
-        let (place, timeline) = (self.place.clone(), writing.timeline);
-        if writing.begin_state() {
-            let (session, last) = (session.clone(), writing.state.clone());
-            self.tasks.spawn(async move { Done::State(session.state(&last).await) });
-        }
-        if writing.bases.begin(now()) {
-            let (cluster, place) = (Arc::clone(&self.cluster), place.clone());
-            let change = writing.writer.last_change.clone();
-            self.tasks.spawn(async move {
-                Done::Base(store_base(&cluster, place, timeline, change).await)
+impl Following {
+    /// Sends the requests that are due.
+    fn ask(&mut self, writing: &Writing) {
+        if self.positions.is_empty() {
+            let (session, floor, end) =
+                (self.session.clone(), writing.writer.floor(), writing.end());
+            self.positions.spawn(async move {
+                let position = session.position(floor).await?;
+                // A proxy may keep its connections while the cluster behind it is replaced.
+                if position.revision + 1 < end.main {
+                    return Err(ClusterError::Lost(
+                        "it has gone back to an earlier revision".to_owned(),
+                    ));
+                }
+                Ok(position)
             });
         }
-        if let Some((level, pieces)) = writing.small.take() {
-            let place = place.clone();
-            self.tasks
-                .spawn(async move { Done::Merged(level, merge(&place, timeline, &pieces).await) });
-        }
-        let is_due = self.pruned.is_none_or(|began| began.elapsed() >= PRUNE_INTERVAL);
-        if let Some(keep) = self.keep.filter(|_| is_due) {
-            self.pruned = Some(Instant::now());
-            self.tasks.spawn(async move {
-                let pruned = async { prune(&Backup::open(place).await?, keep).await };
-                Done::Pruned(pruned.await)
-            });
+        if self.states.is_empty()
+            && self.state_asked.is_none_or(|asked| asked.elapsed() >= STATE_INTERVAL)
+        {
+            self.state_asked = Some(Instant::now());
+            let (session, last) = (self.session.clone(), writing.state.clone());
+            self.states.spawn(async move { session.state(&last).await });
         }
     }
+}
 
-    async fn finish(&mut self, done: Result<Done, JoinError>) -> Result<(), RunError> {
-        let Some(writing) = &mut self.writing else { return Ok(()) };
-        match done.map_err(|error| RunError::Begin(error.into()))? {
-            Done::State(Ok(state)) => writing.add_state(state).await?,
-            // For example, a user was removed between two requests.
-            Done::State(Err(ClusterError::Refused(reason))) => {
-                return Err(ClusterError::Lost(reason).into());
-            }
-            // The next connection begins with a new login, which a change of users makes necessary.
-            Done::State(Err(error)) => return Err(error.into()),
-            Done::Merged(level, Err(error @ Error::Damaged { .. })) => {
-                self.figures.errors.add(1);
-                writing.small.end(level, Vec::new());
-                writing.note_damaged_piece();
-                (self.tell)(&format!("{error}. A new base follows"));
-            }
-            Done::Merged(level, merged) => writing.small.end(level, merged.unwrap_or_default()),
-            Done::Pruned(pruned) => self.note_pruned(pruned),
-            Done::Base(Ok(stored)) => {
-                let (revision, bytes) = (stored.base.revision, stored.bytes);
-                self.figures.bases.add(1);
-                writing.bases.end(Some(stored));
-                (self.tell)(&format!("stored a base at revision {revision}, {bytes} bytes"));
-            }
-            Done::Base(Err(RunError::Cluster(
-                error @ (ClusterError::NotRoot(_) | ClusterError::Refused(_)),
-            ))) => return Err(error.into()),
-            Done::Base(Err(error)) => {
-                self.figures.errors.add(1);
-                writing.bases.end(None);
-                (self.tell)(&format!("cannot store a base, trying again: {error}"));
-            }
-        }
-        Ok(())
+/// The answer to a request of [`Following::ask`].
+fn answered<T>(
+    joined: Result<Result<T, ClusterError>, tokio::task::JoinError>,
+) -> Result<T, RunError> {
+    match joined.map_err(|error| RunError::Begin(error.into()))? {
+        // For example, a user was removed between two requests.
+        Err(ClusterError::Refused(reason)) => Err(ClusterError::Lost(reason).into()),
+        answer => Ok(answer?),
     }
 }

@@ -23,6 +23,8 @@ impl SmallPieces {
     pub(super) fn of(timeline: &Timeline) -> Self {
         let mut small = Self::default();
         let short = timeline.pieces.iter().filter(|piece| piece.until - piece.since < SHORT);
+        // Only their own writer could decrypt the others.
+        let short = short.filter(|piece| piece.checksum.is_none());
         small.levels[0].extend(short);
         small
     }

@@ -5,23 +5,22 @@ use std::time::Duration;
 use etched_mvcc::Revision;
 use tokio::time::Instant;
 
-use super::RunError;
 use super::bases::Bases;
-use super::cluster::{Answer, ClusterError, Now, Session};
+use super::cluster::{Answer, ClusterError, Now, Position, Session};
 use super::leases::Leases;
 use super::small::SmallPieces;
-use crate::backup::Backup;
+use crate::check::Written;
 use crate::error::Error;
-use crate::format::{LastChange, PieceContent, State};
+use crate::fingerprint::Sample;
+use crate::format::State;
 use crate::names::{TimelineName, now};
 use crate::place::Place;
-use crate::timeline::Timeline;
 use crate::writer::Writer;
 
 /// Time between two pieces without changes. They say that nothing has changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two looks at what a watch does not report.
-const STATE_INTERVAL: Duration = Duration::from_secs(30);
+/// A member is left after this many reports in a row that it has sent all changes, although the cluster has later ones.
+const LAGGING_MAX: u32 = 5;
 
 /// A timeline that grows.
 pub(super) struct Writing {
@@ -31,111 +30,47 @@ pub(super) struct Writing {
     pub(super) state: State,
     pub(super) bases: Bases,
     pub(super) small: SmallPieces,
+    /// None if the cluster has compacted the revision at which the watch begins.
+    pub(super) sample: Option<Sample>,
     /// Whether the cluster has compacted the next changes.
     pub(super) has_gap: bool,
+    /// Whether the clock was set after the last collected change.
+    pub(super) has_stepped: bool,
     /// It falls only if the cluster is restored from a snapshot.
-    raft_term: u64,
+    pub(super) raft_term: u64,
     leases: Leases,
     /// When the last piece was stored; None if the next one must not wait.
     saved: Option<Instant>,
-    state_asked: Option<Instant>,
+    /// The last known revision of the cluster, and how often the watch has reported an earlier one since it had an event.
+    lagging: (i64, u32),
 }
 
 impl Writing {
-    /// Continues the last timeline of the cluster, or begins one.
-    ///
-    /// # Errors
-    /// [`Error::Foreign`], and those of the storage.
-    pub(super) async fn open(
-        place: &Place,
-        session: &Session,
-        now: &Now,
-        tell: &mut dyn FnMut(&str),
-    ) -> Result<Self, RunError> {
-        let backup = match Backup::open(place.clone()).await {
-            Err(Error::Empty(_)) => None,
-            backup => Some(backup?),
-        };
-        let mut name = TimelineName { cluster: now.cluster_id, serial: 1 };
-        let mut timelines = backup.iter().flat_map(|backup| &backup.timelines);
-        if let (Some(backup), Some(timeline)) =
-            (&backup, timelines.rfind(|timeline| timeline.name.cluster == name.cluster))
-        {
-            let state = unless_damaged(backup.state(timeline, i64::MAX).await, tell)?;
-            let state = state.flatten().unwrap_or_default();
-            // Pieces without a base count too: a later base must not adopt those of another history.
-            let end = timeline.moments().map(|moment| moment.end).max().unwrap_or_default();
-            let last = unless_damaged(last_piece(place, timeline).await, tell)?;
-            // Another writer may have stored later revisions than that of `now`.
-            let later = session.now().await?;
-            let change = last.as_ref().and_then(|last| last.last_change.as_ref());
-            if is_continued(end, state.raft_term, change, session, &later).await? {
-                let mut writing = Self::continued(place, timeline, state, now);
-                let bases = unless_damaged(Bases::of(place, timeline).await, tell)?;
-                writing.bases = bases.unwrap_or_default();
-                writing.continue_after(last);
-                return Ok(writing);
-            }
-            name.serial = timeline.name.serial + 1;
-            tell("the cluster was restored from a snapshot or replaced; a new timeline begins");
-        } else if backup.is_some() {
-            tell("this place has the backup of another cluster; a new timeline begins beside it");
-        }
-        let start = Revision::start_of(now.revision + 1);
-        Ok(Self::new(place, name, start, State::default(), now))
-    }
-
-    fn continued(place: &Place, timeline: &Timeline, state: State, now: &Now) -> Self {
-        // Without a base, the changes until now are of no use.
-        let start = timeline.end().unwrap_or(Revision::start_of(now.revision + 1));
-        let mut writing = Self::new(place, timeline.name, start, state, now);
-        if let Some(span) = timeline.spans().last() {
-            writing.writer = Writer::new(place.clone(), timeline.name, start, span.until);
-        }
-        writing.small = SmallPieces::of(timeline);
-        writing
-    }
-
-    /// Takes over what the last piece says. None is a damaged one.
-    fn continue_after(&mut self, last: Option<PieceContent>) {
-        if last.is_none() {
-            self.note_damaged_piece();
-        }
-        let last = last.unwrap_or_default();
-        self.writer.stored_time = last.batches.last().map_or(0, |batch| batch.time);
-        self.writer.last_change = last.last_change;
-    }
-
-    /// Later revisions cannot be restored across a damaged piece, so they need a new base.
-    pub(super) fn note_damaged_piece(&mut self) {
-        self.bases.note_gap(self.writer.end().main - 1);
-    }
-
-    fn new(place: &Place, timeline: TimelineName, start: Revision, state: State, at: &Now) -> Self {
+    pub(super) fn new(timeline: TimelineName, writer: Writer, at: &Now) -> Self {
         Self {
             timeline,
-            writer: Writer::new(place.clone(), timeline, start, at.time),
-            state,
+            writer,
+            state: State::default(),
             bases: Bases::default(),
             small: SmallPieces::default(),
+            sample: None,
             has_gap: false,
+            has_stepped: false,
             raft_term: at.raft_term,
             leases: Leases::default(),
             saved: None,
-            state_asked: None,
+            lagging: (0, 0),
         }
     }
 
-    /// Whether a cluster in this state can have the collected changes.
-    pub(super) async fn is_followed_by(
-        &self,
-        session: &Session,
-        now: &Now,
-    ) -> Result<bool, ClusterError> {
-        let after_base = Revision::start_of(self.bases.revision().unwrap_or_default() + 1);
-        let (end, change) = (self.writer.end().max(after_base), self.writer.last_change.as_ref());
-        Ok(now.cluster_id == self.timeline.cluster
-            && is_continued(end, self.raft_term, change, session, now).await?)
+    /// The place after the last change that is collected or in a base.
+    pub(super) fn end(&self) -> Revision {
+        self.writer.end().max(Revision::start_of(self.bases.revision().unwrap_or_default() + 1))
+    }
+
+    /// What the place must have. None while a base is missing anyway.
+    pub(super) fn written(&self) -> Option<Written> {
+        Some(Written { base: self.bases.revision()?, end: self.writer.start() })
     }
 
     /// Continues after changes that the cluster has compacted.
@@ -143,7 +78,23 @@ impl Writing {
         if std::mem::take(&mut self.has_gap) {
             let start = Revision::start_of(at.revision + 1);
             self.writer = Writer::new(place.clone(), self.timeline, start, at.time);
-            self.bases.note_gap(at.revision);
+            self.bases.note_gap();
+        }
+    }
+
+    /// Reads the sample at the revision before the next watch, unless it is there.
+    pub(super) async fn begin_sample(&mut self, session: &Session) -> Result<(), ClusterError> {
+        let revision = self.writer.end().main - 1;
+        if self.sample.as_ref().is_none_or(|sample| sample.revision() != revision) {
+            self.sample = session.sample(revision).await?;
+        }
+        self.note_fingerprint();
+        Ok(())
+    }
+
+    fn note_fingerprint(&mut self) {
+        if let Some(sample) = &self.sample {
+            self.writer.fingerprint = Some(sample.fingerprint());
         }
     }
 
@@ -153,6 +104,7 @@ impl Writing {
         // Whether there was a pause is known when the revision of the cluster has arrived.
         let first = self.writer.begin_watch(self.writer.until()).await?;
         self.writer.expect(at.revision, at.time);
+        (self.lagging, self.saved) = ((at.revision, 0), None);
         Ok(first)
     }
 
@@ -162,26 +114,63 @@ impl Writing {
         if earlier.is_some() && earlier != self.writer.last_change {
             (self.writer.last_change, self.saved) = (earlier, None);
         }
-        if !events.is_empty() {
-            return self.writer.add(events, is_complete, now());
-        }
-        // Later revisions without events were compacted. Then the next event shows the gap.
-        if revision < self.writer.end().main {
-            self.writer.seen(now());
-        }
-        Ok(())
-    }
-
-    /// Stores the collected changes with the TTLs of their leases.
-    pub(super) async fn save(&mut self, session: &Session) -> Result<(), Error> {
-        let is_idle = !self.writer.has_changes() && self.leases.owed.is_empty();
-        if is_idle && self.saved.is_some_and(|saved| saved.elapsed() < IDLE_INTERVAL) {
+        if events.is_empty() {
+            self.lagging.1 += u32::from(revision < self.lagging.0);
+            // Later revisions without events were compacted. Then the next event shows the gap.
+            if revision < self.writer.end().main {
+                self.writer.seen(now());
+            }
             return Ok(());
         }
-        self.save_now(session).await
+        self.lagging.1 = 0;
+        if let Some(sample) = &mut self.sample {
+            sample.follow(&events, is_complete);
+        }
+        let added = self.writer.add(events, is_complete, now());
+        match added {
+            Ok(()) => self.note_fingerprint(),
+            Err(_) => self.sample = None,
+        }
+        added
     }
 
-    /// The same, also if there are no changes.
+    /// Whether the member of the watch is behind the cluster, and does not catch up.
+    pub(super) fn is_lagging(&self) -> bool {
+        self.lagging.1 >= LAGGING_MAX && self.lagging.0 >= self.writer.end().main
+    }
+
+    /// Notes how far the cluster is. Its watch may come from a member that lags, and says nothing of compactions.
+    pub(super) fn add_position(&mut self, position: Position) {
+        if position.revision >= self.writer.end().main {
+            self.writer.expect(position.revision, position.time);
+        }
+        self.lagging.0 = position.revision;
+        if position.floor > self.writer.floor() {
+            self.writer.note_floor(position.floor);
+            self.saved = None;
+        }
+    }
+
+    /// Stores the collected changes with the TTLs of their leases, if the last piece is older than `interval` or this one is
+    /// full. Returns whether it was time for a piece.
+    pub(super) async fn save(
+        &mut self,
+        session: &Session,
+        interval: Duration,
+    ) -> Result<bool, Error> {
+        let is_idle = !self.writer.has_changes() && self.leases.owed.is_empty();
+        let interval = if is_idle { interval.max(IDLE_INTERVAL) } else { interval };
+        // A short lease may have ended before the next piece.
+        self.leases.add(&mut self.writer, session).await;
+        let is_due =
+            self.writer.is_full() || self.saved.is_none_or(|saved| saved.elapsed() >= interval);
+        if is_due {
+            self.store().await?;
+        }
+        Ok(is_due)
+    }
+
+    /// The same at any time.
     pub(super) async fn save_now(&mut self, session: &Session) -> Result<(), Error> {
         self.leases.add(&mut self.writer, session).await;
         self.store().await
@@ -191,9 +180,10 @@ impl Writing {
     pub(super) async fn store(&mut self) -> Result<(), Error> {
         self.leases.owed.extend(self.writer.unknown_leases());
         let (has_changes, before) = (self.writer.has_changes(), self.writer.stored_bytes());
+        let began = Instant::now();
         if let Some(piece) = self.writer.save().await? {
             self.small.add(piece);
-            self.saved = Some(Instant::now());
+            self.saved = Some(began);
         }
         if has_changes {
             self.bases.changed += self.writer.stored_bytes() - before;
@@ -201,76 +191,15 @@ impl Writing {
         Ok(())
     }
 
-    /// Whether to ask now for what a watch does not report.
-    pub(super) fn begin_state(&mut self) -> bool {
-        let is_due = self.state_asked.is_none_or(|asked| asked.elapsed() >= STATE_INTERVAL);
-        if is_due {
-            self.state_asked = Some(Instant::now());
-        }
-        is_due
-    }
-
     /// Stores a state if it differs from the last one.
     pub(super) async fn add_state(&mut self, state: State) -> Result<(), Error> {
         self.raft_term = self.raft_term.max(state.raft_term);
         self.bases.auth = state.auth;
-        // A member may be behind its leader, or the backup behind the member, although the watch is never silent.
-        if state.revision >= self.writer.end().main {
-            self.writer.expect(state.revision, state.time);
-        }
         let State { revision, time, .. } = self.state;
         if (State { revision, time, ..state.clone() }) != self.state {
             self.writer.save_state(&state).await?;
             self.state = state;
         }
         Ok(())
-    }
-}
-
-/// The contents of the last piece; empty if there is none.
-async fn last_piece(place: &Place, timeline: &Timeline) -> Result<PieceContent, Error> {
-    let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
-    let Some(piece) = last else { return Ok(PieceContent::default()) };
-    match place.read(&format!("{}/changes/{piece}", timeline.name)).await {
-        // Another writer has just merged the piece, so it follows the cluster.
-        Err(Error::Missing { .. }) => Ok(PieceContent::default()),
-        content => content,
-    }
-}
-
-/// Reports damage, and returns None for it. A damaged object must not end all later backups.
-fn unless_damaged<T>(
-    read: Result<T, Error>,
-    tell: &mut dyn FnMut(&str),
-) -> Result<Option<T>, Error> {
-    match read {
-        Err(error) if error.is_damage() => {
-            tell(&format!("{error}; the backup continues without it"));
-            Ok(None)
-        }
-        read => read.map(Some),
-    }
-}
-
-/// Whether the cluster continues the changes before `end`. A cluster that was restored from a snapshot or made anew may
-/// have its old id, and may have reached its old term and revision with other changes.
-async fn is_continued(
-    end: Revision,
-    raft_term: u64,
-    last_change: Option<&LastChange>,
-    session: &Session,
-    now: &Now,
-) -> Result<bool, ClusterError> {
-    if now.raft_term < raft_term || end > Revision::start_of(now.revision + 1) {
-        return Ok(false);
-    }
-    // Each revision needs an entry of the log, unless a restore has raised the revision.
-    let new_revisions = (now.revision + 1).abs_diff(end.main);
-    if end.main > 0 && new_revisions > session.raft_index().await? {
-        return Ok(false);
-    }
-    match last_change {
-        Some(change) => Ok(!session.contradicts(change).await?),
-        None => Ok(true),
     }
 }

@@ -19,7 +19,13 @@ fn target(name: &'static str) -> Target {
 
 fn piece(start: i64, end: i64) -> Piece {
     let (since, until) = (start * 10, end * 10);
-    Piece { start: Revision::start_of(start), end: Revision::start_of(end), since, until }
+    Piece {
+        start: Revision::start_of(start),
+        end: Revision::start_of(end),
+        since,
+        until,
+        checksum: None,
+    }
 }
 
 /// Tests each input as it is, and with a correct checksum. Without a correct one, nothing is decompressed.
@@ -50,8 +56,14 @@ fn fuzzed_pieces_have_changes_without_a_gap_or_are_refused() {
     let batches = (7..10).map(|main| Batch { time: main, events: cluster.events(main) }).collect();
     let leases = vec![Lease { id: 7, ttl: 60, ..Lease::default() }];
     let seeds = [
-        PieceContent { batches, leases, last_change: None }.encode_to_vec(),
-        BaseContent { bytes: 4096, parts: 1, auth: Some(Auth::default()) }.encode_to_vec(),
+        PieceContent { batches, leases, ..PieceContent::default() }.encode_to_vec(),
+        BaseContent {
+            bytes: 4096,
+            parts: 1,
+            auth: Some(Auth::default()),
+            ..BaseContent::default()
+        }
+        .encode_to_vec(),
         State { revision: 9, members: vec![Default::default()], ..State::default() }
             .encode_to_vec(),
     ];
@@ -86,7 +98,8 @@ fn names<T: FromStr + Ord>(text: &str) -> Vec<T> {
 fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
     let base = |revision| Base { revision, floor: 3, time: revision * 10, id: 0xab }.to_string();
     let pieces = [piece(7, 10), piece(8, 12), piece(14, 20)].map(|piece| piece.to_string());
-    let others = [NAME.to_string(), StateName { revision: 9, time: 90 }.to_string()];
+    let others =
+        [NAME.to_string(), StateName { revision: 9, time: 90, checksum: Some(7) }.to_string()];
     let seed = [&[base(6), base(15)][..], &pieces, &others].concat().join("\n");
     target("names").seeds([seed]).words(&[".zst\n", "-"]).bytes_max(1024).run(|input| {
         let text = &String::from_utf8_lossy(input);
@@ -97,9 +110,9 @@ fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
         for span in spans.iter().filter(|span| span.first <= span.last) {
             for revision in [span.first, span.first.midpoint(span.last), span.last] {
                 assert!(timeline.newest_base(revision).is_ok(), "{revision} of {span:?}");
-                assert!(timeline.oldest_base(revision).is_ok(), "{revision} of {span:?}");
             }
         }
+        assert!(timeline.doubtful_times().iter().all(|(since, until)| since < until));
         let is_whole = usize::from(timeline.last_span().is_ok());
         shape(&[spans.len(), timeline.pieces.len(), timeline.pauses().len(), is_whole])
     });

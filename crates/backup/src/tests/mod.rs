@@ -1,8 +1,10 @@
 //! Backups of a small cluster in real folders.
 
 mod cluster;
+mod encryption;
 mod fault;
 mod fuzz;
+mod health;
 mod moments;
 mod restore;
 
@@ -18,8 +20,8 @@ use fault::Killed;
 
 use crate::merge::merge;
 use crate::{
-    Auth, Backup, BaseWriter, Error, Keys, Millis, Moment, Place, State, Timeline, TimelineName,
-    View, Writer,
+    Backup, BaseWriter, Error, Keys, Millis, Moment, Place, State, Timeline, TimelineName, View,
+    Writer,
 };
 
 const NAME: TimelineName = TimelineName { cluster: 0xabc, serial: 1 };
@@ -50,7 +52,7 @@ async fn write_base(
     for part in cluster.snapshot(revision + 3, floor).chunks(7000) {
         base.write(part).await?;
     }
-    base.finish(revision, floor, time(revision), Auth::default()).await.map(drop)
+    base.finish(revision, time(revision)).await.map(drop)
 }
 
 /// Writes the changes up to `last`, some revisions in each piece. The number of events in an answer of the watch is
@@ -187,7 +189,7 @@ fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_cont
             let clean = Place::open(folder.path().to_str().unwrap(), true).unwrap();
             run(async {
                 let (stored, whole) =
-                    write_until_killed(&Place::of(Arc::new(killed)), &cluster).await;
+                    write_until_killed(&Place::of("killed", Arc::new(killed)), &cluster).await;
                 complete = whole;
                 let Ok(backup) = Backup::open(clean.clone()).await else {
                     return assert!(stored.is_none());
@@ -257,10 +259,7 @@ fn a_snapshot_that_ends_early_becomes_no_base() {
     run(async {
         let mut base = BaseWriter::new(place.clone(), NAME).unwrap();
         base.write(&snapshot[..snapshot.len() - 4096]).await.unwrap();
-        assert!(matches!(
-            base.finish(40, 1, time(40), Auth::default()).await,
-            Err(Error::Snapshot)
-        ));
+        assert!(matches!(base.finish(40, time(40)).await, Err(Error::Snapshot)));
     });
 }
 
@@ -271,11 +270,10 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
     for left in 1.. {
         let (folder, place) = folder();
         let store = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
-        let killed = Place::of(Arc::new(Killed {
-            folder: store,
-            left: left.into(),
-            stores_last: left % 2 == 0,
-        }));
+        let killed = Place::of(
+            "killed",
+            Arc::new(Killed { folder: store, left: left.into(), stores_last: left % 2 == 0 }),
+        );
         run(async {
             write_base(&place, &cluster, 20, 10).await.unwrap();
             let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
@@ -348,7 +346,7 @@ fn a_time_has_the_revision_that_was_the_last_one_then() {
             (time(50) + 1, 50, None),
         ] {
             let found = backup.at(at).await.unwrap();
-            assert_eq!(found, Moment { timeline: NAME, revision, pause }, "{at}");
+            assert_eq!(found, Moment { timeline: NAME, revision, pause, doubt: None }, "{at}");
         }
         let begin = backup.at(time(20) - 1).await;
         assert!(matches!(begin, Err(Error::BeforeBegin { begin }) if begin == time(20)));

@@ -7,14 +7,14 @@ use etched_proto::mvccpb::{Event, KeyValue};
 use super::cluster::Cluster;
 use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
 use crate::prune::prune_at;
-use crate::{Auth, BaseWriter, Error, Keep, Place, TimelineName, VerifyError, Writer, verify};
+use crate::{BaseWriter, Error, Keep, Place, TimelineName, VerifyError, Writer, verify};
 
 /// A timeline with a base at the revision `first`, and the changes up to `last`.
 async fn write_timeline(place: &Place, name: TimelineName, first: i64, last: i64) {
     let cluster = Cluster::new(last);
     let mut base = BaseWriter::new(place.clone(), name).unwrap();
     base.write(&cluster.snapshot(first, 1)).await.unwrap();
-    base.finish(first, 1, time(first), Auth::default()).await.unwrap();
+    base.finish(first, time(first)).await.unwrap();
     let mut writer = Writer::new(place.clone(), name, Revision::start_of(first + 1), time(first));
     write_changes(&mut writer, &cluster, last, 1000).await.unwrap();
 }
@@ -123,11 +123,17 @@ fn an_old_timeline_stays_until_the_next_one_has_a_base() {
         let mut writer = Writer::new(place.clone(), next, Revision::start_of(2), now - 1);
         writer.seen(now);
         writer.save().await.unwrap();
-        assert_eq!(prune_at(&open(&place).await.0, keep, now).await.unwrap().objects, 0);
+        assert_eq!(
+            prune_at(&open(&place).await.0, keep, false, now).await.unwrap().objects.len(),
+            0
+        );
         write_timeline(&place, next, 40, 50).await;
         let always = Keep { hours: u32::MAX, days: u32::MAX };
-        assert_eq!(prune_at(&open(&place).await.0, always, now).await.unwrap().objects, 0);
-        assert_eq!(prune_at(&open(&place).await.0, keep, now).await.unwrap().bases, 1);
+        assert_eq!(
+            prune_at(&open(&place).await.0, always, false, now).await.unwrap().objects.len(),
+            0
+        );
+        assert_eq!(prune_at(&open(&place).await.0, keep, false, now).await.unwrap().bases, 1);
     });
 }
 

@@ -16,7 +16,7 @@ use super::cluster::Cluster;
 use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
 use crate::prune::prune_at;
 use crate::restore::UNKNOWN_TTL;
-use crate::{Error, Keep, RestoreError, Server, Writer, restore};
+use crate::{Error, History, Keep, RestoreError, Server, Writer, restore};
 
 fn plan(folder: &Path) -> Restore {
     let name = "default".to_owned();
@@ -72,7 +72,16 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());
             let progress = Arc::default();
-            let made = restore(&backup, &timeline, revision, &plan, Server::Etcd, &progress).await;
+            let made = restore(
+                &backup,
+                &timeline,
+                revision,
+                History::OfCluster,
+                &plan,
+                Server::Etcd,
+                &progress,
+            )
+            .await;
             let restored = made.unwrap();
             let (keys, leases) = contents(&plan.data_dir);
             assert_eq!(keys, cluster.keys(revision), "revision {revision}");
@@ -101,7 +110,9 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
         for server in [Server::Etched, Server::Etcd] {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());
-            let made = restore(&backup, &timeline, 80, &plan, server, &Arc::default()).await;
+            let made =
+                restore(&backup, &timeline, 80, History::OfCluster, &plan, server, &Arc::default())
+                    .await;
             let Err(RestoreError::Backup(Error::Damaged { .. })) = made else {
                 panic!("{server:?}: {made:?}");
             };
@@ -125,7 +136,16 @@ fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
         std::fs::write(newer.join("000000.zst"), "no part").unwrap();
         let (backup, timeline) = open(&place).await;
         let restore_in = async |out: &Path| {
-            restore(&backup, &timeline, 80, &plan(out), Server::Etcd, &Arc::default()).await
+            restore(
+                &backup,
+                &timeline,
+                80,
+                History::OfCluster,
+                &plan(out),
+                Server::Etcd,
+                &Arc::default(),
+            )
+            .await
         };
 
         let out = tempfile::tempdir().unwrap();
@@ -135,7 +155,10 @@ fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
         assert!(damage.contains("is damaged"), "{damage}");
 
         let nothing = Keep { hours: 0, days: 0 };
-        assert_eq!(prune_at(&backup, nothing, time(99)).await.unwrap_err().to_string(), *damage);
+        assert_eq!(
+            prune_at(&backup, nothing, false, time(99)).await.unwrap_err().to_string(),
+            *damage
+        );
         assert!(older.exists(), "it is still needed");
 
         std::fs::remove_dir_all(older).unwrap();

@@ -1,17 +1,15 @@
 //! The requests of a restore into a running cluster.
 
 use bytes::Bytes;
-use etched_client::channel::Channel;
+use etched_client::is_too_large;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 
-use super::{ClusterError, MESSAGE_BYTES_MAX, Session};
+use super::{ClusterError, Session};
 use crate::changes::Keys;
 use crate::difference::Difference;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::kv_client::KvClient;
-use pb::lease_client::LeaseClient;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
@@ -29,12 +27,16 @@ pub(crate) struct Page {
     pub(crate) revision: i64,
 }
 
-impl Session {
-    fn kv(&self) -> KvClient<Channel> {
-        KvClient::with_origin(self.channel.clone(), self.channel.origin.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-    }
+/// The result of a transaction.
+pub(crate) enum Changed {
+    All,
+    /// Nothing has changed, because this key is not as it was read.
+    Conflict(Bytes),
+    /// Nothing has changed, and the cluster accepts only fewer keys at a time. Never for one key.
+    TooLarge,
+}
 
+impl Session {
     /// The keys from `first` on at a revision; 0 is the present one.
     pub(crate) async fn page(
         &self,
@@ -49,7 +51,7 @@ impl Session {
             limit: PAGE_KEYS,
             ..Default::default()
         };
-        let told = self.kv().range(request).await?.into_inner();
+        let told = self.channel.kv().range(request).await?.into_inner();
         let last = told.kvs.last().filter(|_| told.more);
         Ok(Page {
             next: last.map(|kv| [&*kv.key, &[0]].concat().into()),
@@ -62,12 +64,8 @@ impl Session {
         })
     }
 
-    /// Gives all keys their new values in one transaction. If one of them is not as `old` says any more, this changes
-    /// nothing and returns that key.
-    pub(crate) async fn change(
-        &self,
-        differences: &[Difference],
-    ) -> Result<Option<Bytes>, ClusterError> {
+    /// Gives all keys their new values in one transaction.
+    pub(crate) async fn change(&self, differences: &[Difference]) -> Result<Changed, ClusterError> {
         let seen =
             |difference: &Difference| difference.old.as_ref().map_or(0, |kv| kv.mod_revision);
         let operation = |request| pb::RequestOp { request: Some(request) };
@@ -91,9 +89,15 @@ impl Session {
             success: differences.iter().map(|change| operation(request(change))).collect(),
             failure: now.collect(),
         };
-        let told = self.kv().txn(request).await?.into_inner();
+        let told = match (self.channel.kv().txn(request).await, differences) {
+            (Err(status), [one]) if is_too_large(&status) => {
+                return self.change_alone(one, seen(one)).await;
+            }
+            (Err(status), _) if is_too_large(&status) => return Ok(Changed::TooLarge),
+            (told, _) => told?.into_inner(),
+        };
         if told.succeeded {
-            return Ok(None);
+            return Ok(Changed::All);
         }
         let mod_revision = |answer: &pb::ResponseOp| match &answer.response {
             Some(Response::ResponseRange(range)) => {
@@ -104,14 +108,46 @@ impl Session {
         let mut both = differences.iter().zip(&told.responses);
         let changed = both.find(|(difference, answer)| seen(difference) != mod_revision(answer));
         let changed = changed.map(|(difference, _)| difference).or(differences.first());
-        Ok(changed.map(|difference| difference.kv().key.clone()))
+        Ok(changed
+            .map_or(Changed::All, |difference| Changed::Conflict(difference.kv().key.clone())))
+    }
+
+    /// Changes a key that leaves no space for a comparison in the same request. `seen` is the revision that it must have.
+    async fn change_alone(
+        &self,
+        difference: &Difference,
+        seen: i64,
+    ) -> Result<Changed, ClusterError> {
+        let (key, mut client) = (difference.kv().key.clone(), self.channel.kv());
+        let now = pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
+        if client.range(now).await?.into_inner().kvs.first().map_or(0, |kv| kv.mod_revision) != seen
+        {
+            return Ok(Changed::Conflict(key));
+        }
+        let Request::RequestPut(put) = request(difference) else {
+            client.delete_range(pb::DeleteRangeRequest { key, ..Default::default() }).await?;
+            return Ok(Changed::All);
+        };
+        match client.put(put.clone()).await {
+            // The key got its lease by a request without the value.
+            Err(status) if is_too_large(&status) && put.lease != 0 => {
+                let attach = pb::PutRequest {
+                    key,
+                    lease: put.lease,
+                    ignore_value: true,
+                    ..Default::default()
+                };
+                client.put(pb::PutRequest { lease: 0, ..put }).await?;
+                client.put(attach).await?;
+            }
+            told => drop(told?),
+        }
+        Ok(Changed::All)
     }
 
     /// Grants a lease again, if it has ended.
     pub(crate) async fn grant(&self, id: i64, ttl: i64) -> Result<(), ClusterError> {
-        let origin = self.channel.origin.clone();
-        let mut client = LeaseClient::with_origin(self.channel.clone(), origin);
-        match client.lease_grant(pb::LeaseGrantRequest { ttl, id }).await {
+        match self.channel.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await {
             Err(status) if status.message() == LEASE_EXISTS => Ok(()),
             granted => Ok(granted.map(drop)?),
         }

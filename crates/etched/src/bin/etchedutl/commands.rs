@@ -132,7 +132,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
         return Ok(usage);
     }
     if path.ends_with(" backup") {
-        return backup::run(command.name(), &given, usage);
+        return backup::run(command.name(), &given, &rest, usage);
+    }
+    // A mistyped check of a backup must not succeed.
+    if let Some(word) = given.words.first().filter(|_| command.name() == backup::BACKUP.name()) {
+        return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} backup") });
     }
     match command.name() {
         "status" => status(&given),

@@ -15,6 +15,7 @@
 //! name what it does not have.
 
 mod about;
+mod access;
 mod backup;
 mod commands;
 mod console;

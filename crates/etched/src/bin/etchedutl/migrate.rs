@@ -23,7 +23,8 @@ use etched_server::{
 
 use crate::output::Format;
 use crate::progress::with_progress_bar;
-use crate::{Failure, restore};
+use crate::usage::joined;
+use crate::{Failure, access, restore};
 
 const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
     Flag { name, short: None, kind, default: "", help }
@@ -48,24 +49,11 @@ const TO: Flag = flag(
 );
 const OUT_DIR: Flag = flag("out-dir", Kind::Text, "New data directory that --to writes");
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 16] = [
-    CHECK,
-    DATA_DIR,
-    OUT_DIR,
-    TO,
-    WAL_DIR,
-    copy::FROM,
-    copy::FOLLOW,
-    copy::CA,
-    copy::CERT,
-    copy::KEY,
-    copy::SKIP_VERIFY,
-    copy::USER,
-    copy::PASSWORD,
-    restore::TOKEN,
-    restore::PEER_URLS,
-    restore::NAME,
-];
+pub(crate) const FLAGS: [Flag; 21] = joined(&[
+    &[CHECK, DATA_DIR, OUT_DIR, TO, WAL_DIR, copy::FROM, copy::FOLLOW],
+    &access::CONNECTION,
+    &[restore::TOKEN, restore::PEER_URLS, restore::NAME],
+]);
 
 /// Bytes of a database that a start takes over in a millisecond: between what was measured with one and with ten million
 /// keys on a local disk; a slow one takes longer. The time of the look says little: it reads the log too.

@@ -41,10 +41,11 @@ const WITHOUT_LOG: Flag = Flag {
     help: "Use only the store of a single directory, because its write-ahead log is lost. The last minutes are missing",
 };
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 11] = [
+pub(crate) const FLAGS: [Flag; 12] = [
     APPLY,
     WITHOUT_LOG,
     backup::FROM,
+    crate::backup::IDENTITY,
     restore::DATA_DIR,
     restore::WAL_DIR,
     restore::CLUSTER,

@@ -44,6 +44,20 @@ pub(crate) const HELP_FLAG: Flag = Flag {
 /// Flags of every command.
 pub(crate) const GLOBAL: [Flag; 2] = [TIMEOUT, WRITE_OUT];
 
+/// The flags of several lists, of which there must be `N` in all.
+pub(crate) const fn joined<const N: usize>(lists: &[&[Flag]]) -> [Flag; N] {
+    let mut all = [HELP_FLAG; N];
+    let (mut rest, mut at) = (all.as_mut_slice(), 0);
+    while at < lists.len() {
+        let part;
+        (part, rest) = rest.split_at_mut(lists[at].len());
+        part.copy_from_slice(lists[at]);
+        at += 1;
+    }
+    assert!(rest.is_empty());
+    all
+}
+
 impl Command {
     pub(crate) fn name(&self) -> &'static str {
         self.usage_line.split(' ').next().unwrap_or_default()

@@ -9,11 +9,11 @@ use jiff::ZonedDateTime;
 use super::last_changes::LastChanges;
 use super::moment::{Found, Wanted, message};
 use super::show::{self, Words};
-use super::{FROM, TIMELINE, flag, is_json, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, flag, is_json, with_backup};
 use crate::Failure;
 
 const PREFIX: Flag = flag("prefix", Kind::Text, "", "Compare only keys with this prefix");
-pub(super) const FLAGS: [Flag; 3] = [FROM, TIMELINE, PREFIX];
+pub(super) const FLAGS: [Flag; 4] = [FROM, IDENTITY, TIMELINE, PREFIX];
 
 const WORDS: Words = ["created", "changed", "deleted"];
 
@@ -27,6 +27,14 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             return Err(Failure::Arguments { error, usage });
         }
     };
+    if first.parse::<jiff::civil::Date>().is_ok()
+        && first.len() == 10
+        && second.find(':').is_some_and(|at| at < 3)
+    {
+        return Err(Failure::BadArguments(format!(
+            "a time with a space needs quotes: \"{first} {second}\""
+        )));
+    }
     let now = ZonedDateTime::now();
     let moments = [Wanted::argument(first, &now)?, Wanted::argument(second, &now)?];
     let keys = Keys::with_prefix(given.text(&PREFIX).as_bytes());
@@ -49,6 +57,7 @@ async fn compare(
     let has_both = old.timeline.name == new.timeline.name
         && (new_view.base().floor..=new.revision).contains(&old.revision);
     let old_view = if has_both { None } else { Some(view(&old).await.map_err(message)?) };
+    old_view.iter().chain([&new_view]).for_each(show::damages);
     let old_rows = old_view.as_ref().map_or_else(|| new_view.rows_at(old.revision), View::rows);
     let mut changes = LastChanges::between(backup, &old, &new, keys.clone());
     let mut count = 0;

@@ -9,10 +9,10 @@ use serde_json::json;
 
 use super::moment::message;
 use super::show::{self, base64, indent};
-use super::{FROM, TIMELINE, is_json, time, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, is_json, time, with_backup};
 use crate::Failure;
 
-pub(super) const FLAGS: [Flag; 2] = [FROM, TIMELINE];
+pub(super) const FLAGS: [Flag; 3] = [FROM, IDENTITY, TIMELINE];
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
@@ -31,7 +31,10 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
 
 /// Prints all changes of a key. Returns whether there is one.
 async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, Error> {
-    let mut found = false;
+    let (mut found, mut failure) = (false, None);
+    if let Some(timeline) = backup.newest(|_| true).ok().flatten() {
+        backup.check_identity(timeline).await?;
+    }
     for timeline in &backup.timelines {
         if backup.timelines.len() > 1 && !is_json {
             let _ = show::print(&format!("timeline {}\n", timeline.name));
@@ -42,14 +45,28 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
             if span.last <= history.seen {
                 continue;
             }
-            if history.seen > 0 && !is_json && span.first > history.seen + 1 {
-                let (first, last) = (history.seen + 1, span.first - 1);
+            let keys = Keys::one(key);
+            let view =
+                match View::with_oldest_history(backup, timeline, span.last, keys, &temp_dir())
+                    .await
+                {
+                    // Later bases may work.
+                    Err(error)
+                        if error.is_damage() || matches!(error, Error::WrongIdentity { .. }) =>
+                    {
+                        eprintln!("revisions up to {} are left out, because {error}", span.last);
+                        failure = Some(error);
+                        continue;
+                    }
+                    view => view?,
+                };
+            show::damages(&view);
+            failure = None;
+            if history.seen > 0 && !is_json && view.base().floor > history.seen + 1 {
+                let (first, last) = (history.seen + 1, view.base().floor - 1);
                 let _ =
                     show::print(&format!("revisions {first} to {last} are not in the backup\n"));
             }
-            let keys = Keys::one(key);
-            let view =
-                View::with_oldest_history(backup, timeline, span.last, keys, &temp_dir()).await?;
             view.history(&mut |change| {
                 found = true;
                 history.print(change, view.base().revision);
@@ -58,7 +75,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
             history.seen = span.last;
         }
     }
-    Ok(found)
+    failure.map_or(Ok(found), Err)
 }
 
 /// The output for one timeline.

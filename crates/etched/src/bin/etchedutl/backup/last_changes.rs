@@ -56,7 +56,14 @@ impl<'b> LastChanges<'b> {
                 Err(Error::NoRevision(_)) => continue,
                 changes => changes?,
             };
-            while let Some(found) = changes.next().await? {
+            loop {
+                let found = match changes.next().await {
+                    Ok(Some(found)) => found,
+                    Ok(None) => return Ok(part),
+                    // The keys can be compared without this piece. Only its times are not known.
+                    Err(error) if error.is_damage() => break,
+                    Err(error) => return Err(error),
+                };
                 for change in found.changes {
                     let key = change.event.kv.map(|kv| kv.key).unwrap_or_default();
                     if *key >= *first {
@@ -64,7 +71,7 @@ impl<'b> LastChanges<'b> {
                     }
                 }
             }
-            break;
+            part = Part::default();
         }
         Ok(part)
     }

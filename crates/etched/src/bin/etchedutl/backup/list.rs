@@ -7,6 +7,7 @@ use etched::cobra::ParsedArguments;
 use etched_backup::{Base, Timeline};
 use serde_json::{Value, json};
 
+use super::moment::doubtful;
 use super::{first_second, is_json, time, with_backup};
 use crate::Failure;
 
@@ -40,6 +41,7 @@ fn as_json(timeline: &Timeline) -> Value {
         "ranges": timeline.spans().iter().map(span).collect::<Value>(),
         "gaps": gaps(timeline).iter().map(gap).collect::<Value>(),
         "pauses": timeline.pauses().iter().map(pause).collect::<Value>(),
+        "doubtfulTimes": timeline.doubtful_times().iter().map(pause).collect::<Value>(),
         "bases": timeline.bases.iter().map(base).collect::<Value>(),
     })
 }
@@ -78,6 +80,9 @@ fn as_text(timeline: &Timeline) -> String {
     for (since, until) in &pauses[hidden..] {
         let (since, until) = (time(*since), first_second(*until));
         let _ = writeln!(text, "  no moments between {since} and {until}");
+    }
+    for range in timeline.doubtful_times() {
+        let _ = writeln!(text, "  {}", doubtful(range));
     }
     text
 }

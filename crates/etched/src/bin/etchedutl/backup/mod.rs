@@ -5,7 +5,6 @@
 //! ```
 //! The crate `etched-backup` does the work. These files have the flags and the output.
 
-mod access;
 mod allocator;
 mod diff;
 mod history;
@@ -17,15 +16,23 @@ mod restore;
 mod run;
 mod show;
 mod status;
+mod times;
 mod verify;
 
+use std::fs::File;
+use std::io::Read as _;
+
 use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
-use etched_backup::{Backup, Millis, Place};
+use etched::go_values::io_reason;
+use etched_backup::{Backup, Encryption, Millis, Place};
 use jiff::Timestamp;
 
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::{Command, WRITE_OUT};
+
+/// Bytes that are read of a file with keys. The rest is left out.
+const KEY_FILE_BYTES: u64 = 1 << 20;
 
 const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag { name, short: None, kind, default, help }
@@ -51,6 +58,17 @@ const TIMELINE: Flag = flag(
     "Use only this timeline of the backup, as \"backup list\" names it. The default is the one that was written last, or at the given moment",
 );
 
+/// The secret keys of a command that reads a backup.
+pub(crate) const IDENTITY: Flag = flag(
+    "identity",
+    Kind::Texts,
+    "",
+    "File with the secret key of an encrypted backup, as age-keygen writes it. May be repeated",
+);
+
+/// Flags of which a second, different value is refused: the first one would be ignored.
+const SINGLE: [&str; 7] = ["at", "from", "only-key", "prefix", "revision", "timeline", "to"];
+
 /// The commands below `backup`.
 const COMMANDS: [Command; 8] = [
     command(
@@ -67,7 +85,7 @@ const COMMANDS: [Command; 8] = [
         &restore::FLAGS,
     ),
     command("run", "Backs up a running cluster until it is stopped", &run::FLAGS),
-    command("status", "Fails if a backup is too far behind", &status::FLAGS),
+    command("status", "Fails if a backup is too far behind, or cannot be restored", &status::FLAGS),
     command("verify", "Restores a backup aside and compares it with the cluster", &verify::FLAGS),
 ];
 /// The command itself.
@@ -79,11 +97,17 @@ pub(crate) const BACKUP: Command = Command {
     valid_arguments: &[],
 };
 
-/// Runs the command below `backup` that has this name. `usage` is its usage text.
+/// Runs the command below `backup` that has this name. `usage` is its usage text, and `arguments` are those of `given`.
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(name: &str, given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+pub(crate) fn run(
+    name: &str,
+    given: &ParsedArguments,
+    arguments: &[String],
+    usage: String,
+) -> Result<String, Failure> {
+    refuse_ignored(name, given, arguments).map_err(Failure::BadArguments)?;
     match name {
         "diff" => diff::run(given, usage),
         "history" => history::run(given, usage),
@@ -95,6 +119,63 @@ pub(crate) fn run(name: &str, given: &ParsedArguments, usage: String) -> Result<
         "verify" => verify::run(given, usage),
         _ => Ok(usage),
     }
+}
+
+/// Refuses arguments of which a part would be ignored or changed.
+fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> Result<(), String> {
+    if let Some(wrong) = std::env::args_os().find(|argument| argument.to_str().is_none()) {
+        return Err(format!(
+            "the argument {wrong:?} is not UTF-8; for such a key, give a shorter prefix"
+        ));
+    }
+    if let Some(word) = given.words.first().filter(|_| !matches!(name, "diff" | "history")) {
+        return Err(format!(
+            "backup {name} takes only flags, not {word:?}; a value with a space needs quotes"
+        ));
+    }
+    for flag in SINGLE {
+        let value = |(at, argument): (usize, &'_ String)| match argument
+            .strip_prefix("--")?
+            .strip_prefix(flag)?
+        {
+            "" => arguments.get(at + 1).cloned(),
+            rest => rest.strip_prefix('=').map(str::to_owned),
+        };
+        let values: Vec<String> = arguments.iter().enumerate().filter_map(value).collect();
+        if values.windows(2).any(|two| two[0] != two[1]) {
+            return Err(format!("--{flag} can have only one value"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a flag is among the arguments, also with an empty value.
+fn is_given(given: &ParsedArguments, flag: &Flag) -> bool {
+    // No argument can contain this character.
+    given.text(&Flag { default: "\0", ..*flag }) != "\0"
+}
+
+/// The text of a file with keys.
+fn key_file(flag: &Flag, path: &str) -> Result<String, Failure> {
+    let wrong = |reason: &str| Failure::Failed(format!("--{}: {reason}", flag.name));
+    if path.to_uppercase().starts_with("AGE-SECRET-KEY-") {
+        return Err(wrong("give the name of a file, not the key itself"));
+    }
+    let mut text = String::new();
+    let read =
+        File::open(path).and_then(|file| file.take(KEY_FILE_BYTES).read_to_string(&mut text));
+    read.map_err(|error| wrong(&format!("{path}: {}", io_reason(&error))))?;
+    Ok(text)
+}
+
+/// The keys in the files of `--identity`.
+pub(crate) fn identities(given: &ParsedArguments) -> Result<Encryption, Failure> {
+    let mut encryption = Encryption::default();
+    for path in given.texts(&IDENTITY) {
+        let added = encryption.add_identities(&key_file(&IDENTITY, &path)?);
+        added.map_err(|reason| Failure::Failed(format!("--identity: {path}: {reason}")))?;
+    }
+    Ok(encryption)
 }
 
 /// The value of a flag that must be given.
@@ -117,8 +198,9 @@ fn with_backup<T, E: std::fmt::Display>(
 ) -> Result<T, Failure> {
     let place = required(given, &FROM, usage)?;
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
+    let encryption = identities(given)?;
     let opened = async {
-        let backup = Backup::open(Place::open(place, false)?).await?;
+        let backup = Backup::open(Place::open(place, false)?.with(encryption)).await?;
         match given.text(&TIMELINE) {
             "" => Ok(backup),
             name => backup.only(name),

@@ -4,9 +4,9 @@ use std::env::temp_dir;
 
 use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched_backup::{Backup, Error, Millis, Moment, Timeline};
-use jiff::civil::{DateTime, Time};
-use jiff::{Timestamp, ZonedDateTime};
+use jiff::ZonedDateTime;
 
+use super::times::GivenTime;
 use super::{first_second, flag, time};
 use crate::Failure;
 
@@ -14,7 +14,7 @@ pub(super) const AT: Flag = flag(
     "at",
     Kind::Text,
     "",
-    "Moment to restore: 2026-12-24T10:42:00Z, or in local time \"2026-12-24 10:42\" or 10:42, or \"5m ago\". The default is the last one",
+    "Moment to restore: 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970. A time without a zone is local. The default is the last one",
 );
 pub(super) const REVISION: Flag =
     flag("revision", Kind::Number, "0", "Revision to restore, instead of --at");
@@ -25,7 +25,9 @@ pub(super) enum Wanted {
     /// The newest revision of the backup.
     Last,
     Revision(i64),
-    Time(Millis),
+    Time(GivenTime),
+    /// A revision if the backup has it, and otherwise seconds since 1970.
+    Number(i64, GivenTime),
 }
 
 /// A revision that the backup has.
@@ -53,62 +55,105 @@ impl Wanted {
 
     /// A time, a revision or `now`.
     pub(super) fn argument(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
-        text.parse().map(Self::Revision).or_else(|_| Self::time(text, now))
+        match (text.parse(), Self::time(text, now)) {
+            (Ok(revision), Ok(Self::Time(time))) => Ok(Self::Number(revision, time)),
+            (Ok(revision), _) => Ok(Self::Revision(revision)),
+            (_, time) => time,
+        }
     }
 
     fn time(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
         if text == "now" {
             return Ok(Self::Last);
         }
-        let time = read_time(text, now).ok_or_else(|| {
-            let text =
-                format!("{text:?} is not a time: write 2026-12-24T10:42:00Z, 10:42 or \"5m ago\"");
-            Failure::BadArguments(text)
-        })?;
-        Ok(Self::Time(time.as_millisecond()))
+        let wrong = |reason| Failure::BadArguments(format!("{text:?} is not a time: {reason}"));
+        GivenTime::read(text, now).map(Self::Time).map_err(wrong)
     }
 
-    /// Finds the revision, and tells the user if changes may be missing in it.
-    pub(super) async fn find(self, backup: &Backup) -> Result<Found, String> {
-        let (timeline, revision, end) = self.locate(backup).await.map_err(message)?;
-        if backup.timelines.len() > 1 {
-            let name = timeline.name;
-            eprintln!(
-                "revision {revision} is that of timeline {name}; --timeline chooses another one"
-            );
-        }
-        let mut timeline = timeline.clone();
-        if let Self::Time(at) = self {
-            timeline.forget_states_after(at);
-        }
-        Ok(Found { timeline, revision, end })
-    }
-
-    async fn locate(self, backup: &Backup) -> Result<(&Timeline, i64, Option<Millis>), Error> {
+    /// Whether it is the same revision on each machine and on each day.
+    pub(super) fn is_fixed(self) -> bool {
         match self {
-            Self::Last => {
-                let timeline = backup.newest(|_| true)?.ok_or(Error::NoBase)?;
-                let span = timeline.last_span()?;
-                Ok((timeline, span.last, Some(span.until)))
-            }
-            Self::Revision(revision) => {
-                let newest = backup.newest(|timeline| timeline.newest_base(revision).is_ok())?;
-                Ok((newest.ok_or(Error::NoRevision(revision))?, revision, None))
-            }
-            Self::Time(at) => {
-                let Moment { timeline, revision, pause } = backup.at(at).await?;
-                if let Some((since, until)) = pause {
-                    let (since, until) = (time(since), first_second(until));
-                    eprintln!(
-                        "the backup has no moment between {since} and {until}: this is the state at {since}, \
-                         and changes after revision {revision} may belong to it"
-                    );
-                }
-                let found = backup.timelines.iter().find(|known| known.name == timeline);
-                Ok((found.expect("a moment is in one of the timelines"), revision, None))
-            }
+            Self::Last => false,
+            Self::Revision(_) | Self::Number(..) => true,
+            Self::Time(time) => time.is_fixed,
         }
     }
+
+    /// Finds the revision. Tells the user which time was understood, and if the revision may be another one.
+    pub(super) async fn find(self, backup: &Backup) -> Result<Found, String> {
+        let has = |revision| move |timeline: &Timeline| timeline.newest_base(revision).is_ok();
+        let mut notes = Vec::new();
+        let found = match self {
+            Self::Last => last(backup).map_err(message)?,
+            Self::Number(revision, time) if !backup.timelines.iter().any(has(revision)) => {
+                at(backup, time, &mut notes).await?
+            }
+            Self::Revision(revision) | Self::Number(revision, _) => {
+                let newest = backup.newest(has(revision)).map_err(message)?;
+                let timeline = newest.ok_or_else(|| message(Error::NoRevision(revision)))?.clone();
+                Found { timeline, revision, end: None }
+            }
+            Self::Time(time) => at(backup, time, &mut notes).await?,
+        };
+        if backup.timelines.len() > 1 {
+            let (revision, name) = (found.revision, found.timeline.name);
+            notes.push(format!(
+                "revision {revision} is that of timeline {name}; --timeline chooses another one"
+            ));
+        }
+        // A wrong key gives one line.
+        if !notes.is_empty()
+            && found.timeline.bases.last().is_some_and(|base| base.revision <= found.revision)
+        {
+            backup.check_identity(&found.timeline).await.map_err(message)?;
+        }
+        notes.iter().for_each(|note| eprintln!("{note}"));
+        Ok(found)
+    }
+}
+
+fn last(backup: &Backup) -> Result<Found, Error> {
+    let timeline = backup.present(|_| true)?.clone();
+    let span = timeline.last_span()?;
+    Ok(Found { timeline, revision: span.last, end: Some(span.until) })
+}
+
+async fn at(backup: &Backup, given: GivenTime, notes: &mut Vec<String>) -> Result<Found, String> {
+    let millis = given.timestamp.as_millisecond();
+    let moment = backup.at(millis).await.map_err(|error| match error {
+        Error::BeforeBegin { .. } | Error::AfterEnd { .. } => {
+            format!("{}; you asked for {given}", message(error))
+        }
+        error => message(error),
+    });
+    let Moment { timeline, revision, pause, doubt } = moment?;
+    notes.push(format!("at {given}, the cluster had revision {revision}"));
+    if let Some((since, until)) = pause {
+        let (since, until) = (time(since), first_second(until));
+        notes.push(format!(
+            "the backup has no moment between {since} and {until}: this is the state at {since}, \
+             and changes after revision {revision} may belong to it"
+        ));
+    }
+    if let Some(doubt) = doubt {
+        notes.push(format!(
+            "warning: {}; check the revision with \"backup history\" or \"backup diff\"",
+            doubtful(doubt)
+        ));
+    }
+    let found = backup.timelines.iter().find(|known| known.name == timeline);
+    let mut timeline = found.expect("a moment is in one of the timelines").clone();
+    timeline.forget_states_after(millis);
+    Ok(Found { timeline, revision, end: None })
+}
+
+/// Says that the clock has passed a range of time twice.
+pub(super) fn doubtful((since, until): (Millis, Millis)) -> String {
+    format!(
+        "the clock of the backup was set back, so the times between {} and {} are doubtful",
+        time(since),
+        first_second(until)
+    )
 }
 
 /// An error with its times, or with the folder of the temporary files.
@@ -119,54 +164,5 @@ pub(super) fn message(error: Error) -> String {
         Error::NoRevision(_) => format!("{error}; \"etchedutl backup list\" shows what it has"),
         Error::Io(_) => format!("{error}: TMPDIR is {}", temp_dir().display()),
         error => error.to_string(),
-    }
-}
-
-/// Reads a time. A time without a date is the last one before `now`.
-fn read_time(text: &str, now: &ZonedDateTime) -> Option<Timestamp> {
-    if let Ok(time) = text.parse::<Timestamp>() {
-        return Some(time);
-    }
-    if text.ends_with("ago") {
-        return Some(now.checked_add(text.parse::<jiff::Span>().ok()?).ok()?.timestamp());
-    }
-    let at = |time: DateTime| time.to_zoned_datetime(now.time_zone().clone()).ok();
-    if let Ok(time) = text.parse::<DateTime>() {
-        return at(time).map(|at| at.timestamp());
-    }
-    let time = text.parse::<Time>().ok()?;
-    let today = at(now.date().to_datetime(time))?;
-    if today <= *now {
-        return Some(today.timestamp());
-    }
-    Some(at(now.date().yesterday().ok()?.to_datetime(time))?.timestamp())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_is_read_with_and_without_its_date_and_zone() {
-        let now: ZonedDateTime = "2026-12-24T10:50:00+01:00[+01:00]".parse().unwrap();
-        for (text, expected) in [
-            ("2026-12-24T10:42:00Z", "2026-12-24T10:42:00Z"),
-            ("2026-12-24T10:42:00+01:00", "2026-12-24T09:42:00Z"),
-            ("2026-12-24T10:42", "2026-12-24T09:42:00Z"),
-            ("2026-12-24 10:42:07.5", "2026-12-24T09:42:07.5Z"),
-            ("2026-12-24", "2026-12-23T23:00:00Z"),
-            ("10:42", "2026-12-24T09:42:00Z"),
-            ("10:51:00", "2026-12-23T09:51:00Z"),
-            ("5m ago", "2026-12-24T09:45:00Z"),
-            ("1d 2h ago", "2026-12-23T07:50:00Z"),
-        ] {
-            let time = expected.parse::<Timestamp>().unwrap();
-            assert_eq!(read_time(text, &now), Some(time), "{text}");
-        }
-        for wrong in ["", "5m", "yesterday", "25:00", "2026-13-01T00:00:00Z"] {
-            assert_eq!(read_time(wrong, &now), None, "{wrong}");
-        }
-        assert_eq!(Wanted::argument("1042", &now).unwrap(), Wanted::Revision(1042));
-        assert_eq!(Wanted::argument("now", &now).unwrap(), Wanted::Last);
     }
 }

@@ -15,7 +15,9 @@ pub(super) const HOURLY: Flag = flag(
 );
 pub(super) const DAILY: Flag =
     flag("keep-daily", Kind::Number32, "30", "Keep one moment of each of this many last days");
-pub(super) const FLAGS: [Flag; 3] = [FROM, HOURLY, DAILY];
+const DRY_RUN: Flag =
+    flag("dry-run", Kind::Switch, "", "Show what would be removed, and remove nothing");
+pub(super) const FLAGS: [Flag; 4] = [FROM, HOURLY, DAILY, DRY_RUN];
 
 /// What stays, by these flags or by their defaults.
 pub(super) fn keep(given: &ParsedArguments) -> Keep {
@@ -25,13 +27,22 @@ pub(super) fn keep(given: &ParsedArguments) -> Keep {
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let keep = keep(given);
-    let pruned = with_backup(given, usage, async |backup| prune(&backup, keep).await)?;
-    let Pruned { bases, objects, bytes } = pruned;
-    Ok(match is_json {
-        true => format!("{}\n", json!({ "bases": bases, "objects": objects, "bytes": bytes })),
-        false => {
-            format!("removed {objects} objects with {bytes} bytes, among them {bases} bases\n")
+    let (keep, is_dry_run) = (keep(given), given.is_on(DRY_RUN.name));
+    let pruned = with_backup(given, usage, async |backup| prune(&backup, keep, is_dry_run).await)?;
+    let Pruned { bases, objects: names, bytes } = pruned;
+    let objects = names.len();
+    let sum = format!("{objects} objects with {bytes} bytes, among them {bases} bases\n");
+    Ok(match (is_json, is_dry_run) {
+        (true, true) => format!(
+            "{}\n",
+            json!({ "bases": bases, "objects": objects, "bytes": bytes, "names": names })
+        ),
+        (true, false) => {
+            format!("{}\n", json!({ "bases": bases, "objects": objects, "bytes": bytes }))
         }
+        (false, true) => {
+            names.into_iter().map(|name| name + "\n").collect::<String>() + "would remove " + &sum
+        }
+        (false, false) => format!("removed {sum}"),
     })
 }

@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use etched_backup::{Difference, KeyValue, Millis};
+use etched_backup::{Difference, KeyValue, Millis, View};
 use etched_console::differing_lines;
 use serde_json::json;
 
@@ -27,6 +27,11 @@ pub(super) fn key(key: &[u8]) -> String {
         Ok(text) if !text.contains(char::is_control) => text.to_owned(),
         _ => key.escape_ascii().to_string(),
     }
+}
+
+/// Warns of the bases that a view has left out.
+pub(super) fn damages(view: &View) {
+    view.damages().iter().for_each(|reason| eprintln!("another base was used, because {reason}"));
 }
 
 /// Says how many keys are different.

@@ -4,10 +4,10 @@ use std::time::SystemTime;
 
 use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched::go_values::GoDuration;
-use etched_backup::Error;
+use etched_backup::{Depth, Health, Millis, health};
 use serde_json::json;
 
-use super::{FROM, TIMELINE, flag, is_json, time, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, flag, is_json, time, with_backup};
 use crate::Failure;
 
 const MAX_BEHIND: Flag = flag(
@@ -16,29 +16,52 @@ const MAX_BEHIND: Flag = flag(
     "1m",
     "Exit with code 1 if the backup is further behind than this",
 );
-pub(super) const FLAGS: [Flag; 3] = [FROM, TIMELINE, MAX_BEHIND];
+const QUICK: Flag = flag(
+    "quick",
+    Kind::Switch,
+    "",
+    "Check only that the needed objects exist. Without it, they are downloaded and their checksums compared",
+);
+pub(super) const FLAGS: [Flag; 5] = [FROM, IDENTITY, TIMELINE, MAX_BEHIND, QUICK];
+
+/// The clock of the writer may be this much ahead of that of this machine.
+const AHEAD_MAX: Millis = 10_000;
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
-    let last = with_backup(given, usage, async |backup| {
-        backup.newest(|_| true)?.and_then(|timeline| timeline.spans().pop()).ok_or(Error::NoBase)
-    })?;
+    let depth = if given.is_on(QUICK.name) { Depth::Names } else { Depth::Contents };
+    // The check takes time, in which the backup goes on.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
-    let (behind, until) = ((now - last.until).max(0), time(last.until));
+    let began = std::time::Instant::now();
+    let checked = with_backup(given, usage, async |backup| health(&backup, depth).await)?;
+    let Health { revision, until, damaged_bases, .. } = checked;
+    let ahead = until - now - Millis::try_from(began.elapsed().as_millis()).unwrap_or_default();
+    let (behind, until) = ((now - until).max(0), time(until));
     let max = GoDuration::parse(given.text(&MAX_BEHIND)).map_or(0, |max| max.0 / 1_000_000);
     let seconds = behind / 1000;
     if behind > max {
         return Err(Failure::Failed(format!(
-            "the backup is {seconds} s behind: it ends at {until} with revision {}",
-            last.last
+            "the backup is {seconds} s behind: it ends at {until} with revision {revision}"
         )));
+    }
+    if ahead > AHEAD_MAX.max(max) {
+        return Err(Failure::Failed(format!(
+            "the backup ends at {until}, {} s in the future: a clock is wrong, so its age is not known",
+            ahead / 1000
+        )));
+    }
+    if ahead > AHEAD_MAX {
+        eprintln!("warning: the clock of the backup is {} s ahead of this one", ahead / 1000);
+    }
+    for reason in &damaged_bases {
+        eprintln!("warning: a restore needs an older base, because {reason}");
     }
     Ok(match is_json {
         true => {
-            let status = json!({ "revision": last.last, "until": until, "behindSeconds": seconds });
+            let status = json!({ "revision": revision, "until": until, "behindSeconds": seconds });
             format!("{status}\n")
         }
-        false => format!("revision {}, complete until {until}, {seconds} s ago\n", last.last),
+        false => format!("revision {revision}, complete until {until}, {seconds} s ago\n"),
     })
 }

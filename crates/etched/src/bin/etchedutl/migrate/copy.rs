@@ -1,10 +1,12 @@
 //! `etchedutl migrate --from`: copies a live etcd over its client API into a new data directory.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use etched_server::{Copied, CopyError, CopyPlan, TlsInfo};
+use etched_migrate::copy_from;
+use etched_migrate::plan::{Copied, CopyError};
 
 use crate::Failure;
+use crate::access::access_at;
 use crate::output::Format;
 use crate::restore;
 use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
@@ -20,27 +22,6 @@ pub(crate) const FROM: Flag = flag(
 );
 pub(crate) const FOLLOW: Flag =
     flag("follow", Kind::Switch, "With --from: continue to copy new writes until you press Ctrl-C");
-pub(crate) const CA: Flag =
-    flag("cacert", Kind::Text, "With --from: verify the source's certificate using this CA bundle");
-pub(crate) const CERT: Flag =
-    flag("cert", Kind::Text, "With --from: identify to the source using this TLS certificate file");
-pub(crate) const KEY: Flag =
-    flag("key", Kind::Text, "With --from: identify to the source using this TLS key file");
-pub(crate) const SKIP_VERIFY: Flag = flag(
-    "insecure-skip-tls-verify",
-    Kind::Switch,
-    "With --from: do not check the source's certificate (only for tests)",
-);
-pub(crate) const USER: Flag =
-    flag("user", Kind::Text, "With --from: username[:password], of a user with the role root");
-pub(crate) const PASSWORD: Flag = flag(
-    "password",
-    Kind::Text,
-    "With --from: password of --user. Use ETCDCTL_PASSWORD instead, so that other users of this machine cannot see it",
-);
-
-/// Variable with the password, etcdctl's.
-const PASSWORD_VARIABLE: &str = "ETCDCTL_PASSWORD";
 
 /// Copies, and returns a summary. `usage` is the usage text of the command.
 ///
@@ -53,22 +34,10 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         return Err(Failure::Arguments { error, usage });
     }
     let format = Format::simple_or_json(given)?;
-    let file = |flag| Some(given.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let endpoints = given.text(&FROM).split(',').filter(|endpoint| !endpoint.is_empty());
-    let plan = CopyPlan {
-        endpoints: endpoints.map(str::to_owned).collect(),
-        tls: TlsInfo {
-            cert_file: file(&CERT),
-            key_file: file(&KEY),
-            trusted_ca_file: file(&CA),
-            ..TlsInfo::default()
-        },
-        skip_verify: given.is_on(SKIP_VERIFY.name),
-        user: user(given)?,
-        follow: given.is_on(FOLLOW.name),
-        target: restore::plan(given, Path::new(""), 0, &alone(given))?,
-    };
-    let copied = etched_server::copy(&plan, &mut |line| eprintln!("{line}"));
+    let access = access_at(given, FROM.name, given.text(&FROM))?;
+    let target = restore::plan(given, Path::new(""), 0, &alone(given))?;
+    let follow = given.is_on(FOLLOW.name);
+    let copied = copy_from(&access, &target, follow, &mut |line| eprintln!("{line}"));
     let copied = copied.map_err(|error| {
         let reason = match &error {
             CopyError::Restore(error) => restore::message(error),
@@ -85,26 +54,6 @@ fn alone(given: &ParsedArguments) -> String {
     let name = given.text(&restore::NAME);
     let urls = given.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));
     urls.collect::<Vec<_>>().join(",")
-}
-
-/// Name and password, as etcdctl takes them.
-fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
-    let (user, password) = (given.text(&USER), given.text(&PASSWORD));
-    let (name, password) = match (user, password) {
-        ("", _) => return Ok(None),
-        (user, "") => match user.split_once(':') {
-            Some((name, password)) => (name, password.to_owned()),
-            None => (user, std::env::var(PASSWORD_VARIABLE).unwrap_or_default()),
-        },
-        (user, password) => (user, password.to_owned()),
-    };
-    if password.is_empty() {
-        let text = format!(
-            "--user needs a password: give it as NAME:PASSWORD, in --password or in {PASSWORD_VARIABLE}"
-        );
-        return Err(Failure::BadArguments(text));
-    }
-    Ok(Some((name.to_owned(), password)))
 }
 
 fn text(data_dir: &str, copied: &Copied, format: Format) -> String {

@@ -49,8 +49,9 @@ pub(super) fn compare(
     if place.is_empty() {
         return Ok(None);
     }
+    let encryption = crate::backup::identities(given)?;
     let work = async {
-        let backup = Backup::open(Place::open(place, false)?).await?;
+        let backup = Backup::open(Place::open(place, false)?.with(encryption)).await?;
         let timelines = backup.timelines.iter();
         // Without a log, the cluster is not known.
         let timelines =

@@ -1,0 +1,162 @@
+package ctl
+
+import (
+	"errors"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+)
+
+// laggingBalancer is one address for a cluster. It chooses a member for each request, and can play one that lags.
+type laggingBalancer struct {
+	sync.Mutex
+	url    string
+	server *grpc.ClientConn
+	// oldSnapshot is the answer to the next request for a snapshot.
+	oldSnapshot []*pb.SnapshotResponse
+	// Watches with a number below lagging get no more events.
+	watches, lagging int
+}
+
+func laggingBalancerTo(t *testing.T, to *Case) *laggingBalancer {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	b := &laggingBalancer{url: "http://" + listener.Addr().String(), server: to.Conn}
+	server := grpc.NewServer(grpc.UnknownServiceHandler(b.pass))
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(server.Stop)
+	return b
+}
+
+func (b *laggingBalancer) switchTo(to *Case) {
+	b.Lock()
+	defer b.Unlock()
+	b.server, b.oldSnapshot = to.Conn, nil
+}
+
+// lagSnapshot makes the next snapshot that of this moment.
+func (b *laggingBalancer) lagSnapshot(from *Case) {
+	from.Helper()
+	stream, err := from.Maintenance.Snapshot(from.T.Context(), &pb.SnapshotRequest{})
+	require.NoError(from, err)
+	var parts []*pb.SnapshotResponse
+	for part, err := stream.Recv(); !errors.Is(err, io.EOF); part, err = stream.Recv() {
+		require.NoError(from, err)
+		parts = append(parts, part)
+	}
+	b.Lock()
+	defer b.Unlock()
+	b.oldSnapshot = parts
+}
+
+// lagWatches leaves the open watches at their present revision. They still report progress.
+func (b *laggingBalancer) lagWatches() {
+	b.Lock()
+	defer b.Unlock()
+	b.lagging = b.watches
+}
+
+func (b *laggingBalancer) pass(_ any, near grpc.ServerStream) error {
+	method, _ := grpc.MethodFromServerStream(near)
+	b.Lock()
+	server, number := b.server, b.watches
+	var old []*pb.SnapshotResponse
+	if strings.HasSuffix(method, "/Snapshot") {
+		old, b.oldSnapshot = b.oldSnapshot, nil
+	}
+	b.watches++
+	b.Unlock()
+	if old != nil {
+		for _, part := range old {
+			if err := near.SendMsg(part); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	headers, _ := metadata.FromIncomingContext(near.Context())
+	far, err := server.NewStream(metadata.NewOutgoingContext(near.Context(), headers),
+		&grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, method)
+	if err != nil {
+		return err
+	}
+	go func() {
+		// An empty message keeps all fields that it does not know.
+		for request := new(emptypb.Empty); near.RecvMsg(request) == nil && far.SendMsg(request) == nil; {
+			request = new(emptypb.Empty)
+		}
+		_ = far.CloseSend()
+	}()
+	return b.answer(near, far, strings.HasSuffix(method, "/Watch"), number)
+}
+
+func (b *laggingBalancer) answer(near grpc.ServerStream, far grpc.ClientStream, isWatch bool, number int) error {
+	var reached int64
+	for {
+		var answer proto.Message = new(emptypb.Empty)
+		if isWatch {
+			answer = new(pb.WatchResponse)
+		}
+		if err := far.RecvMsg(answer); errors.Is(err, io.EOF) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		if watch, ok := answer.(*pb.WatchResponse); ok {
+			b.Lock()
+			lags := number < b.lagging
+			b.Unlock()
+			switch {
+			case lags && len(watch.Events) > 0:
+				continue
+			case lags:
+				watch.Header.Revision = reached
+			case len(watch.Events) > 0:
+				reached = watch.Events[len(watch.Events)-1].Kv.ModRevision
+			}
+		}
+		if err := near.SendMsg(answer); err != nil {
+			return err
+		}
+	}
+}
+
+// A library that moves the time of the system by two hours while a file exists.
+const steppedClock = `
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t id, struct timespec *t) {
+	int result = syscall(SYS_clock_gettime, id, t);
+	if (id == CLOCK_REALTIME && access(FOLDER "/forward", F_OK) == 0) t->tv_sec += 7200;
+	if (id == CLOCK_REALTIME && access(FOLDER "/back", F_OK) == 0) t->tv_sec -= 7200;
+	return result;
+}`
+
+// withClock returns the same place for a writer whose clock `set` moves "forward" or "back" until `correct` is called.
+func (b backups) withClock(t *testing.T) (writer backups, set func(direction string) (correct func())) {
+	t.Helper()
+	folder := t.TempDir()
+	library := filepath.Join(folder, "clock.so")
+	compile := exec.Command("cc", "-shared", "-fPIC", `-DFOLDER="`+folder+`"`, "-o", library, "-x", "c", "-")
+	compile.Stdin = strings.NewReader(steppedClock)
+	said, err := compile.CombinedOutput()
+	require.NoError(t, err, string(said))
+	return backups{place: b.place, env: []string{"LD_PRELOAD=" + library}}, func(direction string) func() {
+		require.NoError(t, os.WriteFile(filepath.Join(folder, direction), nil, 0o600))
+		return func() { require.NoError(t, os.Remove(filepath.Join(folder, direction))) }
+	}
+}

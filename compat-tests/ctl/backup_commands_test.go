@@ -1,0 +1,334 @@
+package ctl
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"etched.local/compat-tests/harness"
+)
+
+// Keys of age that protect nothing but these tests.
+const (
+	secretAgeKey = "AGE-SECRET-KEY-1VNGP7HJKU3VF9ZU7PJMSSTGWNJ498CPCCG8ZZT3TEQRQC6XGQKFQ0Y8FFL"
+	publicAgeKey = "age1kkh93703q8fdqtzu5wgcg3ng6a2p8lt8cpk798j42ujmveyhsucqexydyw"
+	otherAgeKey  = "AGE-SECRET-KEY-19M6GE7KX672XLNAZSNJP07EF033P7SA07064NFTD29FP826SQ4PQ2LAA3R"
+)
+
+func ageKeyFile(t *testing.T, key string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "key.txt")
+	require.NoError(t, os.WriteFile(path, []byte("# a comment\n"+key+"\n"), 0o600))
+	return path
+}
+
+// toolFailsWith runs etchedutl, which must fail with these words.
+func toolFailsWith(t *testing.T, words string, args ...string) {
+	t.Helper()
+	_, said, code := execute(t, "etchedutl", args...)
+	if code <= 0 || !strings.Contains(said, words) {
+		t.Errorf("%v ends with %d, and not with %q:\n%s", args, code, words, said)
+	}
+}
+
+// clientCommands are the commands that talk to a cluster, each up to its endpoint.
+func clientCommands(t *testing.T) [][]string {
+	return [][]string{
+		{"migrate", "--data-dir", filepath.Join(t.TempDir(), "data"), "--from"},
+		{"backup", "run", "--to", inFolder(t).place, "--endpoints"},
+		{"console", "--endpoints"},
+	}
+}
+
+func TestEachClientCommandUsesTlsWithOnlyACa(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	ca := harness.NewAuthority(t)
+	for _, words := range clientCommands(t) {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		require.NoError(t, err)
+		require.NoError(t, listener.(*net.TCPListener).SetDeadline(time.Now().Add(patience)))
+		follow(t, exec.Command(harness.Binary("etchedutl"), append(words, listener.Addr().String(), "--cacert", ca.File, "--user", "u:secret")...))
+		connection, err := listener.Accept()
+		require.NoError(t, err)
+		t.Cleanup(func() { connection.Close(); listener.Close() })
+		first := make([]byte, 1)
+		_, err = connection.Read(first)
+		require.NoError(t, err)
+		require.Equal(t, byte(0x16), first[0], "%v does not begin with a handshake", words)
+	}
+}
+
+func TestEachClientCommandEndsAtAMistakeInTlsOrLoginAndNamesTheFlag(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	ca := harness.NewAuthority(t)
+	own, client := ca.Sign(t, "server", "127.0.0.1"), ca.Sign(t, "client")
+	for _, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			secure := harness.FreePort(t)
+			from := sourceOf(t, kind, "--listen-client-urls=http://<client>,https://"+secure, "--cert-file", own.CertFile,
+				"--key-file", own.KeyFile, "--trusted-ca-file", ca.File, "--client-cert-auth")
+			enableThreeUsers(from)
+			right := []string{secure, "--cacert", ca.File, "--cert", client.CertFile, "--key", client.KeyFile}
+			for words, flags := range map[string][]string{
+				"--cacert must have the CA":   {secure, "--cacert", harness.NewAuthority(t).File},
+				"in --cert and --key":         {secure, "--cacert", ca.File},
+				"the server uses TLS":         {secure},
+				"if the server has no TLS":    {from.Server.Client, "--cacert", ca.File},
+				"check --user and --password": append(right, "--user", "root:wrong"),
+			} {
+				for _, command := range clientCommands(t) {
+					toolFailsWith(t, words, append(command, flags...)...)
+				}
+			}
+		})
+	}
+}
+
+// enableThreeUsers adds root, a user who may read all keys, and one who may do nothing. Their password is "secret".
+func enableThreeUsers(c *Case) {
+	c.Helper()
+	for _, line := range []string{"user add root:secret", "user grant-role root root", "user add nobody:secret", "user add reader:secret",
+		"role add all", "role grant-permission all read  --from-key", "user grant-role reader all", "auth enable"} {
+		// Two spaces have the empty key between them.
+		words := strings.Split(line, " ")
+		_, said, code := execute(c.T, "etcdctl", append(words, "--endpoints", c.Server.URL())...)
+		require.Zero(c, code, said)
+	}
+}
+
+func TestABackupByAUserWithoutTheRoleRootEndsAndNamesTheRole(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		enableThreeUsers(from)
+		for _, user := range []string{"", "nobody:secret", "reader:secret"} {
+			toolFailsWith(t, "a user with the role root", "backup", "run", "--to", inFolder(t).place, "--endpoints", from.Server.URL(), "--user", user)
+		}
+		stop(t, inFolder(t).started(t, from.Server.URL(), "--user", "root:secret"))
+	}, older...)
+}
+
+func TestABackupCommandRefusesWhatItWouldMisread(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b, work, endpoint := releasedBackup(t), t.TempDir(), harness.FreePort(t)
+	restore := []string{"restore", "--from", b.place}
+	run := []string{"run", "--endpoints", endpoint, "--to"}
+	for words, args := range map[string][]string{
+		"a URL is written as":        append(run, "s3:/bucket/etcd"),
+		"no shell has replaced":      append(run, "~/etcd"),
+		"nothing may follow ?":       append(run, "s3://bucket/etcd?region=eu"),
+		"--recipient: there is no":   append(run, "b", "--recipient", ""),
+		"this is a secret key":       append(run, "b", "--recipient", secretAgeKey),
+		"must be at least 1s":        append(run, "b", "--piece-interval", "0s"),
+		"needs quotes":               append(restore, "--at", "2026-12-24", "10:42"),
+		"--at is empty":              append(restore, "--at", ""),
+		"belongs in --revision":      append(restore, "--at", "1042"),
+		"its zone must be":           append(restore, "--at", "10:42 CST"),
+		"for 2001-09-09T01:46:40Z":   append(restore, "--at", "1000000000"),
+		"--prefix is empty":          append(restore, "--prefix", ""),
+		"--prefix can have only one": append(restore, "--prefix", "/a", "--prefix=/b", "--endpoints", endpoint),
+		"is not UTF-8":               append(restore, "--prefix", "/a\xff", "--endpoints", endpoint),
+		`unknown command "statsu"`:   {"statsu"},
+	} {
+		command := b.command(args...)
+		command.Dir = work
+		said, err := command.CombinedOutput()
+		if err == nil || !strings.Contains(string(said), words) || strings.Contains(string(said), secretAgeKey) {
+			t.Errorf("%q: %v, and not %q: %s", args, err, words, said)
+		}
+	}
+	left, err := os.ReadDir(work)
+	require.NoError(t, err)
+	require.Empty(t, left)
+}
+
+func TestARestoreOfKeysFitsIntoTheLimitsOfTheClusterAndCanBeOfOneKey(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	for _, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
+		from, b := sourceOf(t, kind, "--max-request-bytes", "20000", "--max-txn-ops", "4"), inFolder(t)
+		running := b.started(t, from.Server.URL())
+		// The id of a request has a varying length.
+		large := strings.Repeat("x", 19970)
+		from.Put("/large", large)
+		_, err := from.KV.Put(t.Context(), &pb.PutRequest{Key: []byte("/large"), IgnoreValue: true, Lease: from.Grant(1<<62, 600)})
+		require.NoError(t, err)
+		for number := range 11 {
+			from.Put(fmt.Sprint("/small", number), "1")
+		}
+		restore := []string{"--revision", strconv.FormatInt(b.reaches(t, from), 10), "--endpoints", from.Server.URL(), "--apply"}
+		stop(t, running)
+		_, err = from.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		require.NoError(t, err)
+		require.Contains(t, b.must(t, "restore", append(restore, "--only-key", "/small1")...), "restored 1 key")
+		require.Empty(t, storedValue(from, "/small10"))
+		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "restored 11 keys")
+		require.Equal(t, large, storedValue(from, "/large"))
+		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "nothing to restore")
+	}
+}
+
+func TestTheConsoleRestoresTheLargestValueFromAnEncryptedBackup(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, b := sourceOf(t, harness.Etched, "--max-request-bytes", "20000"), inFolder(t)
+	large := strings.Repeat("x", 19970)
+	revision := from.Put("/large", large).Header.Revision
+	stop(t, b.started(t, from.Server.URL(), "--recipient", publicAgeKey))
+	from.Delete("/large")
+	compactPhysically(from, from.Put("other", "1").Header.Revision)
+	flags := []string{"console", "--write", "--endpoints", from.Server.URL(), "--backup", b.place}
+	toolFailsWith(t, "--identity", flags...)
+	console := follow(t, exec.Command(harness.Binary("etchedutl"), append(flags, "--identity", ageKeyFile(t, secretAgeKey))...))
+	var address []string
+	harness.Within(t, patience, "an address", func() bool {
+		address = regexp.MustCompile(`(http://\S+)/#(\S+)\n`).FindStringSubmatch(console.stdout.String())
+		return address != nil
+	})
+	var session struct{ Token string }
+	post := func(path string, asked map[string]any) int {
+		body, err := json.Marshal(asked)
+		require.NoError(t, err)
+		request, err := http.NewRequestWithContext(t.Context(), http.MethodPost, address[1]+path, bytes.NewReader(body))
+		require.NoError(t, err)
+		request.Header = http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + session.Token}}
+		answer, err := http.DefaultClient.Do(request)
+		require.NoError(t, err)
+		defer answer.Body.Close()
+		require.NoError(t, json.NewDecoder(answer.Body).Decode(&session))
+		return answer.StatusCode
+	}
+	post("/api/session", map[string]any{"secret": address[2]})
+	change := map[string]any{"key": []byte("/large"), "seen": 0, "to": map[string]any{"revision": revision}}
+	require.Equal(t, http.StatusOK, post("/api/change", change))
+	require.Equal(t, large, storedValue(from, "/large"))
+	require.Equal(t, http.StatusConflict, post("/api/change", change))
+}
+
+func TestABackupIsEncryptedWithPublicKeysAndCheckedWithoutAKey(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b, identity := inFolder(t), ageKeyFile(t, secretAgeKey)
+		from.Put("secret-name", "in the base")
+		running := b.started(t, from.Server.URL(), "--recipients-file", ageKeyFile(t, publicAgeKey))
+		from.Put("secret-name", "in a piece")
+		last := b.reaches(t, from)
+		stop(t, running)
+		for path := range files(b.place) {
+			content, err := os.ReadFile(path)
+			require.NoError(t, err)
+			require.Equal(t, !strings.Contains(path, "/bases/"), bytes.HasPrefix(content, []byte("age-encryption.org/v1\n")), path)
+			require.NotContains(t, string(content), "secret-name", path)
+		}
+		data := filepath.Join(t.TempDir(), "data")
+		for _, words := range [][]string{{"restore", "--data-dir", data}, {"verify"}, {"verify", "--all"}, {"diff", "2"}, {"history", "secret-name"}} {
+			b.refuses(t, "give the file with its secret key in --identity", words[0], words[1:]...)
+			b.refuses(t, "no key in --identity can decrypt", words[0], append(words[1:], "--identity", ageKeyFile(t, otherAgeKey))...)
+		}
+		toolFailsWith(t, "is encrypted: add --recipient", "backup", "run", "--to", b.place, "--endpoints", from.Server.URL())
+		b.must(t, "prune")
+		require.Contains(t, b.must(t, "history", "secret-name", "--identity", identity), "+in a piece")
+		b.must(t, "restore", "--identity", identity, "--data-dir", data,
+			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
+		require.Equal(t, hashAt(t, from, last), hashAt(t, caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)), last))
+		t.Run("by the tool age", func(t *testing.T) {
+			if _, err := exec.LookPath("age"); err != nil {
+				t.Skip("the tool age is not installed")
+			}
+			for _, path := range b.objects(t, "changes/*.age") {
+				object, err := exec.Command("age", "-d", "-i", identity, path).Output()
+				require.NoError(t, err)
+				require.Equal(t, "ebk1", string(object[8:12]))
+			}
+		})
+		b.flipABit(t, "changes/*")
+		b.refuses(t, "its checksum is wrong", "status")
+	})
+}
+
+func TestABackupGivesASnapshotFileOfAnyRevisionThatEtcdutlRestores(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b, folder := inFolder(t), t.TempDir()
+		running := b.started(t, from.Server.URL(), "--piece-interval", "1h")
+		revision := from.Put("a", "1").Header.Revision
+		from.Put("a", "2")
+		// A new base has the revisions, although no piece is due.
+		running.signal(syscall.SIGUSR1)
+		running.saysInTheEnd("stored a base at revision 3", 1)
+		file, data := filepath.Join(folder, "snapshot.db"), filepath.Join(t.TempDir(), "data")
+		b.must(t, "restore", "--revision", strconv.FormatInt(revision, 10), "--snapshot-file", file)
+		b.refuses(t, "exists", "restore", "--snapshot-file", file)
+		info, err := os.Stat(file)
+		require.NoError(t, err)
+		require.Equal(t, os.FileMode(0o600), info.Mode())
+		require.Len(t, files(folder), 1)
+		_, said, code := execute(t, "etcdutl", "snapshot", "restore", file, "--data-dir", data,
+			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
+		require.Zero(t, code, said)
+		restored := caseOn(t, harness.Start(t, harness.Etcd, "--data-dir", data))
+		require.Equal(t, hashAt(t, from, revision), hashAt(t, restored, 0))
+	})
+}
+
+func TestABackupStoresPiecesAtItsIntervalAndWhenTheClusterIsLost(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, hourly, usual := sourceOf(t, harness.Etched), inFolder(t), inFolder(t)
+	running := hourly.started(t, from.Server.URL(), "--piece-interval", "1h")
+	usual.started(t, from.Server.URL())
+	var last int64
+	for range 4 {
+		last = usual.reaches(t, from)
+	}
+	// Only the first piece after a connection does not wait.
+	require.Empty(t, hourly.objects(t, fmt.Sprintf("changes/*-*0%d.0-*", last+1)))
+	from.Server.Kill()
+	hourly.stores(t, last-1)
+	stop(t, running)
+}
+
+func TestARecoveryPassesOverAMemberWithTheAlarmCorrupt(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	members := harness.StartCluster(t, []harness.Kind{harness.Etched, harness.Etcd, harness.Etched}).Members
+	corrupt := caseOn(t, members[0]).Put("a", "1").Header.MemberId
+	for _, member := range members {
+		alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: corrupt, Alarm: pb.AlarmType_CORRUPT}
+		_, err := caseOn(t, member).Maintenance.Alarm(t.Context(), alarm)
+		require.NoError(t, err)
+	}
+	for _, member := range members {
+		member.Kill()
+	}
+	require.Contains(t, recovered(t, members[0].DataDir).Notes[0], "may be the damaged one")
+	for _, healthy := range members[1:] {
+		data := filepath.Join(t.TempDir(), "data")
+		said := recovered(t, members[0].DataDir, healthy.DataDir, "--apply", "--data-dir", data,
+			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
+		require.Equal(t, healthy.DataDir, said.MostAdvanced)
+		require.Contains(t, strings.Join(said.Notes, "\n"), "has the alarm CORRUPT")
+		caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)).Put("a", "2")
+	}
+}
+
+func TestABackupOfTheFirstEncryptedFormatIsRestored(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := backups{place: filepath.Join("testdata", "backup-age")}
+	require.Contains(t, b.must(t, "verify", "--identity", ageKeyFile(t, secretAgeKey)), "revision 3 can be restored; its hash is 2231910373")
+}

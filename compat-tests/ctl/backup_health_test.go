@@ -1,0 +1,299 @@
+package ctl
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"etched.local/compat-tests/harness"
+)
+
+// A backup may fail, but it must never report health while a restore would give less, older or other data.
+
+// objects are the paths of the objects of all timelines that fit a pattern.
+func (b backups) objects(t *testing.T, pattern string) []string {
+	t.Helper()
+	found, err := filepath.Glob(filepath.Join(b.place, "*", pattern))
+	require.NoError(t, err)
+	return found
+}
+
+func (b backups) remove(t *testing.T, pattern string) {
+	t.Helper()
+	found := b.objects(t, pattern)
+	require.NotEmpty(t, found, pattern)
+	for _, path := range found {
+		require.NoError(t, os.RemoveAll(path))
+	}
+}
+
+// started is a backup that has stored a base.
+func (b backups) started(t *testing.T, endpoint string, more ...string) *copying {
+	t.Helper()
+	running := b.run(t, endpoint, more...)
+	running.saysInTheEnd("stored a base", 1)
+	return running
+}
+
+func (c *copying) saysInTheEnd(words string, times int) {
+	c.t.Helper()
+	defer func() {
+		if c.t.Failed() {
+			c.t.Log(c.stderr.String())
+		}
+	}()
+	harness.Within(c.t, 2*patience, words, func() bool { return strings.Count(c.stderr.String(), words) >= times })
+}
+
+func storedValue(c *Case, key string) string {
+	c.Helper()
+	answer, err := c.KV.Range(c.T.Context(), &pb.RangeRequest{Key: []byte(key)})
+	require.NoError(c, err)
+	if len(answer.Kvs) == 0 {
+		return ""
+	}
+	return string(answer.Kvs[0].Value)
+}
+
+func compactPhysically(c *Case, revision int64) {
+	c.Helper()
+	_, err := c.KV.Compact(c.T.Context(), &pb.CompactionRequest{Revision: revision, Physical: true})
+	require.NoError(c, err)
+}
+
+func TestABackupTakesNothingFromAMemberThatLags(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b, through := inFolder(t), laggingBalancerTo(t, from)
+		from.Put("first", "1")
+		through.lagSnapshot(from)
+		from.Put("during the lag", "1")
+		running := b.started(t, through.url)
+		require.Contains(t, running.stderr.String(), "a snapshot of revision 2, but the cluster has revision 3")
+		require.Len(t, b.objects(t, "snapshots/*"), 1)
+		through.lagWatches()
+		b.matches(t, from, 1)
+		require.Contains(t, running.stderr.String(), "the member of the watch lags")
+	})
+}
+
+// releasedBackup is a copy of a backup in the first released format. Its base has revision 3, and its pieces end with 7.
+func releasedBackup(t *testing.T) backups {
+	t.Helper()
+	b := inFolder(t)
+	require.NoError(t, os.CopyFS(b.place, os.DirFS(filepath.Join("testdata", "backup-ebk1"))))
+	return b
+}
+
+func TestABackupOfTheFirstReleaseIsRestoredAndContinued(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := releasedBackup(t)
+	require.Contains(t, b.must(t, "verify", "--all"), "revision 7 can be restored; its hash is 3009385403")
+	restored := b.served(t, harness.Etched, 7)
+	require.Equal(t, "green", storedValue(restored, "/shop/color"))
+	users, err := pb.NewAuthClient(restored.Conn).UserList(t.Context(), &pb.AuthUserListRequest{})
+	require.NoError(t, err)
+	require.Equal(t, []string{"ann"}, users.Users)
+	b.started(t, restored.Server.URL())
+	b.matches(t, restored, 4)
+}
+
+func TestABackupWhoseBaseHasLessThanItsNameSaysIsCompletedFromPiecesOrRefused(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := releasedBackup(t)
+	base := b.objects(t, "bases/*")[0]
+	require.NoError(t, os.Rename(base, strings.Replace(base, "0003-0000", "0005-0000", 1)))
+	always := []string{"--max-behind", "1000000h"}
+	b.must(t, "status", always...)
+	require.Contains(t, b.must(t, "verify"), "its hash is 3009385403")
+	require.Contains(t, b.must(t, "diff", "3", "5"), "created /lock")
+	b.refuses(t, "its snapshot ends at revision 3", "prune", "--keep-hourly", "0")
+	b.remove(t, "changes/*04.0-*06.0-*")
+	b.refuses(t, "its snapshot ends at revision 3", "status", always...)
+	b.refuses(t, "has only the revisions 1 to 3", "verify")
+	b.refuses(t, "has only the revisions 1 to 3", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
+}
+
+// All cases wait for the same half minute.
+func TestABackupNoticesLostObjectsWhileItRunsAndStoresANewBase(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	var ends []func()
+	for number, lose := range []func(b backups){
+		func(b backups) { b.remove(t, "snapshots/*/*") },
+		func(b backups) { b.remove(t, "bases") },
+		func(b backups) { b.remove(t, "changes/*") },
+		func(b backups) { b.flipABit(t, "snapshots/*/*") },
+		func(b backups) { b.flipABit(t, "changes/*.zst") },
+		func(b backups) { require.NoError(t, os.Rename(b.place, b.place+".gone")) },
+	} {
+		from, b := sourceOf(t, []harness.Kind{harness.Etcd, harness.Etched}[number%2]), inFolder(t)
+		metrics := harness.FreePort(t)
+		running := b.started(t, from.Server.URL(), "--metrics-addr", metrics)
+		last := b.reaches(t, from)
+		lose(b)
+		said, err := b.command("status", "--from", b.place).CombinedOutput()
+		// Without its pieces, the backup is a whole one of an earlier time.
+		require.True(t, err != nil || strings.HasPrefix(string(said), "revision 1,") || strings.Contains(running.stderr.String(), "A new base follows"),
+			"case %d: %s", number, said)
+		ends = append(ends, func() {
+			running.saysInTheEnd("A new base follows", 1)
+			running.saysInTheEnd("stored a base", 2)
+			require.GreaterOrEqual(t, backupMetric(t, metrics, "losses_total"), 1.0)
+			b.stores(t, last)
+			require.Contains(t, b.must(t, "verify", "--endpoints", from.Server.URL()), "the same hash")
+		})
+	}
+	for _, end := range ends {
+		end()
+	}
+}
+
+func TestABackupOfAClusterThatTheSameScriptMadeAnewBeginsANewTimeline(t *testing.T) {
+	onEach(t, func(t *testing.T, first *Case) {
+		provision := func(c *Case, secret string) *Case {
+			c.Put("/secret", secret)
+			compactPhysically(c, c.Put("/ready", "yes").Header.Revision)
+			return c
+		}
+		plain, encrypted, through := inFolder(t), inFolder(t), laggingBalancerTo(t, provision(first, "old"))
+		// One writer lives through the change, and the other one, which cannot read its backup, is started again.
+		living := plain.started(t, through.url)
+		stop(t, encrypted.started(t, through.url, "--recipient", publicAgeKey))
+		second := provision(sourceOf(t, first.Server.Kind), "new")
+		through.switchTo(second)
+		first.Server.Kill()
+		again := encrypted.started(t, through.url, "--recipient", publicAgeKey)
+		require.Contains(t, again.stderr.String(), "a new timeline begins")
+		living.saysInTheEnd("a new timeline begins", 1)
+		last := plain.reaches(t, second)
+		encrypted.stores(t, last)
+		require.Contains(t, plain.must(t, "verify", "--endpoints", through.url), "the same hash")
+		require.Contains(t, encrypted.must(t, "verify", "--endpoints", through.url, "--identity", ageKeyFile(t, secretAgeKey)), "the same hash")
+		stop(t, again)
+		// The same cluster is recognised.
+		again = encrypted.started(t, through.url, "--recipient", publicAgeKey)
+		require.NotContains(t, again.stderr.String(), "a new timeline begins")
+		// The old data is never taken for the present one.
+		stop(t, living)
+		require.NoError(t, os.RemoveAll(plain.objects(t, "bases")[1]))
+		plain.refuses(t, "has no base", "status")
+		plain.refuses(t, "has no base", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
+	})
+}
+
+func TestABackupWhoseClockWasWrongHasTheRightTimesAgainAndWarnsOfTheOthers(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b := inFolder(t)
+		writer, set := b.withClock(t)
+		running := writer.started(t, from.Server.URL())
+		correct := set("forward")
+		running.saysInTheEnd("the clock was set forward by 7200 s", 1)
+		from.Put("a", "old")
+		harness.Within(t, patience, "a piece from the future", func() bool { return len(b.objects(t, "changes/*02.0-*03.0-*")) > 0 })
+		b.refuses(t, "in the future: a clock is wrong", "status")
+		correct()
+		running.saysInTheEnd("the clock was set back by 7200 s", 1)
+		b.stores(t, from.Put("a", "new").Header.Revision)
+		moment := time.Now().Format(time.RFC3339Nano)
+		harness.Within(t, patience, "a later moment", func() bool {
+			b.reaches(t, from)
+			return b.command("diff", moment, "--from", b.place).Run() == nil
+		})
+		stop(t, running)
+		said := b.must(t, "diff", moment)
+		require.Contains(t, said, "the cluster had revision 3\n")
+		require.Contains(t, said, "warning: the clock of the backup was set back")
+		b.refuses(t, "s behind: it ends at ", "status", "--max-behind", "1ms")
+	})
+}
+
+func TestARestoredClusterHasOnlyTheHistoryThatItHadAndTakesWrites(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b := inFolder(t)
+		running := b.started(t, from.Server.URL())
+		from.Put("kept", "1")
+		from.Put("deleted", "1")
+		from.Delete("deleted")
+		random, value := rand.NewChaCha8([32]byte{}), make([]byte, 256<<10)
+		var floor int64
+		for range 24 {
+			_, _ = random.Read(value)
+			floor = from.Put("large", string(value)).Header.Revision
+		}
+		compactPhysically(from, floor)
+		var last int64
+		harness.Within(t, patience, "the compaction in the backup", func() bool {
+			last = b.reaches(t, from)
+			return strings.Contains(b.must(t, "verify", "-w", "json"), fmt.Sprintf(`"compactRevision":%d,`, floor))
+		})
+		stop(t, running)
+		restored := b.served(t, from.Server.Kind, last)
+		require.Equal(t, hashAt(t, from, last), hashAt(t, restored, last))
+		restored.Server.Stop(t)
+		restored.Server.RestartWith(t, "--quota-backend-bytes", strconv.Itoa(4<<20))
+		restored = caseOn(t, restored.Server)
+		restored.Put("new", "1")
+		require.Equal(t, "1", storedValue(restored, "kept"))
+	})
+}
+
+func TestABackupKeepsTheLastStateOfALostClusterAsLongAsThoseOfTheDays(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b := inFolder(t)
+		running := b.started(t, from.Server.URL())
+		from.Put("precious", "1")
+		last := strconv.FormatInt(b.reaches(t, from), 10)
+		stop(t, running)
+		running = b.started(t, sourceOf(t, from.Server.Kind).Server.URL())
+		running.signal(syscall.SIGUSR1)
+		running.saysInTheEnd("stored a base", 2)
+		stop(t, running)
+		b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "1")
+		b.must(t, "restore", "--revision", last, "--data-dir", filepath.Join(t.TempDir(), "data"))
+		before := files(b.place)
+		planned := b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0", "--dry-run")
+		require.Equal(t, before, files(b.place))
+		b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+		for path := range before {
+			require.Equal(t, !files(b.place)[path], strings.Contains(planned, strings.TrimPrefix(path, b.place+"/")), path)
+		}
+		b.refuses(t, "cannot be restored", "restore", "--revision", last, "--data-dir", filepath.Join(t.TempDir(), "data"))
+	})
+}
+
+func TestABackupWithADamagedBaseIsReadByEachCommandAndVerifyNamesTheBase(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, b := sourceOf(t, harness.Etched), inFolder(t)
+	running := b.started(t, from.Server.URL())
+	older := b.objects(t, "snapshots/*")[0]
+	b.stores(t, from.Put("a", "1").Header.Revision)
+	running.signal(syscall.SIGUSR1)
+	running.saysInTheEnd("stored a base", 2)
+	stop(t, running)
+	require.Equal(t, 3, strings.Count(b.must(t, "verify", "--all"), "can be restored"))
+	for _, folder := range b.objects(t, "snapshots/*") {
+		if folder != older {
+			b.flipABit(t, "snapshots/"+filepath.Base(folder)+"/*")
+		}
+	}
+	from.Delete("a")
+	require.Contains(t, b.must(t, "status"), "a restore needs an older base")
+	require.Contains(t, b.must(t, "diff", "1"), "created a")
+	require.Contains(t, b.must(t, "history", "a"), "created")
+	require.Contains(t, b.must(t, "restore", "--prefix", "a", "--endpoints", from.Server.URL(), "--apply"), "restored 1 key")
+	said, err := b.command("verify", "--all", "--from", b.place).CombinedOutput()
+	require.Error(t, err)
+	require.Contains(t, string(said), "1 of 2 bases cannot be restored")
+}

@@ -1,0 +1,204 @@
+//! Checks that the objects which a restore of the last revision needs are there and whole.
+//!
+//! It needs no key, no temporary file, and memory for one object. `status`, `prune` and a running backup use it.
+
+use std::collections::HashMap;
+use std::io;
+
+use etched_mvcc::Revision;
+
+use crate::backup::Backup;
+use crate::changes;
+use crate::clock::Order;
+use crate::error::Error;
+use crate::format::BaseContent;
+use crate::names::{Base, Millis, TimelineName, now};
+use crate::place::{Object, Place};
+use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_folder};
+use crate::timeline::Timeline;
+
+/// A running backup may merge pieces, and `prune` may remove a base, between a list and a read.
+const ATTEMPTS: usize = 3;
+
+/// Which objects a check reads. It always reads those that have changed since this process stored or checked them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Depth {
+    /// For the others, it is enough that a list has their names.
+    Names,
+    /// Also those that this process has not stored or checked.
+    Contents,
+}
+
+/// The last revision that can be restored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Health {
+    pub timeline: TimelineName,
+    pub revision: i64,
+    /// When that revision was still the newest one, by the clock of the writer.
+    pub until: Millis,
+    /// What is wrong with each newer base than the one that a restore will use.
+    pub damaged_bases: Vec<String>,
+}
+
+/// Checks the timeline with the present data of the cluster.
+///
+/// # Errors
+/// The reason why a restore of the last revision would fail.
+pub async fn health(backup: &Backup, depth: Depth) -> Result<Health, Error> {
+    let name = backup.present(|_| true)?.name;
+    let (timeline, health) = check(backup.place(), name, depth, None).await?;
+    if depth == Depth::Contents || backup.place().encryption().has_identity() {
+        check_state(backup.place(), &timeline, health.revision).await?;
+    }
+    Ok(health)
+}
+
+/// Reads the state by which a restore chooses the users. Returns whether there is one.
+pub(crate) async fn check_state(
+    place: &Place,
+    timeline: &Timeline,
+    revision: i64,
+) -> Result<bool, Error> {
+    let Some(state) = timeline.states.iter().rfind(|state| state.revision <= revision) else {
+        return Ok(false);
+    };
+    let name = format!("{}/states/{state}", timeline.name);
+    let read =
+        if place.can_read(&name) { place.get(&name).await } else { place.get_stored(&name).await };
+    read.map(|_| true)
+}
+
+/// What a running backup has stored.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Written {
+    /// The revision of its last base. Older bases do not count.
+    pub(crate) base: i64,
+    /// The place after its last stored change.
+    pub(crate) end: Revision,
+}
+
+/// Lists a timeline, and checks its last revision.
+pub(crate) async fn check(
+    place: &Place,
+    name: TimelineName,
+    depth: Depth,
+    written: Option<Written>,
+) -> Result<(Timeline, Health), Error> {
+    let mut attempts = 1..ATTEMPTS;
+    loop {
+        let (timeline, pieces) = Timeline::list_with_pieces(place, name).await?;
+        let pieces = pieces.into_iter().map(|object| (object.name.clone(), object)).collect();
+        match (Check { place, timeline: &timeline, pieces, depth }).last_revision(written).await {
+            Err(Error::Missing { .. } | Error::MissingRevisions { .. } | Error::NoBase)
+                if attempts.next().is_some() => {}
+            checked => return checked.map(|health| (timeline, health)),
+        }
+    }
+}
+
+struct Check<'c> {
+    place: &'c Place,
+    timeline: &'c Timeline,
+    /// By their names.
+    pieces: HashMap<String, Object>,
+    depth: Depth,
+}
+
+impl Check<'_> {
+    async fn last_revision(&self, written: Option<Written>) -> Result<Health, Error> {
+        let timeline = self.timeline;
+        let revision = timeline.last_span()?.last;
+        let end = timeline.end().ok_or(Error::NoBase)?;
+        if let Some(written) = written.filter(|written| written.end > end) {
+            return Err(Error::MissingRevisions {
+                first: end.main,
+                last: (written.end.main - 1).max(end.main),
+            });
+        }
+        let lowest = written.map_or(0, |written| written.base);
+        let bases: Vec<Base> =
+            timeline.bases_for(revision).filter(|base| base.revision >= lowest).collect();
+        let mut damages = Vec::new();
+        for base in bases {
+            let held = match check_base(self.place, timeline.name, base, self.depth).await {
+                Ok(held) if timeline.reaches(&Base { revision: held, ..base }, revision) => held,
+                Ok(held) => {
+                    damages.push(too_old(timeline.name, base, held));
+                    continue;
+                }
+                Err(error) if error.is_damage() => {
+                    damages.push(error);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            self.pieces_after(held).await?;
+            // The time of a base may be from a clock that was ahead, and nothing would contradict it.
+            let seen = timeline.last_seen(&Order::of(&timeline.pieces), end);
+            let of_base = Some(base.time).filter(|time| *time <= now());
+            let until = seen.max(of_base).unwrap_or(base.time);
+            let damaged_bases = damages.iter().map(Error::to_string).collect();
+            return Ok(Health { timeline: timeline.name, revision, until, damaged_bases });
+        }
+        Err(damages.into_iter().next().unwrap_or(Error::NoBase))
+    }
+
+    async fn pieces_after(&self, revision: i64) -> Result<(), Error> {
+        let name = self.timeline.name;
+        for piece in self.timeline.chain(Revision::start_of(revision + 1)) {
+            let object = self.pieces.get(&format!("{name}/changes/{piece}"));
+            let object = object.expect("the timeline is made from these objects");
+            if must_read(self.place, object, self.depth) {
+                match self.place.can_read(&object.name) {
+                    true => drop(changes::read(self.place, name, piece).await?),
+                    false => drop(self.place.get_stored(&object.name).await?),
+                }
+                self.place.note_whole(object);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn must_read(place: &Place, object: &Object, depth: Depth) -> bool {
+    place.has_changed(object).unwrap_or(depth == Depth::Contents)
+}
+
+/// The error for a base whose snapshot ends at the revision `held`, before that of its name.
+pub(crate) fn too_old(timeline: TimelineName, base: Base, held: i64) -> Error {
+    Error::damaged(&base_name(timeline, base), format!("its snapshot ends at revision {held}"))
+}
+
+/// Checks a base and its parts. Returns the revision that its snapshot has.
+pub(crate) async fn check_base(
+    place: &Place,
+    timeline: TimelineName,
+    base: Base,
+    depth: Depth,
+) -> Result<i64, Error> {
+    let content: BaseContent = place.read(&base_name(timeline, base)).await?;
+    let listed = place.objects(&parts_folder(timeline, base.id)).await?;
+    let listed: HashMap<&str, &Object> = listed.iter().map(|part| (&*part.name, part)).collect();
+    let mut parts = Vec::new();
+    for name in part_names(timeline, base, &content) {
+        match listed.get(&*name) {
+            Some(part) => parts.push(*part),
+            None => return Err(Error::Missing { name }),
+        }
+    }
+    let is_unchecked = !content.is_checked && depth == Depth::Contents;
+    parts.retain(|part| is_unchecked || must_read(place, part, depth));
+    let mut held = base.revision;
+    if parts.first().is_some_and(|part| place.can_read(&part.name)) {
+        let whole = fetch_snapshot(place, timeline, base, io::sink()).await?;
+        if is_unchecked {
+            held = whole.held(place, base.revision).await?.revision;
+        }
+    } else {
+        for part in &parts {
+            place.get_stored(&part.name).await?;
+        }
+    }
+    parts.iter().for_each(|part| place.note_whole(part));
+    Ok(held)
+}

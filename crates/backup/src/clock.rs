@@ -1,0 +1,79 @@
+//! Steps of the clock: a writer notices them, and a reader finds the times that they have made doubtful.
+//!
+//! A writer always uses the time of its machine, also after that was set back. So a later revision can have an earlier
+//! time. Nothing says which of the two times is wrong.
+
+use std::time::Instant;
+
+use crate::names::{Millis, Piece, now};
+
+/// A smaller difference between two clocks is no step.
+pub(crate) const STEP_MIN: Millis = 2000;
+
+/// Compares the time of the system with a clock that nobody can set.
+pub(crate) struct Clock {
+    system: Millis,
+    steady: Instant,
+}
+
+impl Clock {
+    pub(crate) fn new() -> Self {
+        Self { system: now(), steady: Instant::now() }
+    }
+
+    /// How far the time of the system was set forward since the last call, if it was set.
+    pub(crate) fn step(&mut self) -> Option<Millis> {
+        let (before, next) = (Instant::now(), Self::new());
+        // The process may have been paused between the two readings.
+        if before.elapsed().as_millis() > 100 {
+            return None;
+        }
+        let elapsed =
+            Millis::try_from((next.steady - self.steady).as_millis()).unwrap_or(Millis::MAX);
+        let step = next.system - self.system - elapsed;
+        *self = next;
+        (step.abs() > STEP_MIN).then_some(step)
+    }
+}
+
+/// The times of the pieces of a timeline, in the order in which they must have been written.
+pub(crate) struct Order {
+    /// In ascending order, each with the earliest end of a piece from it on.
+    pieces: Vec<(Piece, Millis)>,
+}
+
+impl Order {
+    /// `pieces` are in ascending order.
+    pub(crate) fn of(pieces: &[Piece]) -> Self {
+        // While a watch catches up, the time of its pieces stands still.
+        let timed = pieces.iter().filter(|piece| piece.since < piece.until);
+        let mut pieces: Vec<_> = timed.map(|piece| (*piece, piece.until)).collect();
+        for at in (1..pieces.len()).rev() {
+            pieces[at - 1].1 = pieces[at - 1].1.min(pieces[at].1);
+        }
+        Self { pieces }
+    }
+
+    /// The earlier time that a piece after this one has, if the clock was set back between them.
+    pub(crate) fn set_back_after(&self, piece: Piece) -> Option<Millis> {
+        let later = self.pieces.partition_point(|(other, _)| !follows(*other, piece));
+        let (_, earliest) = self.pieces.get(later)?;
+        (earliest.saturating_add(STEP_MIN) < piece.until).then_some(*earliest)
+    }
+
+    /// The number of pieces whose times contradict that of this one.
+    pub(crate) fn contradictions(&self, piece: Piece) -> usize {
+        let is_before = |one: Piece, two: Piece| {
+            follows(two, one) && two.until.saturating_add(STEP_MIN) < one.until
+        };
+        self.pieces
+            .iter()
+            .filter(|(other, _)| is_before(*other, piece) || is_before(piece, *other))
+            .count()
+    }
+}
+
+/// Two pieces without changes at the same revision have no order.
+fn follows(later: Piece, piece: Piece) -> bool {
+    later.start >= piece.end && later.end > piece.start
+}

@@ -1,0 +1,176 @@
+//! Encrypts objects in the format of `age`.
+//!
+//! A writer has only public keys. It adds a key of its own that exists only in its memory, so that it can read what it
+//! has written itself: it merges its pieces, and looks into its snapshots.
+//!
+//! A later writer needs the fingerprint in the last piece. So the header has it as a stanza that `age` passes over.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::io::{self, Read as _, Write as _};
+use std::sync::Arc;
+
+use age::{DecryptError, Decryptor, EncryptError, Encryptor, pq, x25519};
+use age_core::format::{FileKey, Stanza};
+
+use crate::error::Error;
+
+/// The type of the stanza with a note.
+const NOTE: &str = "etched-backup";
+/// The beginning of a secret key.
+const SECRET: &str = "AGE-SECRET-KEY-";
+
+/// The crate `age` encrypts only for recipients with equal labels. Post-quantum keys have this one.
+const POST_QUANTUM: &str = "postquantum";
+
+type Recipient = Arc<dyn age::Recipient + Send + Sync>;
+type Identity = Arc<dyn age::Identity + Send + Sync>;
+
+/// The keys of a command. The default has none.
+#[derive(Clone, Default)]
+pub struct Encryption {
+    /// With the public half of `own`.
+    recipients: Vec<Recipient>,
+    is_post_quantum: bool,
+    own: Option<Identity>,
+    identities: Vec<Identity>,
+}
+
+impl Encryption {
+    /// For a writer. `text` has a public key in each line.
+    ///
+    /// # Errors
+    /// The reason why a line is no key, or that there is none.
+    #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
+    pub fn for_recipients(text: &str) -> Result<Self, String> {
+        let (mut usual, mut post_quantum) = (Vec::<Recipient>::new(), Vec::<Recipient>::new());
+        for line in lines(text) {
+            match (line.parse::<x25519::Recipient>(), line.parse::<pq::Recipient>()) {
+                (Ok(key), _) => usual.push(Arc::new(key)),
+                (_, Ok(key)) => post_quantum.push(Arc::new(key)),
+                _ if line.to_uppercase().contains(SECRET) => {
+                    return Err(
+                        "this is a secret key; \"age-keygen -y\" prints its public key".to_owned()
+                    );
+                }
+                _ => {
+                    let start: String = line.chars().take(24).collect();
+                    return Err(format!(
+                        "{start:?} is not a public key of \"age-keygen\"; keys of SSH and of plugins do not work"
+                    ));
+                }
+            }
+        }
+        let is_post_quantum = !post_quantum.is_empty();
+        let (mut recipients, own, public): (_, Identity, Recipient) =
+            match (usual.is_empty(), is_post_quantum) {
+                (true, false) => return Err("there is no key".to_owned()),
+                (false, true) => {
+                    return Err("post-quantum keys cannot be mixed with others".to_owned());
+                }
+                (true, true) => {
+                    let own = pq::Identity::generate();
+                    (post_quantum, Arc::new(own.clone()), Arc::new(own.to_public()))
+                }
+                (false, false) => {
+                    let own = x25519::Identity::generate();
+                    (usual, Arc::new(own.clone()), Arc::new(own.to_public()))
+                }
+            };
+        recipients.push(public);
+        Ok(Self { recipients, is_post_quantum, own: Some(own), identities: Vec::new() })
+    }
+
+    /// For a reader: adds the secret keys in a file of `age-keygen`.
+    ///
+    /// # Errors
+    /// The reason why it is no such file. It never shows a line.
+    pub fn add_identities(&mut self, text: &str) -> Result<(), &'static str> {
+        let wrong = "it is not a file of \"age-keygen\" with lines that begin with AGE-SECRET-KEY-";
+        let read = |line: &str| match line.parse::<pq::Identity>() {
+            Ok(key) => Ok(Arc::new(key) as Identity),
+            Err(_) => line.parse::<x25519::Identity>().map(|key| Arc::new(key) as Identity),
+        };
+        let read = lines(text).map(read).collect::<Result<Vec<Identity>, _>>();
+        self.identities.extend(read.ok().filter(|read| !read.is_empty()).ok_or(wrong)?);
+        Ok(())
+    }
+
+    pub(crate) fn encrypts(&self) -> bool {
+        !self.recipients.is_empty()
+    }
+
+    /// Whether the user has given a secret key.
+    pub(crate) fn has_identity(&self) -> bool {
+        !self.identities.is_empty()
+    }
+
+    /// `note` stays readable, and may be empty.
+    pub(crate) fn encrypt(&self, object: &[u8], note: &[u8]) -> io::Result<Vec<u8>> {
+        let note = Note { bytes: note, is_post_quantum: self.is_post_quantum };
+        let recipients = self.recipients.iter().map(|key| &**key as &dyn age::Recipient);
+        let encryptor = Encryptor::with_recipients(recipients.chain([&note as _]));
+        let encryptor = encryptor.map_err(|_| io::Error::other("cannot encrypt for these keys"))?;
+        let mut writer = encryptor.wrap_output(Vec::with_capacity(object.len() + (4 << 10)))?;
+        writer.write_all(object)?;
+        writer.finish()
+    }
+
+    pub(crate) fn decrypt(&self, name: &str, encrypted: &[u8]) -> Result<Vec<u8>, Error> {
+        let keys = self.own.iter().chain(&self.identities).map(|key| &**key as &dyn age::Identity);
+        let mut reader =
+            match Decryptor::new_buffered(encrypted).and_then(|file| file.decrypt(keys)) {
+                Ok(reader) => reader,
+                Err(DecryptError::NoMatchingKeys) if self.has_identity() => {
+                    return Err(Error::WrongIdentity { name: name.to_owned() });
+                }
+                Err(DecryptError::NoMatchingKeys) => return Err(Error::NoIdentity),
+                Err(_) => return Err(Error::damaged(name, "it is not a file of age")),
+            };
+        let mut object = Vec::with_capacity(encrypted.len());
+        reader
+            .read_to_end(&mut object)
+            .map_err(|_| Error::damaged(name, "it cannot be decrypted"))?;
+        Ok(object)
+    }
+}
+
+impl fmt::Debug for Encryption {
+    /// Leaves out the secret keys.
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Encryption")
+            .field("recipients", &self.recipients.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The lines that are no comments.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// Writes its bytes into the header, in hexadecimal digits. It does not use the key of the file.
+struct Note<'n> {
+    bytes: &'n [u8],
+    is_post_quantum: bool,
+}
+
+impl age::Recipient for Note<'_> {
+    fn wrap_file_key(&self, _: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
+        let digits = self.bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let stanza = Stanza { tag: NOTE.to_owned(), args: vec![digits], body: Vec::new() };
+        Ok((
+            Vec::from_iter((!self.bytes.is_empty()).then_some(stanza)),
+            HashSet::from_iter(self.is_post_quantum.then(|| POST_QUANTUM.to_owned())),
+        ))
+    }
+}
+
+/// The note of an encrypted object.
+pub(crate) fn note_in(encrypted: &[u8]) -> Option<Vec<u8>> {
+    let mut header =
+        encrypted.split(|byte| *byte == b'\n').take_while(|line| !line.starts_with(b"---"));
+    let start = format!("-> {NOTE} ");
+    let digits = header.find_map(|line| line.strip_prefix(start.as_bytes()))?;
+    digits.chunks(2).map(|two| u8::from_str_radix(str::from_utf8(two).ok()?, 16).ok()).collect()
+}

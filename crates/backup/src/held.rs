@@ -1,0 +1,89 @@
+//! What a snapshot holds, by its own bytes.
+//!
+//! Behind a load balancer or a proxy, a snapshot may come from a member that lags. Its stream does not say so.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::io;
+
+use etched_bolt::{Database, Source, etcd};
+
+use crate::format::Auth;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Held {
+    /// The snapshot has all changes up to here, and maybe later ones.
+    pub(crate) revision: i64,
+    /// Earlier revisions are compacted.
+    pub(crate) floor: i64,
+    pub(crate) auth: Auth,
+}
+
+impl Held {
+    /// Looks whether a snapshot has the revision `wanted`. If not, finds its last one.
+    pub(crate) fn of(source: impl Source, wanted: i64) -> Result<Self, etched_bolt::Error> {
+        let database = Database::open(source)?;
+        let row = |bucket: &str, key: &[u8]| match database.root().bucket(bucket.as_bytes())? {
+            Some(bucket) => bucket.get(key),
+            None => Ok(None),
+        };
+        let mut floor = 1;
+        for name in [etcd::meta::SCHEDULED_COMPACT_REV, etcd::meta::FINISHED_COMPACT_REV] {
+            let at =
+                row(etcd::META, name.as_bytes())?.and_then(|bytes| etcd::Revision::read(&bytes));
+            floor = at.map_or(floor, |at| at.main.max(floor));
+        }
+        // Each revision after the floor has a first change.
+        let has = |main| {
+            let mut buffer = [0; etcd::Revision::BYTES_MAX];
+            let mut get = |tombstone| {
+                row(etcd::KEY, etcd::Revision { main, sub: 0, tombstone }.bytes(&mut buffer))
+            };
+            Ok::<_, etched_bolt::Error>(get(false)?.is_some() || get(true)?.is_some())
+        };
+        let (mut revision, mut highest, mut next) = (floor, wanted, wanted);
+        while revision < highest {
+            if has(next)? {
+                revision = next
+            } else {
+                highest = next - 1
+            }
+            next = highest - (highest - revision) / 2;
+        }
+        let number = row(etcd::AUTH, b"authRevision")?.and_then(|bytes| bytes.try_into().ok());
+        let enabled = row(etcd::AUTH, b"authEnabled")?.is_some_and(|bytes| bytes == [1]);
+        Ok(Self {
+            revision,
+            floor,
+            auth: Auth { enabled, revision: number.map_or(0, u64::from_be_bytes) },
+        })
+    }
+}
+
+/// Some pages of a snapshot that is not on this machine. A read of other bytes fails and is noted, so that the caller can
+/// fetch them and try again. [`Held::of`] needs about ten pages.
+#[derive(Default)]
+pub(crate) struct Pages {
+    pub(crate) length: u64,
+    /// By offset and length.
+    pub(crate) fetched: RefCell<HashMap<(u64, usize), Vec<u8>>>,
+    pub(crate) wanted: Cell<Option<(u64, usize)>>,
+}
+
+impl Source for Pages {
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.length)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let range = (offset, buffer.len());
+        if let Some(bytes) = self.fetched.borrow().get(&range) {
+            buffer.copy_from_slice(bytes);
+            return Ok(());
+        }
+        if offset.saturating_add(buffer.len() as u64) <= self.length {
+            self.wanted.set(self.wanted.get().or(Some(range)));
+        }
+        Err(io::ErrorKind::UnexpectedEof.into())
+    }
+}

@@ -1,0 +1,142 @@
+//! Reads the text with which a user names the location of a backup.
+//!
+//! Each text is a possible name of a folder. So a text that looks like a mistyped URL, or like something that a shell
+//! should have replaced, is refused: the backup would lie in the working directory. `./` before it makes it a folder.
+
+use std::path::PathBuf;
+
+use object_store::ObjectStoreScheme;
+use object_store::path::Path;
+use url::Url;
+
+const KINDS: &str = "give a folder, or a URL that begins with s3://, gs:// or az://";
+const SCHEMES: [&str; 9] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "http", "https"];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    Folder(PathBuf),
+    /// An object store, and the prefix in it.
+    Bucket(Box<Url>, ObjectStoreScheme, Path),
+}
+
+impl Location {
+    /// # Errors
+    /// The reason why the text is no location.
+    pub(crate) fn read(text: &str) -> Result<Self, &'static str> {
+        if text.trim() != text || text.contains(char::is_control) {
+            return Err("it has a space at one end, or a control character");
+        }
+        if text.contains("://") { Self::url(text) } else { Self::folder(text) }
+    }
+
+    fn folder(text: &str) -> Result<Self, &'static str> {
+        let (first, rest) = text.split_once('/').unwrap_or((text, ""));
+        let lacks_colon = rest.starts_with('/') && SCHEMES.contains(&&*first.to_lowercase());
+        if first.contains(':') || lacks_colon || first.ends_with(".amazonaws.com") {
+            return Err(
+                "a URL is written as s3://bucket/prefix; for a folder of this name, write ./ before it",
+            );
+        }
+        if first.starts_with(['~', '$', '"', '\'']) {
+            return Err(
+                "no shell has replaced its beginning: write the whole path; for a folder of this name, write ./ before it",
+            );
+        }
+        Ok(Self::Folder(text.into()))
+    }
+
+    fn url(text: &str) -> Result<Self, &'static str> {
+        let url = Url::parse(text).map_err(|_| KINDS)?;
+        if url.query().is_some() || url.fragment().is_some() {
+            return Err("nothing may follow ? or #: settings come from the environment");
+        }
+        let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|_| KINDS)?;
+        // In Azure's URLs, this part is the container.
+        let has_user = !url.username().is_empty() && scheme != ObjectStoreScheme::MicrosoftAzure;
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        match scheme {
+            ObjectStoreScheme::Local => Ok(Self::Folder(url.to_file_path().map_err(|()| KINDS)?)),
+            ObjectStoreScheme::Http => Err(
+                "for a store with the interface of S3, give s3://bucket/prefix and set AWS_ENDPOINT",
+            ),
+            // Memory would be lost at the end.
+            ObjectStoreScheme::Memory => Err(KINDS),
+            _ if has_user || url.password().is_some() => {
+                Err("credentials come from the environment")
+            }
+            _ if url.port().is_some() => {
+                Err("the bucket follows ://, and the address of the store belongs in AWS_ENDPOINT")
+            }
+            _ if !url.host_str().unwrap_or_default().chars().all(is_plain) => {
+                Err("this is no name of a bucket")
+            }
+            _ if text.split('/').any(|part| part == "..") => Err("a prefix cannot contain .."),
+            scheme => Ok(Self::Bucket(url.into(), scheme, prefix)),
+        }
+    }
+}
+
+/// The text without a password that it may have.
+pub(crate) fn shown(text: &str) -> String {
+    let text = text.split_once('?').map_or(text.to_owned(), |(before, _)| format!("{before}?..."));
+    let login =
+        text.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?)));
+    match login {
+        Some((scheme, (user, rest))) if user.contains(':') => format!("{scheme}://...@{rest}"),
+        _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folders_and_urls_of_object_stores_are_locations() {
+        for (text, folder) in [
+            ("/var/a:b", "/var/a:b"),
+            ("file:///var/b", "/var/b"),
+            ("./s3:/b", "./s3:/b"),
+            ("s3/b", "s3/b"),
+        ] {
+            assert_eq!(Location::read(text), Ok(Location::Folder(folder.into())));
+        }
+        for text in
+            ["s3://bucket/prefix/", "gs://bucket", "az://c/p", "abfss://c@a.dfs.core.windows.net/p"]
+        {
+            assert!(matches!(Location::read(text), Ok(Location::Bucket(..))), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_text_of_which_a_part_would_be_ignored_or_misread_is_refused() {
+        for wrong in [
+            "s3:/bucket",
+            "s3:bucket",
+            "s3//bucket",
+            "S3:/b",
+            "host:/backups",
+            "~/etcd",
+            "~root/etcd",
+            "$HOME/etcd",
+            " s3://bucket",
+            "s3://bucket/a ",
+            "s3://bucket/p?region=eu",
+            "s3://bucket/a#b",
+            "s3://key:secret@bucket",
+            "s3://minio:9000/bucket",
+            "s3:///prefix",
+            "s3://b/a/../c",
+            "s3://${BUCKET}/p",
+            "file://var/backups",
+            "memory://",
+            "memory:///a",
+            "http://127.0.0.1/a",
+            "ftp://a/b",
+            "://",
+        ] {
+            assert!(Location::read(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(shown("s3://key:se/cret@bucket/p?sig=1"), "s3://...@bucket/p?...");
+    }
+}

@@ -1,0 +1,58 @@
+//! Reads the lowest keys of a cluster, for its fingerprint.
+
+use etched_client::is_too_large;
+use etched_proto::etcdserverpb as pb;
+use tonic::Status;
+
+use super::{ANY_KEY, COMPACTED, ClusterError, Session};
+use crate::fingerprint::{KEYS_MAX, Sample};
+
+/// Keys in one answer, and its bytes. etcd cannot limit the bytes, so a larger answer is dropped and asked for in halves.
+const PAGE_KEYS: usize = 256;
+const PAGE_BYTES: usize = 4 << 20;
+
+impl Session {
+    /// The sample at a revision that this member has applied; None if it is compacted.
+    pub(in crate::run) async fn sample(
+        &self,
+        revision: i64,
+    ) -> Result<Option<Sample>, ClusterError> {
+        match self.read_sample(revision).await {
+            Err(status) if status.message() == COMPACTED => Ok(None),
+            sample => Ok(Some(sample?)),
+        }
+    }
+
+    async fn read_sample(&self, revision: i64) -> Result<Sample, Status> {
+        let at = pb::RangeRequest { revision, serializable: true, ..Default::default() };
+        // etcd counts all keys of a range for each answer. So only this request has no end.
+        let limit = KEYS_MAX as i64 + 1;
+        let request = pb::RangeRequest {
+            key: ANY_KEY,
+            range_end: ANY_KEY,
+            keys_only: true,
+            limit,
+            ..at.clone()
+        };
+        let keys = self.channel.kv().range(request).await?.into_inner().kvs;
+        let (mut sample, mut rest, mut count) = (Sample::default(), &keys[..], PAGE_KEYS);
+        while !rest.is_empty() && !sample.is_full() {
+            let (page, later) = rest.split_at(count.min(rest.len()));
+            let range_end = [&*page[page.len() - 1].key, &[0]].concat().into();
+            let request = pb::RangeRequest { key: page[0].key.clone(), range_end, ..at.clone() };
+            let mut client = self.channel.kv();
+            if page.len() > 1 {
+                client = client.max_decoding_message_size(PAGE_BYTES);
+            }
+            match client.range(request).await {
+                Err(status) if is_too_large(&status) && page.len() > 1 => count = page.len() / 2,
+                told => {
+                    told?.into_inner().kvs.iter().for_each(|kv| sample.put(kv));
+                    (rest, count) = (later, PAGE_KEYS.min(count + count / 4 + 1));
+                }
+            }
+        }
+        sample.complete(revision);
+        Ok(sample)
+    }
+}

@@ -1,0 +1,226 @@
+//! Decides whether a cluster continues a timeline, or begins a new one.
+//!
+//! A cluster that was restored from a snapshot or made anew may have its old id, and may have reached its old term and
+//! revision with other changes. It continues a timeline only if nothing that the backup knows contradicts it.
+
+use etched_mvcc::Revision;
+
+use super::RunError;
+use super::bases::Bases;
+use super::cluster::{ClusterError, Now, Session};
+use super::small::SmallPieces;
+use super::writing::Writing;
+use crate::backup::Backup;
+use crate::clock::STEP_MIN;
+use crate::error::Error;
+use crate::fingerprint::Sample;
+use crate::format::{BaseContent, Fingerprint, LastChange, PieceContent};
+use crate::names::TimelineName;
+use crate::place::Place;
+use crate::snapshot::base_name;
+use crate::timeline::Timeline;
+use crate::writer::Writer;
+
+/// What the backup knows of the end of a timeline.
+pub(super) struct End<'e> {
+    /// The place after the last change.
+    pub(super) revision: Revision,
+    pub(super) raft_term: u64,
+    pub(super) last_change: Option<&'e LastChange>,
+    pub(super) fingerprint: Option<&'e Fingerprint>,
+}
+
+pub(super) enum Verdict {
+    /// With the sample that was read for the comparison.
+    Continues(Option<Sample>),
+    Differs,
+}
+
+impl End<'_> {
+    pub(super) async fn compare(
+        &self,
+        session: &Session,
+        now: &Now,
+    ) -> Result<Verdict, ClusterError> {
+        if now.raft_term < self.raft_term || self.revision > Revision::start_of(now.revision + 1) {
+            return Ok(Verdict::Differs);
+        }
+        // Each revision needs an entry of the log, unless a restore has raised the revision.
+        let new_revisions = (now.revision + 1).abs_diff(self.revision.main);
+        if self.revision.main > 0 && new_revisions > session.raft_index().await? {
+            return Ok(Verdict::Differs);
+        }
+        if let Some(change) = self.last_change
+            && session.contradicts(change).await?
+        {
+            return Ok(Verdict::Differs);
+        }
+        let Some(fingerprint) = self.fingerprint else { return Ok(Verdict::Continues(None)) };
+        Ok(match session.sample(fingerprint.revision).await? {
+            Some(sample) if !sample.has(fingerprint) => Verdict::Differs,
+            sample => Verdict::Continues(sample),
+        })
+    }
+}
+
+/// Says what is found, and counts the damaged objects.
+pub(super) struct Report<'r> {
+    pub(super) tell: &'r mut dyn FnMut(&str),
+    pub(super) damages: i64,
+}
+
+impl Report<'_> {
+    /// Reports damage, and returns None for it. A damaged object must not end all later backups.
+    fn unless_damaged<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
+        match read {
+            Err(error) if error.is_damage() => {
+                self.damages += 1;
+                (self.tell)(&format!("{error}; the backup continues without it"));
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+}
+
+/// Continues the last timeline of the cluster, or begins one.
+///
+/// # Errors
+/// [`Error::Foreign`], [`Error::NoRecipient`], and those of the storage.
+pub(super) async fn open(
+    place: &Place,
+    session: &Session,
+    now: &Now,
+    report: &mut Report<'_>,
+) -> Result<Writing, RunError> {
+    let mut name = TimelineName { cluster: now.cluster_id, serial: 1 };
+    match Backup::open(place.clone()).await {
+        Err(Error::Empty(_)) => {}
+        backup => {
+            let backup = backup?;
+            let last =
+                backup.timelines.iter().rfind(|timeline| timeline.name.cluster == name.cluster);
+            check_encryption(&backup, report).await?;
+            if let Some(timeline) = last {
+                if let Some(writing) = continued(&backup, timeline, session, now, report).await? {
+                    return Ok(writing);
+                }
+                name.serial = timeline.name.serial + 1;
+                (report.tell)(
+                    "the cluster was restored from a snapshot or replaced; a new timeline begins",
+                );
+            } else {
+                (report.tell)(
+                    "this place has the backup of another cluster; a new timeline begins beside it",
+                );
+            }
+        }
+    }
+    let writer = Writer::new(place.clone(), name, Revision::start_of(now.revision + 1), now.time);
+    Ok(Writing::new(name, writer, now))
+}
+
+/// A forgotten flag must not put the secrets next to their encrypted copies.
+async fn check_encryption(backup: &Backup, report: &mut Report<'_>) -> Result<(), Error> {
+    let place = backup.place();
+    let mut checksums = Vec::new();
+    for timeline in &backup.timelines {
+        checksums.extend(timeline.pieces.iter().map(|piece| piece.checksum));
+        checksums.extend(timeline.states.iter().map(|state| state.checksum));
+        if let Some(&base) = timeline.bases.last() {
+            let content = place.read::<BaseContent>(&base_name(timeline.name, base)).await;
+            checksums.extend(content.ok().map(|content| content.checksums.first().copied()));
+        }
+    }
+    match place.encryption().encrypts() {
+        false if checksums.iter().any(Option::is_some) => {
+            return Err(Error::NoRecipient(place.name().to_owned()));
+        }
+        true if checksums.contains(&None) => {
+            (report.tell)(
+                "this place also has objects without encryption; they stay until they are pruned",
+            );
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+async fn continued(
+    backup: &Backup,
+    timeline: &Timeline,
+    session: &Session,
+    now: &Now,
+    report: &mut Report<'_>,
+) -> Result<Option<Writing>, RunError> {
+    let place = backup.place();
+    let state = match backup.state(timeline, i64::MAX).await {
+        Err(Error::NoIdentity) => None,
+        state => report.unless_damaged(state)?.flatten(),
+    };
+    let piece = report.unless_damaged(last_piece(place, timeline).await)?;
+    let mut base = None;
+    if let Some(&last) = timeline.bases.last() {
+        let content = place.read::<BaseContent>(&base_name(timeline.name, last)).await;
+        base = report.unless_damaged(content)?.map(|content| (last, content));
+    }
+    let of_piece = piece.as_ref().and_then(|piece| piece.fingerprint.as_ref());
+    let of_base = base.as_ref().and_then(|(_, content)| content.fingerprint.as_ref());
+    let end = End {
+        // Pieces without a base count too: a later base must not adopt those of another history.
+        revision: timeline.moments().map(|moment| moment.end).max().unwrap_or_default(),
+        raft_term: state.as_ref().map_or(0, |state| state.raft_term),
+        last_change: piece.as_ref().and_then(|piece| piece.last_change.as_ref()),
+        fingerprint: of_piece
+            .into_iter()
+            .chain(of_base)
+            .max_by_key(|fingerprint| fingerprint.revision),
+    };
+    // Another writer may have stored later revisions than that of `now`.
+    let Verdict::Continues(sample) = end.compare(session, &session.now().await?).await? else {
+        return Ok(None);
+    };
+    // Without a base, the changes until now are of no use.
+    let start = timeline.end().unwrap_or(Revision::start_of(now.revision + 1));
+    let until = timeline.spans().last().map_or(now.time, |span| span.until);
+    let has_stepped = until > now.time + STEP_MIN;
+    let mut writer = Writer::new(place.clone(), timeline.name, start, until);
+    let last_batch = piece.as_ref().and_then(|piece| piece.batches.last());
+    writer.stored_time = last_batch.map_or(0, |batch| batch.time.min(until));
+    let mut writing = Writing::new(timeline.name, writer, now);
+    writing.bases = base.map(|(base, content)| Bases::after(base, &content)).unwrap_or_default();
+    match piece {
+        Some(piece) => writing.writer.last_change = piece.last_change,
+        // Later revisions cannot be restored across a damaged piece.
+        None => writing.bases.note_gap(),
+    }
+    if !place.encryption().encrypts() {
+        writing.small = SmallPieces::of(timeline);
+    }
+    if has_stepped {
+        let ahead = (until - now.time) / 1000;
+        (report.tell)(&format!("the backup ends {ahead} s in the future: a clock was or is wrong"));
+    }
+    (writing.state, writing.sample, writing.has_stepped) =
+        (state.unwrap_or_default(), sample, has_stepped);
+    Ok(Some(writing))
+}
+
+/// The contents of the last piece; empty if there is none. Of an encrypted one, only the fingerprint.
+async fn last_piece(place: &Place, timeline: &Timeline) -> Result<PieceContent, Error> {
+    let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
+    let Some(piece) = last else { return Ok(PieceContent::default()) };
+    let name = format!("{}/changes/{piece}", timeline.name);
+    let content = match piece.checksum {
+        None => place.read(&name).await,
+        Some(_) => place
+            .fingerprint(&name)
+            .await
+            .map(|fingerprint| PieceContent { fingerprint, ..PieceContent::default() }),
+    };
+    match content {
+        // Another writer has just merged the piece, so it follows the cluster.
+        Err(Error::Missing { .. }) => Ok(PieceContent::default()),
+        content => content,
+    }
+}

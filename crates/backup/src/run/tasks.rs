@@ -1,0 +1,261 @@
+//! The work of a running backup that must not delay a change: bases, merges, checks and the removal of old data.
+//!
+//! Each failure is reported and counted, and the work is tried again later.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::RunError;
+use super::bases::{StoredBase, store_base};
+use super::cluster::{Cluster, ClusterError};
+use super::figures::Figures;
+use super::writing::Writing;
+use crate::backup::Backup;
+use crate::check::{Depth, Written, check, check_state};
+use crate::clock::STEP_MIN;
+use crate::error::Error;
+use crate::format::State;
+use crate::merge::merge;
+use crate::names::{Piece, TimelineName, now};
+use crate::place::Place;
+use crate::prune::{Keep, Pruned, prune};
+use crate::snapshot::parts_folder;
+use crate::timeline::Timeline;
+
+/// Time between two checks that the place has what a restore needs.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Time between two removals of old data.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
+/// Nothing is removed for this long after a step of the clock. A clock that is far ahead makes everything look old.
+const PRUNE_PAUSE: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) struct Tasks {
+    cluster: Arc<Cluster>,
+    place: Place,
+    figures: Arc<Figures>,
+    keep: Option<Keep>,
+    running: JoinSet<Done>,
+    /// None while a check runs.
+    next_check: Option<Instant>,
+    next_prune: Instant,
+}
+
+/// The result of a task.
+pub(super) enum Done {
+    Base(Result<StoredBase, (RunError, Option<Error>)>),
+    Merged(usize, Result<Vec<Piece>, Error>),
+    /// The result for the keys, and in it whether the timeline has a whole state.
+    Checked(Result<Result<bool, Error>, Error>),
+    Pruned(Result<Pruned, Error>),
+}
+
+impl Tasks {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        place: Place,
+        figures: Arc<Figures>,
+        keep: Option<Keep>,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
+            cluster,
+            place,
+            figures,
+            keep,
+            running: JoinSet::new(),
+            next_check: Some(now),
+            next_prune: now,
+        }
+    }
+
+    /// Ends the tasks of a timeline.
+    pub(super) fn abort(&mut self) {
+        (self.running, self.next_check) = (JoinSet::new(), Some(Instant::now()));
+    }
+
+    /// Waits for the end of a task; None if there is none. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Result<Done, RunError>> {
+        Some(self.running.join_next().await?.map_err(|error| RunError::Begin(error.into())))
+    }
+
+    /// Starts what is due.
+    pub(super) fn start(&mut self, writing: &mut Writing) {
+        let (timeline, instant) = (writing.timeline, Instant::now());
+        if self.next_check.is_some_and(|next| next <= instant) {
+            self.next_check = Some(instant + CHECK_INTERVAL);
+            if let Some(written) = writing.written() {
+                // It is of no use to download a base that the next one replaces.
+                let depth = if writing.bases.is_pending() { Depth::Names } else { Depth::Contents };
+                let place = self.place.clone();
+                self.next_check = None;
+                self.running.spawn(async move {
+                    Done::Checked(check_written(&place, timeline, depth, written).await)
+                });
+            }
+        }
+        if writing.bases.begin(now()) {
+            let (cluster, place) = (Arc::clone(&self.cluster), self.place.clone());
+            let (change, fingerprint) =
+                (writing.writer.last_change.clone(), writing.writer.fingerprint.clone());
+            self.running.spawn(async move {
+                Done::Base(store_base(&cluster, place, timeline, change, fingerprint).await)
+            });
+        }
+        if let Some((level, pieces)) = writing.small.take() {
+            let place = self.place.clone();
+            self.running
+                .spawn(async move { Done::Merged(level, merge(&place, timeline, &pieces).await) });
+        }
+        if let Some(keep) = self.keep.filter(|_| self.next_prune <= instant) {
+            self.next_prune = instant + PRUNE_INTERVAL;
+            let place = self.place.clone();
+            let pruned = async move { prune(&Backup::open(place).await?, keep, false).await };
+            self.running.spawn(async move { Done::Pruned(pruned.await) });
+        }
+    }
+
+    /// Replaces what has a time from before a step of the clock, and would otherwise look newer than all that follows.
+    pub(super) fn note_step(&mut self, writing: &mut Writing) {
+        self.next_prune = Instant::now() + PRUNE_PAUSE;
+        writing.state = State::default();
+        writing.bases.wish(false);
+        let (place, timeline, revision) =
+            (self.place.clone(), writing.timeline, writing.writer.end().main - 1);
+        let removed = async move { remove_future(&place, timeline, revision).await };
+        self.running.spawn(async move { Done::Pruned(removed.await.map(|()| Pruned::default())) });
+    }
+
+    /// # Errors
+    /// The cluster gives this user no snapshot.
+    pub(super) fn finish(
+        &mut self,
+        done: Done,
+        writing: &mut Writing,
+        tell: &mut dyn FnMut(&str),
+    ) -> Result<(), RunError> {
+        match done {
+            Done::Base(stored) => return self.finish_base(stored, writing, tell),
+            Done::Merged(level, Ok(merged)) => writing.small.end(level, merged),
+            Done::Merged(level, Err(error)) => {
+                writing.small.end(level, Vec::new());
+                self.note_failure("merge pieces", &error, writing, tell);
+            }
+            Done::Checked(checked) => {
+                self.next_check = Some(Instant::now() + CHECK_INTERVAL);
+                match checked {
+                    Ok(Ok(true)) => {}
+                    Ok(Ok(false)) => writing.state = State::default(),
+                    Ok(Err(error)) => {
+                        self.figures.errors.add(1);
+                        writing.state = State::default();
+                        tell(&format!("{error}. A new state follows"));
+                    }
+                    Err(error) => self.note_failure("check the backup", &error, writing, tell),
+                }
+            }
+            Done::Pruned(Ok(Pruned { objects, bytes, .. })) if !objects.is_empty() => {
+                tell(&format!("removed {} old objects with {bytes} bytes", objects.len()));
+            }
+            Done::Pruned(Ok(_) | Err(Error::Empty(_))) => {}
+            Done::Pruned(Err(error)) => {
+                self.figures.errors.add(1);
+                tell(&format!("cannot remove old data, trying again later: {error}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn note_failure(
+        &self,
+        work: &str,
+        error: &Error,
+        writing: &mut Writing,
+        tell: &mut dyn FnMut(&str),
+    ) {
+        self.figures.errors.add(1);
+        let loss = match error {
+            Error::NoBase => "the last base is missing from the backup".to_owned(),
+            Error::MissingRevisions { first, last } => {
+                format!("revisions {first} to {last} are missing from the backup")
+            }
+            error if error.is_damage() => error.to_string(),
+            error => return tell(&format!("cannot {work}, trying again later: {error}")),
+        };
+        self.figures.losses.add(1);
+        writing.bases.note_gap();
+        writing.state = State::default();
+        tell(&format!("{loss}. A new base follows"));
+    }
+
+    fn finish_base(
+        &self,
+        stored: Result<StoredBase, (RunError, Option<Error>)>,
+        writing: &mut Writing,
+        tell: &mut dyn FnMut(&str),
+    ) -> Result<(), RunError> {
+        let (error, leftover) = match stored {
+            Ok(stored) => {
+                let (revision, bytes) = (stored.base.revision, stored.bytes);
+                // Only the parts of this base are checked from now on.
+                let own = parts_folder(writing.timeline, stored.base.id);
+                self.place.forget(|name| !name.contains("/changes/") && !name.starts_with(&own));
+                self.figures.bases.add(1);
+                writing.bases.end(Some(stored));
+                tell(&format!("stored a base at revision {revision}, {bytes} bytes"));
+                return Ok(());
+            }
+            Err(failed) => failed,
+        };
+        if let RunError::Cluster(error) = &error
+            && let error @ (ClusterError::NotRoot(_) | ClusterError::Refused(_)) =
+                self.cluster.without_user(error.clone())
+        {
+            return Err(error.into());
+        }
+        self.figures.errors.add(1);
+        self.cluster.client.fail_over();
+        writing.bases.end(None);
+        tell(&format!("cannot store a base, trying again: {error}"));
+        if let Some(error) = leftover {
+            self.figures.errors.add(1);
+            tell(&format!("cannot remove the parts of this base: {error}"));
+        }
+        Ok(())
+    }
+}
+
+/// See [`Done::Checked`].
+async fn check_written(
+    place: &Place,
+    name: TimelineName,
+    depth: Depth,
+    written: Written,
+) -> Result<Result<bool, Error>, Error> {
+    let (timeline, _) = check(place, name, depth, Some(written)).await?;
+    let is_needless = |name: &str| {
+        let piece = name.split_once("/changes/").and_then(|(_, piece)| piece.parse::<Piece>().ok());
+        piece.is_some_and(|piece| piece.end.main <= written.base || piece.start == piece.end)
+    };
+    place.forget(is_needless);
+    Ok(check_state(place, &timeline, i64::MAX).await)
+}
+
+/// Removes the states and the pieces without changes that have this revision and a time in the future.
+async fn remove_future(place: &Place, name: TimelineName, revision: i64) -> Result<(), Error> {
+    let timeline = Timeline::list(place, name).await?;
+    let future = now() + STEP_MIN;
+    for piece in &timeline.pieces {
+        if piece.start == piece.end && piece.end.main == revision + 1 && piece.until > future {
+            place.delete(&format!("{name}/changes/{piece}")).await?;
+        }
+    }
+    for state in &timeline.states {
+        if state.revision == revision && state.time > future {
+            place.delete(&format!("{name}/states/{state}")).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,44 @@
+//! Backups that are encrypted.
+
+use age::secrecy::ExposeSecret as _;
+use etched_mvcc::Revision;
+
+use super::cluster::Cluster;
+use super::{NAME, assert_same_keys, folder, open, run, time, view, write_base, write_changes};
+use crate::format::Fingerprint;
+use crate::merge::merge;
+use crate::{Depth, Encryption, Error, Keys, Writer, health};
+
+#[test]
+#[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
+fn a_writer_with_only_a_public_key_merges_its_pieces_and_leaves_a_fingerprint() {
+    let (usual, post_quantum) = (age::x25519::Identity::generate(), age::pq::Identity::generate());
+    let pairs = [
+        (usual.to_public().to_string(), usual.to_string()),
+        (post_quantum.to_public().to_string(), post_quantum.to_string()),
+    ];
+    assert!(Encryption::for_recipients(&format!("{}\n{}", pairs[0].0, pairs[1].0)).is_err());
+    let cluster = Cluster::new(40);
+    for (public, secret) in pairs {
+        let (_folder, keyless) = folder();
+        let writing = keyless.clone().with(Encryption::for_recipients(&public).unwrap());
+        let mut keys = Encryption::default();
+        keys.add_identities(secret.expose_secret()).unwrap();
+        let fingerprint = Fingerprint { revision: 40, digest: vec![7; 16], ..Default::default() };
+        run(async {
+            write_base(&writing, &cluster, 20, 10).await.unwrap();
+            let mut writer = Writer::new(writing.clone(), NAME, Revision::start_of(21), time(20));
+            writer.fingerprint = Some(fingerprint.clone());
+            write_changes(&mut writer, &cluster, 40, 4).await.unwrap();
+            let merged = merge(&writing, NAME, &open(&keyless).await.1.pieces).await.unwrap();
+            let (backup, timeline) = open(&keyless).await;
+            assert_eq!((merged.len(), &timeline.pieces), (1, &merged));
+            let found = keyless.fingerprint(&format!("{NAME}/changes/{}", merged[0])).await;
+            assert_eq!(found.unwrap(), Some(fingerprint));
+            keyless.forget(|_| true);
+            assert_eq!(health(&backup, Depth::Contents).await.unwrap().revision, 40);
+            assert!(matches!(view(&keyless, 40, Keys::all()).await, Err(Error::NoIdentity)));
+            assert_same_keys(&keyless.clone().with(keys), &cluster, 40).await;
+        });
+    }
+}

@@ -1,0 +1,102 @@
+//! What keeps a backup from reporting health while a restore would give other data.
+
+use etched_mvcc::Revision;
+
+use super::cluster::{Cluster, FIRST};
+use super::{NAME, folder, open, run, time, write_base, write_changes};
+use crate::fingerprint::Sample;
+use crate::prune::prune_at;
+use crate::{BaseWriter, Error, Keep, Writer};
+
+#[test]
+fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
+    let (_folder, place) = folder();
+    let cluster = Cluster::new(200);
+    run(async {
+        for (last, floor) in [(1, 1), (2, 1), (90, 90), (150, 30), (199, 1)] {
+            let mut base = BaseWriter::new(place.clone(), NAME).unwrap();
+            for part in cluster.snapshot(last, floor).chunks(7000) {
+                base.write(part).await.unwrap();
+            }
+            let named = base.finish(200, time(200)).await;
+            assert!(
+                matches!(named, Err(Error::OldSnapshot { held, .. }) if held == last),
+                "{named:?}"
+            );
+        }
+        assert!(open(&place).await.1.bases.is_empty());
+    });
+}
+
+#[test]
+fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
+    let cluster = Cluster::new(120);
+    let read = |keys: &[crate::KeyValue], revision| {
+        let mut sample = Sample::default();
+        keys.iter().for_each(|kv| sample.put(kv));
+        sample.complete(revision);
+        sample
+    };
+    let mut followed = read(&[], 1);
+    for revision in FIRST..=120 {
+        let events = cluster.events(revision);
+        followed.follow(&events[..1], false);
+        assert!(
+            read(&cluster.keys(revision - 1), 0).has(&followed.fingerprint()),
+            "within {revision}"
+        );
+        followed.follow(&events[1..], true);
+        let (mut keys, fingerprint) = (cluster.keys(revision), followed.fingerprint());
+        assert_eq!(fingerprint.revision, revision);
+        assert!(read(&keys, revision).has(&fingerprint), "at {revision}");
+        keys[0].value = "another one".into();
+        assert!(!read(&keys, revision).has(&fingerprint), "at {revision}");
+    }
+    assert!(followed.is_full(), "the cluster has more keys than a sample");
+}
+
+#[test]
+fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_the_right_clock() {
+    let cluster = Cluster::new(80);
+    // The revisions 41 to 43 get the times of 61 to 63, or those of 21 to 23.
+    for (step, asked) in [(20, 62), (-20, 22)] {
+        let (_folder, place) = folder();
+        run(async {
+            write_base(&place, &cluster, 10, 1).await.unwrap();
+            let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(11), time(10));
+            for revision in 11..=80 {
+                let wrong = if (41..=43).contains(&revision) { step } else { 0 };
+                if [41, 44].contains(&revision) {
+                    writer.set_clock(time(revision + wrong - 1));
+                }
+                writer.add(cluster.events(revision), true, time(revision + wrong)).unwrap();
+                writer.save().await.unwrap();
+            }
+            let (backup, timeline) = open(&place).await;
+            assert_eq!(timeline.times(), Some((time(10), time(80))));
+            let found = backup.at(time(asked) + 1).await.unwrap();
+            assert_eq!((found.revision, found.doubt.is_some()), (asked, true));
+            for sure in [15, 70] {
+                let found = backup.at(time(sure)).await.unwrap();
+                assert_eq!((found.revision, found.doubt), (sure, None));
+            }
+        });
+    }
+}
+
+#[test]
+fn the_last_revision_before_a_gap_stays_as_long_as_the_states_of_the_days() {
+    let (_folder, place) = folder();
+    let cluster = Cluster::new(80);
+    run(async {
+        write_base(&place, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_changes(&mut writer, &cluster, 40, 6).await.unwrap();
+        write_base(&place, &cluster, 70, 60).await.unwrap();
+        for (days, stays) in [(2, true), (2, true), (1, false)] {
+            let keep = Keep { hours: 0, days };
+            prune_at(&open(&place).await.0, keep, false, time(100_000)).await.unwrap();
+            assert_eq!(open(&place).await.1.newest_base(40).is_ok(), stays, "{days} days");
+        }
+    });
+}

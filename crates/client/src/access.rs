@@ -1,0 +1,80 @@
+//! Where a cluster is, and who the client is for it. The settings are those of etcdctl.
+
+use std::fmt;
+use std::time::Duration;
+
+use etched_tls::TlsInfo;
+
+/// The endpoints of a cluster, and the credentials for it.
+#[derive(Clone, Default)]
+pub struct Access {
+    /// Addresses of members. One is enough.
+    pub endpoints: Vec<String>,
+    /// Certificate, key and CA of the client.
+    pub tls: TlsInfo,
+    /// Accept any certificate of the cluster.
+    pub skip_verify: bool,
+    /// Use TLS also without a certificate or a CA: etcdctl's `--insecure-transport=false`.
+    pub needs_tls: bool,
+    /// Name and password of a user.
+    pub user: Option<(String, String)>,
+    pub timeouts: Timeouts,
+}
+
+/// Time limits. The defaults are longer than etcdctl's, because these clients run unattended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timeouts {
+    /// For a connection with its TLS handshake.
+    pub dial: Duration,
+    /// For the answer to a short request; None leaves it to the caller.
+    pub command: Option<Duration>,
+    /// Pause between two pings. etcd disconnects clients that ping more often than every 5 s.
+    pub keepalive: Duration,
+    /// For the answer to a ping. It is long because a copy writes its file on the same thread.
+    pub keepalive_answer: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            dial: Duration::from_secs(5),
+            command: None,
+            keepalive: Duration::from_secs(10),
+            keepalive_answer: Duration::from_secs(30),
+        }
+    }
+}
+
+impl Access {
+    /// Whether an endpoint without a scheme uses TLS. Each setting of TLS says so.
+    pub(crate) fn is_secure(&self) -> bool {
+        self.tls != TlsInfo::default() || self.skip_verify || self.needs_tls
+    }
+}
+
+impl fmt::Debug for Access {
+    /// Leaves out the password.
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Access").field("endpoints", &self.endpoints).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_setting_of_tls_turns_it_on() {
+        let ca = TlsInfo { trusted_ca_file: Some("ca".into()), ..TlsInfo::default() };
+        let cert = TlsInfo { cert_file: Some("cert".into()), ..TlsInfo::default() };
+        assert!(!Access::default().is_secure());
+        for access in [
+            Access { tls: ca, ..Access::default() },
+            Access { tls: cert, ..Access::default() },
+            Access { skip_verify: true, ..Access::default() },
+            Access { needs_tls: true, ..Access::default() },
+        ] {
+            assert!(access.is_secure());
+        }
+    }
+}

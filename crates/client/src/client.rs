@@ -1,0 +1,218 @@
+//! Chooses an endpoint, connects and logs in. Says which setting is wrong if TLS fails.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use etched_proto::etcdserverpb as pb;
+use rustls::AlertDescription;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use crate::access::{Access, Timeouts};
+use crate::channel::{Channel, ClusterStatus};
+use crate::endpoint::Endpoint;
+use crate::error::Error;
+
+/// The first bytes of a client of HTTP/2, with an empty frame of settings.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+const CHECK_CA: &str =
+    "--cacert must have the CA of the server, and its certificate must be for this address";
+const CHECK_CERT: &str = "the server needs a certificate that it trusts in --cert and --key";
+const NO_TLS: &str =
+    "if the server has no TLS, write http:// before the endpoint, or leave out --cacert and --cert";
+const HAS_TLS: &str = "the server uses TLS: write https:// before the endpoint, and give --cacert";
+
+/// The members of a cluster.
+pub struct Client {
+    endpoints: Vec<Arc<Endpoint>>,
+    /// The endpoint that is tried first, modulo their number.
+    current: AtomicUsize,
+    tls: etched_tls::Client,
+    user: Option<(String, String)>,
+    timeouts: Timeouts,
+}
+
+impl Client {
+    /// # Errors
+    /// The files of TLS cannot be used.
+    pub fn new(access: &Access) -> Result<Self, etched_tls::Error> {
+        let read = |text: &String| Arc::new(Endpoint::read(text, access.is_secure()));
+        Ok(Self {
+            endpoints: access.endpoints.iter().map(read).collect(),
+            current: AtomicUsize::new(0),
+            tls: etched_tls::Client::new(&access.tls, access.skip_verify)?,
+            user: access.user.clone(),
+            timeouts: access.timeouts,
+        })
+    }
+
+    pub fn endpoints(&self) -> &[Arc<Endpoint>] {
+        &self.endpoints
+    }
+
+    pub fn tls(&self) -> &etched_tls::Client {
+        &self.tls
+    }
+
+    pub fn timeouts(&self) -> Timeouts {
+        self.timeouts
+    }
+
+    pub fn user_name(&self) -> Option<&str> {
+        self.user.as_ref().map(|(name, _)| &**name)
+    }
+
+    /// The endpoint that is tried first.
+    ///
+    /// # Errors
+    /// There are no endpoints.
+    pub fn current(&self) -> Result<&Arc<Endpoint>, Error> {
+        let at = self.current.load(Ordering::Relaxed).checked_rem(self.endpoints.len());
+        at.map(|at| &self.endpoints[at]).ok_or(Error::Lost("there are no endpoints".to_owned()))
+    }
+
+    /// Tries the next endpoint first from now on.
+    pub fn fail_over(&self) {
+        self.current.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Connects to a member that can answer a linearizable read, and logs in.
+    ///
+    /// # Errors
+    /// A refusal, a mistake in TLS, or the error of the last endpoint.
+    pub async fn connect(&self) -> Result<(Channel, ClusterStatus), Error> {
+        self.connect_with(|channel| async move { channel.status().await }).await
+    }
+
+    /// Connects to a member that answers, also without a quorum, and logs in.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    pub async fn connect_to_any(&self) -> Result<Channel, Error> {
+        let ask = |channel: Channel| async move {
+            let told = channel.in_time(channel.maintenance().status(pb::StatusRequest {})).await;
+            // A refusal is an answer too.
+            match told.map_err(Error::from) {
+                Err(error @ Error::Lost(_)) => Err(error),
+                _ => Ok(()),
+            }
+        };
+        Ok(self.connect_with(ask).await?.0)
+    }
+
+    async fn connect_with<T, F>(&self, ask: impl Fn(Channel) -> F) -> Result<(Channel, T), Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut worst = None;
+        for _ in 0..self.endpoints.len().max(1) {
+            let endpoint = self.current()?;
+            let attempt = async {
+                let channel = self.open(endpoint).await?;
+                Ok((channel.clone(), ask(channel).await?))
+            };
+            let reason = match attempt.await {
+                Err(Error::Lost(reason)) => reason,
+                done => return done,
+            };
+            self.fail_over();
+            if !matches!(worst, Some(Error::Tls { .. })) {
+                let at = |reason| format!("{}: {reason}", endpoint.authority);
+                worst = Some(match self.tls_mistake(endpoint).await {
+                    Some((reason, hint)) => Error::Tls { reason: at(reason), hint },
+                    None => Error::Lost(at(reason)),
+                });
+            }
+        }
+        Err(worst.expect("there was an attempt"))
+    }
+
+    /// Connects to this endpoint, and logs in.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn open(&self, endpoint: &Arc<Endpoint>) -> Result<Channel, Error> {
+        let mut channel = self.dial(endpoint).await?;
+        if let Some(user) = self.user.clone() {
+            channel.log_in(user).await?;
+        }
+        Ok(channel)
+    }
+
+    /// Connects to this endpoint with the login of another channel. A token that came with TLS is not sent without it.
+    /// Behind a load balancer, the same endpoint may lead to another member.
+    ///
+    /// # Errors
+    /// [`Error::Lost`].
+    pub async fn dial_as(&self, login: &Channel, to: &Arc<Endpoint>) -> Result<Channel, Error> {
+        let mut channel = self.dial(to).await?;
+        channel.token = login.token.clone().filter(|_| to.secure || !login.endpoint.secure);
+        Ok(channel)
+    }
+
+    /// Connects to this endpoint without a login.
+    ///
+    /// # Errors
+    /// [`Error::Lost`].
+    pub async fn dial(&self, endpoint: &Arc<Endpoint>) -> Result<Channel, Error> {
+        let opening = Channel::open(Arc::clone(endpoint), &self.tls, self.timeouts);
+        let opened = timeout(self.timeouts.dial, opening).await;
+        let opened = opened.map_err(|_| Error::Lost("no answer".to_owned()))?;
+        opened.map_err(|error| Error::Lost(error.to_string()))
+    }
+
+    /// Looks with one more connection whether TLS is why an endpoint has failed. The error of a request does not tell:
+    /// TLS 1.3 refuses a client after its handshake. This connection always begins with TLS, and carries no secret.
+    async fn tls_mistake(&self, endpoint: &Endpoint) -> Option<(String, &'static str)> {
+        let attempt = async {
+            let mut stream = endpoint.with_tls().connect(&self.tls).await?;
+            // If the server has closed the connection, its alert can still be read.
+            let _ = stream.write_all(PREFACE).await;
+            let _ = stream.flush().await;
+            stream.read_u8().await
+        };
+        let failure = timeout(self.timeouts.dial, attempt).await.ok()?.err();
+        let hint = failure.as_ref().and_then(hint_for);
+        if !endpoint.secure {
+            let has_tls = failure.is_none() || hint.is_some_and(|hint| hint != NO_TLS);
+            return has_tls.then(|| ("no answer without TLS".to_owned(), HAS_TLS));
+        }
+        Some((failure?.to_string(), hint?))
+    }
+}
+
+/// What to check after this error of a connection with TLS. None if the server is just away.
+fn hint_for(error: &io::Error) -> Option<&'static str> {
+    use io::ErrorKind::{ConnectionReset, UnexpectedEof};
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(_)) => Some(CHECK_CA),
+        Some(rustls::Error::AlertReceived(AlertDescription::CloseNotify)) => None,
+        Some(rustls::Error::AlertReceived(_)) => Some(CHECK_CERT),
+        Some(_) => Some(NO_TLS),
+        // A server without TLS closes a connection that begins with a handshake.
+        None => matches!(error.kind(), UnexpectedEof | ConnectionReset).then_some(NO_TLS),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_token_that_came_with_tls_is_not_sent_without_it() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoints = vec![format!("http://{}", listener.local_addr().unwrap())];
+        let access = Access { endpoints, skip_verify: true, ..Access::default() };
+        let client = Client::new(&access).unwrap();
+        let plain = client.current().unwrap();
+        let mut login = client.dial(plain).await.unwrap();
+        login.token = Some(HeaderValue::from_static("token"));
+        assert!(client.dial_as(&login, plain).await.unwrap().token.is_some());
+        login.endpoint = Arc::new(plain.with_tls());
+        assert!(client.dial_as(&login, plain).await.unwrap().token.is_none());
+    }
+}

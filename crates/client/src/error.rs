@@ -1,0 +1,93 @@
+//! The reasons why a cluster gives no answer, by what helps against them.
+
+use tonic::{Code, Status};
+
+/// etcd's answers to a token that a new login replaces.
+const LOGGED_OUT: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
+/// The end of etcd's answer to a client without a user.
+const NO_USER: &str = "user name is empty";
+/// The end of its answer to a user who lacks a permission.
+const DENIED: &str = "permission denied";
+/// Its answers to a request that is above `--max-request-bytes` or `--max-txn-ops`.
+const TOO_LARGE: [&str; 2] =
+    ["etcdserver: request is too large", "etcdserver: too many operations in txn request"];
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The connection or the member was lost. Another attempt may succeed.
+    #[error("{0}")]
+    Lost(String),
+    /// The settings of TLS do not fit the server. `hint` names the flags.
+    #[error("{reason}; {hint}")]
+    Tls { reason: String, hint: &'static str },
+    /// The cluster refuses the name or the password.
+    #[error("{0}; check --user and --password")]
+    Login(String),
+    /// The request needs a login, or a new one.
+    #[error("{0}")]
+    LoggedOut(String),
+    /// The user lacks a permission.
+    #[error("{0}")]
+    Denied(String),
+    /// Each member would refuse this request.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl Error {
+    /// Why a watch was canceled. etcd sends only a text, which may begin with a code.
+    pub fn of_canceled_watch(reason: &str) -> Self {
+        let told = reason.rsplit("desc = ").next().unwrap_or(reason);
+        match Self::from(Status::unknown(told)) {
+            Self::Lost(_) => Self::Lost(format!("the watch was canceled: {reason}")),
+            error => error,
+        }
+    }
+
+    /// Whether the cluster has users, and the request had none.
+    pub fn needs_user(&self) -> bool {
+        matches!(self, Self::LoggedOut(message) if message.ends_with(NO_USER))
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        let message = status.message().to_owned();
+        // Some requests of etcd answer with the right text, but with the code Unknown.
+        match status.code() {
+            Code::PermissionDenied => Self::Denied(message),
+            _ if message.ends_with(DENIED) => Self::Denied(message),
+            Code::Unauthenticated => Self::LoggedOut(message),
+            _ if LOGGED_OUT.iter().any(|text| message.ends_with(text)) => Self::LoggedOut(message),
+            Code::InvalidArgument
+            | Code::NotFound
+            | Code::FailedPrecondition
+            | Code::OutOfRange
+            | Code::Unimplemented => Self::Refused(message),
+            _ => Self::Lost(message),
+        }
+    }
+}
+
+/// Whether a smaller request or answer would be accepted. A request that is refused so has no effect.
+pub fn is_too_large(status: &Status) -> bool {
+    // The texts of gRPC's library in Go, and of tonic.
+    let of_grpc = ["message larger than max", "message length too large"];
+    TOO_LARGE.contains(&status.message())
+        || of_grpc.iter().any(|text| status.message().contains(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watch_that_is_canceled_for_a_missing_permission_is_not_tried_again() {
+        let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+        let expected = Error::Denied("etcdserver: permission denied".to_owned());
+        assert_eq!(Error::of_canceled_watch(denied), expected);
+        let no_user = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty";
+        assert!(Error::of_canceled_watch(no_user).needs_user());
+        assert!(matches!(Error::of_canceled_watch("etcdserver: no leader"), Error::Lost(_)));
+    }
+}

@@ -1,0 +1,204 @@
+//! Reads a time as people type it. Each word counts: a text with a word that is not understood is refused.
+
+use jiff::civil::{Date, Time};
+use jiff::tz::{Offset, TimeZone};
+use jiff::{Timestamp, ZonedDateTime};
+
+const FORMS: &str = "write 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970";
+/// A number with fewer digits is more likely a revision than seconds since 1970.
+const SECONDS_DIGITS: usize = 10;
+
+/// A time that a user has given.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct GivenTime {
+    pub(super) timestamp: Timestamp,
+    /// Of the zone in which it was read.
+    offset: Offset,
+    /// Whether it is the same on each machine and on each day.
+    pub(super) is_fixed: bool,
+}
+
+impl GivenTime {
+    /// A time without a date is the last one before `now`. One without a zone is in the zone of `now`.
+    ///
+    /// # Errors
+    /// The reason.
+    pub(super) fn read(text: &str, now: &ZonedDateTime) -> Result<Self, &'static str> {
+        let text = text.trim();
+        let digits = text.strip_prefix('@').unwrap_or(text);
+        if digits.starts_with(|c: char| c.is_ascii_digit())
+            && digits.chars().all(|c| c.is_ascii_digit() || c == '.')
+        {
+            if digits == text && digits.find('.').unwrap_or(digits.len()) < SECONDS_DIGITS {
+                return Err(
+                    "a revision belongs in --revision, and a time of day is written as 9:05",
+                );
+            }
+            let since = format!("{digits}s").parse().map_err(|_| FORMS)?;
+            let timestamp = Timestamp::from_duration(since)
+                .map_err(|_| "as seconds since 1970, it is too large")?;
+            return Ok(Self { timestamp, offset: Offset::UTC, is_fixed: true });
+        }
+        if text.ends_with("ago") {
+            let span = text.parse::<jiff::Span>().map_err(|_| FORMS)?;
+            return Ok(Self::of(&now.checked_add(span).map_err(|_| FORMS)?, false));
+        }
+        if text.ends_with(']') {
+            return Ok(Self::of(&text.parse().map_err(|_| FORMS)?, true));
+        }
+        Self::of_words(text, now).or_else(|reason| {
+            // The other forms of ISO 8601.
+            let timestamp = text.parse().map_err(|_| reason)?;
+            Ok(Self { timestamp, offset: Offset::UTC, is_fixed: true })
+        })
+    }
+
+    fn of(time: &ZonedDateTime, is_fixed: bool) -> Self {
+        Self { timestamp: time.timestamp(), offset: time.offset(), is_fixed }
+    }
+
+    /// Reads `[DAY] [CLOCK] [ZONE]`.
+    fn of_words(text: &str, now: &ZonedDateTime) -> Result<Self, &'static str> {
+        let date = text
+            .get(..10)
+            .and_then(|date| date.parse::<Date>().ok())
+            .filter(|_| text.as_bytes()[4] == b'-');
+        let (word, after_word) = text.split_once(' ').unwrap_or((text, ""));
+        let (days_back, rest) = match &*word.to_lowercase() {
+            _ if date.is_some() => {
+                (None, text[10..].strip_prefix(['T', 't', '_']).unwrap_or(&text[10..]))
+            }
+            "today" => (Some(0), after_word),
+            "yesterday" => (Some(1), after_word),
+            _ => (None, text),
+        };
+        let rest = rest.trim_start();
+        let (clock, zone) = rest.split_at(
+            rest.find(|c: char| !c.is_ascii_digit() && !":.,".contains(c)).unwrap_or(rest.len()),
+        );
+        let clock = match clock.find(':') {
+            None if clock.is_empty() && date.is_some() => Time::midnight(),
+            Some(1) => format!("0{clock}").parse().map_err(|_| FORMS)?,
+            Some(2) => clock.parse().map_err(|_| FORMS)?,
+            _ => return Err(FORMS),
+        };
+        let named = time_zone(zone.trim())?;
+        let is_fixed = date.is_some() && named.is_some();
+        let now = now.with_time_zone(named.unwrap_or_else(|| now.time_zone().clone()));
+        let is_yesterday = days_back.map_or(clock > now.time(), |days| days == 1);
+        let day =
+            if is_yesterday { now.date().yesterday().map_err(|_| FORMS)? } else { now.date() };
+        let time =
+            now.time_zone().to_ambiguous_zoned_datetime(date.unwrap_or(day).to_datetime(clock));
+        let twice = "the clocks of this zone skip or repeat it: add the offset, such as +0100";
+        Ok(Self::of(&time.unambiguous().map_err(|_| twice)?, is_fixed))
+    }
+}
+
+/// None for an empty text.
+fn time_zone(text: &str) -> Result<Option<TimeZone>, &'static str> {
+    let unknown = "its zone must be UTC, an offset such as +0100, or a name such as Europe/Berlin";
+    if text.is_empty() {
+        return Ok(None);
+    }
+    // The last one is how Go prints a time.
+    if ["Z", "UTC", "GMT", "+0000 UTC"].contains(&&*text.to_uppercase()) {
+        return Ok(Some(TimeZone::UTC));
+    }
+    let Some(digits) = text.strip_prefix(['+', '-']) else {
+        // An abbreviation such as CST stands for several zones.
+        return TimeZone::get(text).ok().filter(|_| text.contains('/')).map(Some).ok_or(unknown);
+    };
+    let (hours, minutes) = digits.split_once(':').or(digits.split_at_checked(2)).ok_or(unknown)?;
+    let number = |text: &str, below: u8| {
+        text.parse::<u8>().ok().filter(|number| text.len() == 2 && *number < below)
+    };
+    let minutes = if minutes.is_empty() { Some(0) } else { number(minutes, 60) };
+    let (hours, minutes) = number(hours, 24).zip(minutes).ok_or(unknown)?;
+    let seconds =
+        (i32::from(hours) * 60 + i32::from(minutes)) * if text.starts_with('-') { -60 } else { 60 };
+    Ok(Some(TimeZone::fixed(Offset::from_seconds(seconds).map_err(|_| unknown)?)))
+}
+
+impl std::fmt::Display for GivenTime {
+    /// In the zone in which it was read, and in UTC like all other times.
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { timestamp, offset, .. } = self;
+        match offset.is_zero() {
+            true => write!(out, "{timestamp:.0}"),
+            false => write!(out, "{:.0} ({timestamp:.0})", timestamp.display_with_offset(*offset)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn now() -> ZonedDateTime {
+        "2026-12-24T10:50:00+01:00[+01:00]".parse().unwrap()
+    }
+
+    #[test]
+    fn a_time_is_read_with_and_without_its_date_and_zone() {
+        for (text, expected, is_fixed) in [
+            ("2026-12-24T10:42:00Z", "2026-12-24T10:42:00Z", true),
+            ("20261224T104200Z", "2026-12-24T10:42:00Z", true),
+            ("2026-12-24T10:42:00+01:00", "2026-12-24T09:42:00Z", true),
+            ("2026-12-24 10:42 UTC", "2026-12-24T10:42:00Z", true),
+            ("2026-12-24 9:05:01 -0230", "2026-12-24T11:35:01Z", true),
+            ("2026-12-24 10:42:00.5 +0000 UTC", "2026-12-24T10:42:00.5Z", true),
+            ("1798108920", "2026-12-24T10:42:00Z", true),
+            ("@1798108920.25", "2026-12-24T10:42:00.25Z", true),
+            ("2026-12-24T10:42", "2026-12-24T09:42:00Z", false),
+            ("2026-12-24 10:42:07.5", "2026-12-24T09:42:07.5Z", false),
+            ("2026-12-24", "2026-12-23T23:00:00Z", false),
+            ("9:05", "2026-12-24T08:05:00Z", false),
+            ("10:51:00", "2026-12-23T09:51:00Z", false),
+            ("10:42 UTC", "2026-12-23T10:42:00Z", false),
+            ("10:42+02:00", "2026-12-24T08:42:00Z", false),
+            ("yesterday 14:00", "2026-12-23T13:00:00Z", false),
+            ("Yesterday 9:00 utc", "2026-12-23T09:00:00Z", false),
+            ("today 11:00", "2026-12-24T10:00:00Z", false),
+            ("5m ago", "2026-12-24T09:45:00Z", false),
+            ("1d 2h ago", "2026-12-23T07:50:00Z", false),
+        ] {
+            let time = GivenTime::read(text, &now()).expect(text);
+            assert_eq!(
+                (time.timestamp, time.is_fixed),
+                (expected.parse().unwrap(), is_fixed),
+                "{text}"
+            );
+        }
+        let shown = GivenTime::read("9:05", &now()).unwrap().to_string();
+        assert_eq!(shown, "2026-12-24T09:05:00+01:00 (2026-12-24T08:05:00Z)");
+    }
+
+    #[test]
+    fn no_part_of_a_time_is_ignored() {
+        for wrong in [
+            "",
+            "5m",
+            "yesterday",
+            "25:00",
+            "2026-13-01T00:00:00Z",
+            "1042",
+            "10.42",
+            "9:05 pm",
+            "10:42 CST",
+            "10:42 +1",
+            "10:42 UTC+1",
+            "1798108920000",
+            "24.12.2026 10:42",
+            "2026-12-24T10:42:00+05:00[+01:00]",
+        ] {
+            assert!(GivenTime::read(wrong, &now()).is_err(), "{wrong}");
+        }
+        let berlin = now().with_time_zone(TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
+        for twice_or_never in ["2026-10-25 2:30", "2026-03-29 2:30"] {
+            assert!(
+                GivenTime::read(twice_or_never, &berlin).unwrap_err().contains("add the offset")
+            );
+        }
+    }
+}
