@@ -220,7 +220,9 @@ func (h *backupHistory) stepClock() {
 
 // harm hits one of the last objects of a kind. A writer would notice that within half a minute.
 func (h *backupHistory) harm(do func(path string) error) {
-	objects := h.b.objects(h.T, []string{"bases/*.zst", "snapshots/*/*", "changes/*", "states/*"}[h.random.IntN(4)])
+	pattern := []string{"bases/*.zst", "snapshots/*/*", "changes/*", "states/*"}[h.random.IntN(4)]
+	var objects []string
+	harness.Within(h, patience, pattern, func() bool { objects = h.b.objects(h.T, pattern); return len(objects) > 0 })
 	path := objects[max(len(objects)-1-h.random.IntN(2), 0)]
 	h.Log(strings.TrimPrefix(path, h.b.place))
 	if err := do(path); !os.IsNotExist(err) {
@@ -234,5 +236,7 @@ func (h *backupHistory) harm(do func(path string) error) {
 func (h *backupHistory) prune() {
 	said, _ := h.b.command("prune", "--from", h.b.place, "--keep-hourly", "0", "--keep-daily", strconv.Itoa(h.random.IntN(2))).CombinedOutput()
 	h.Logf("%s", said)
-	require.NotZero(h, h.holds(), "prune has removed what the last revision needs")
+	// A writer would mend a loss, so the backup is verified at once.
+	said, err := h.b.command(append([]string{"verify", "--from", h.b.place}, h.decrypt...)...).CombinedOutput()
+	require.True(h, err == nil || strings.Contains(string(said), "can still be restored"), "after prune: %s", said)
 }

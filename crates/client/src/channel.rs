@@ -23,7 +23,7 @@ use tonic::codegen::Service;
 
 use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
-use crate::error::Error;
+use crate::error::{Error, NO_ANSWER};
 
 /// Time for the answer to a short request, unless the user has chosen another one.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,7 +107,7 @@ impl Channel {
     ) -> Result<T, Status> {
         match timeout(self.command_timeout, request).await {
             Ok(answer) => answer.map(tonic::Response::into_inner),
-            Err(_) => Err(Status::unavailable("no answer")),
+            Err(_) => Err(Status::unavailable(NO_ANSWER)),
         }
     }
 

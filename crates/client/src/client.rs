@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::access::{Access, Timeouts};
 use crate::channel::{Channel, ClusterStatus};
 use crate::endpoint::Endpoint;
-use crate::error::Error;
+use crate::error::{Error, NO_ANSWER};
 
 /// The first bytes of a client of HTTP/2, with an empty frame of settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -120,7 +120,7 @@ impl Client {
             self.fail_over();
             if !matches!(worst, Some(Error::Tls { .. })) {
                 let at = |reason| format!("{}: {reason}", endpoint.authority);
-                worst = Some(match self.tls_mistake(endpoint).await {
+                worst = Some(match self.tls_mistake(endpoint, &reason).await {
                     Some((reason, hint)) => Error::Tls { reason: at(reason), hint },
                     None => Error::Lost(at(reason)),
                 });
@@ -159,27 +159,33 @@ impl Client {
     pub async fn dial(&self, endpoint: &Arc<Endpoint>) -> Result<Channel, Error> {
         let opening = Channel::open(Arc::clone(endpoint), &self.tls, self.timeouts);
         let opened = timeout(self.timeouts.dial, opening).await;
-        let opened = opened.map_err(|_| Error::Lost("no answer".to_owned()))?;
+        let opened = opened.map_err(|_| Error::Lost(NO_ANSWER.to_owned()))?;
         opened.map_err(|error| Error::Lost(error.to_string()))
     }
 
     /// Looks with one more connection whether TLS is why an endpoint has failed. The error of a request does not tell:
     /// TLS 1.3 refuses a client after its handshake. This connection always begins with TLS, and carries no secret.
-    async fn tls_mistake(&self, endpoint: &Endpoint) -> Option<(String, &'static str)> {
+    async fn tls_mistake(&self, endpoint: &Endpoint, lost: &str) -> Option<(String, &'static str)> {
+        // A mistake in TLS closes the connection. A member without a quorum answers, or is silent.
+        if lost == NO_ANSWER || lost.starts_with("etcdserver:") || lost.contains("deadline") {
+            return None;
+        }
         let attempt = async {
-            let mut stream = endpoint.with_tls().connect(&self.tls).await?;
+            let mut stream = match endpoint.with_tls().connect(&self.tls).await {
+                Ok(stream) => stream,
+                Err(error) => return Err((hint_for(&error), error)),
+            };
             // If the server has closed the connection, its alert can still be read.
             let _ = stream.write_all(PREFACE).await;
             let _ = stream.flush().await;
-            stream.read_u8().await
+            let read = stream.read_u8().await;
+            read.map_err(|error| (hint_for(&error).filter(|hint| *hint != NO_TLS), error))
         };
-        let failure = timeout(self.timeouts.dial, attempt).await.ok()?.err();
-        let hint = failure.as_ref().and_then(hint_for);
-        if !endpoint.secure {
-            let has_tls = failure.is_none() || hint.is_some_and(|hint| hint != NO_TLS);
-            return has_tls.then(|| ("no answer without TLS".to_owned(), HAS_TLS));
+        match timeout(self.timeouts.dial, attempt).await.ok()? {
+            Err((hint, error)) if endpoint.secure => Some((error.to_string(), hint?)),
+            Err((None | Some(NO_TLS), _)) => None,
+            _ => (!endpoint.secure).then(|| ("no answer without TLS".to_owned(), HAS_TLS)),
         }
-        Some((failure?.to_string(), hint?))
     }
 }
 

@@ -2,6 +2,8 @@
 
 use tonic::{Code, Status};
 
+/// The reason after a time limit.
+pub(crate) const NO_ANSWER: &str = "no answer";
 /// etcd's answers to a token that a new login replaces.
 const LOGGED_OUT: [&str; 3] = ["revision of auth store is old", NO_USER, "invalid auth token"];
 /// The end of etcd's answer to a client without a user.
