@@ -32,3 +32,15 @@ pub(crate) struct RenewalQueue {
     /// A leader that renews only one lease in each request, as etcd does.
     pub(super) single_leader: Option<u64>,
 }
+
+impl RenewalQueue {
+    /// Takes the waiting renewals that `is_wanted` chooses.
+    pub(super) fn take(&mut self, is_wanted: impl Fn(&Renewal) -> bool) -> VecDeque<Renewal> {
+        if !self.waiting.iter().any(&is_wanted) {
+            return VecDeque::new();
+        }
+        let (taken, others) = self.waiting.drain(..).partition(is_wanted);
+        self.waiting = others;
+        taken
+    }
+}

@@ -3,7 +3,6 @@
 //! A round takes one or two round trips, however many leases it has. So the number of leases that a member can keep
 //! does not depend on the distance to the others, or on how many streams the leases come over.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use etched_apply::error::Error;
@@ -50,12 +49,20 @@ fn limits(shared: &MemberState, queue: &RenewalQueue) -> (usize, usize) {
 
 /// Makes rounds until no renewal waits.
 async fn run(shared: Arc<MemberState>) {
-    while let Some((ids, batch)) = next_batch(&shared) {
+    while let Some((ids, mut batch)) = next_batch(&shared) {
         // A renewal that has waited in the queue still gets a fair try.
         let deadline = batch[0].deadline.max(Instant::now() + shared.config.election_timeout);
+        // The deadline of a renewal that arrives now.
+        let latest = Instant::now() + shared.config.request_timeout();
+        let result = round(&shared, &ids, deadline).await;
+        if let (Ok(_), &[id]) = (&result, &ids[..]) {
+            // Older renewals of this lease may have come back from a round that renewed only its first lease.
+            let is_older = |renewal: &Renewal| renewal.id == id && renewal.deadline <= latest;
+            batch.extend(shared.renewals.lock().take(is_older));
+        }
         let mut batch = batch.into_iter();
         // A stream may be gone, and needs no result then.
-        match round(&shared, &ids, deadline).await {
+        match result {
             Ok(renewed) => {
                 // The result for a single lease is that of all of its renewals.
                 let count = if ids.len() == 1 { batch.len() } else { renewed.len() };
@@ -85,11 +92,9 @@ fn next_batch(shared: &MemberState) -> Option<(Vec<i64>, Vec<Renewal>)> {
     let mut batch: Vec<_> =
         waiting.filter(|renewal| !renewal.results.is_closed()).take(most).collect();
     let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
-    if most == 1 && queue.waiting.iter().any(|renewal| ids.contains(&renewal.id)) {
+    if most == 1 {
         // A client repeats a renewal until it is answered. With a round for each, the queue would only grow.
-        let (same, others) = queue.waiting.drain(..).partition(|renewal| ids.contains(&renewal.id));
-        queue.waiting = others;
-        batch.extend::<VecDeque<_>>(same);
+        batch.extend(queue.take(|renewal| ids.contains(&renewal.id)));
     }
     queue.tasks -= usize::from(batch.is_empty());
     (!batch.is_empty()).then_some((ids, batch))
