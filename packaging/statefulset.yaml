@@ -1,6 +1,6 @@
 # A cluster of three members in Kubernetes. docs/CLUSTERS.md says how to start it, and what to do when a volume is lost.
-# packaging/Containerfile builds the image. This manifest has no TLS: add the flags for it before other people can reach
-# these pods.
+# The target `nonroot` of packaging/Containerfile builds the image. This manifest has no TLS: add the flags for it before
+# other people can reach these pods.
 apiVersion: v1
 kind: Service
 metadata:
@@ -49,7 +49,7 @@ spec:
                 matchLabels: {app: etched}
       containers:
         - name: etched
-          image: example.com/etcd:3.7.4
+          image: example.com/etched:0.1.0
           command:
             - etched
             - --name=$(POD_NAME)

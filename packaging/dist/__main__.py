@@ -1,6 +1,6 @@
 """Makes the files of a release page in target/dist: `cargo xtask dist`.
 
-    programs ──> stage ──┬──> archive, deb, rpm, image, wheel, for each processor
+    programs ──> stage ──┬──> archive, deb, rpm, image, drop-in, wheel, for each processor
     Cargo.lock ──────────┴──> licences, bill of materials
                                 all of them ──> SHA256SUMS
 
@@ -9,6 +9,7 @@ it packs the programs of a folder, which may need a newer glibc than the package
 """
 
 import argparse
+import functools
 import hashlib
 import itertools
 import os
@@ -29,7 +30,8 @@ FORMATS = {
     "archive": write_archive,
     "deb": packages.write_deb,
     "rpm": packages.write_rpm,
-    "image": image.write_image,
+    "image": functools.partial(image.write_image, "image"),
+    "drop-in": functools.partial(image.write_image, "drop-in"),
     "wheel": wheel.write_wheel,
 }
 

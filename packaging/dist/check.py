@@ -2,6 +2,7 @@
 
     install ──> start ──> put, watch ──> restart ──> start on data of an earlier release ──> remove
 
+The images are compared with those of the Containerfile, and the drop-in image runs the commands of other projects.
 A package is also upgraded and removed while its server runs. All servers run in a network of their own, so that they
 have the usual ports. They are asked from outside their system. Systems need root. A check that lacks a tool on this
 machine is left out, and the reason is printed.
@@ -21,7 +22,10 @@ import time
 from collections.abc import Callable
 
 from common import BUILT, ROOT, LeftOut, Stage, fail, host_arch, read, run
+from containerfile import compare
 from emulated import emulated
+from layouts import LAYOUTS
+from replay import ETCD, replay_all
 from service import check_contents, check_move, check_package, check_removed_member, check_restarts
 from systems import SYSTEMS, WAYS, Installation, system_for
 
@@ -38,6 +42,9 @@ def run_all(made: list[tuple[Stage, str, str]], skipped: int) -> int:
         made, skipped = [], skipped + len(made)
     if not os.path.exists(CLIENT):
         run("go", "build", "-o", CLIENT, "go.etcd.io/etcd/etcdctl/v3", cwd=os.path.join(ROOT, "compat-tests"))
+    replayed = [path for stage, name, path in made if name == "drop-in" and stage.platform.arch == host_arch()]
+    if replayed and not os.path.exists(ETCD):
+        run("go", "build", "-o", ETCD, "go.etcd.io/etcd/server/v3", cwd=os.path.join(ROOT, "compat-tests"))
     # There is no way to get a system any more when the network is separate.
     for stage, name, _ in made:
         if name in SYSTEMS:
@@ -51,6 +58,9 @@ def run_all(made: list[tuple[Stage, str, str]], skipped: int) -> int:
     counts = {"passed": 0, "failed": 0, "skipped": skipped}
     for stage, name, path in made:
         counts[outcome(stage, name, path)] += 1
+    for path in replayed:
+        for result in replay_all(path):
+            counts[result] += 1
     print(", ".join(f"{count} {word}" for word, count in counts.items()), flush=True)
     return counts["failed"]
 
@@ -68,6 +78,8 @@ def outcome(stage: Stage, name: str, path: str) -> str:
     folder = tempfile.mkdtemp(dir=BUILT)
     is_native, installed = stage.platform.arch == host_arch(), None
     try:
+        if name in LAYOUTS:
+            compare(name, stage, path, folder)
         installed = WAYS[name](stage, path, folder) if is_native else emulated(stage, name, path, folder)
         seconds = use(installed)
         print(f"ok   {label}: {seconds:.1f} s from the file to the first put", flush=True)

@@ -104,10 +104,15 @@ def version() -> str:
     return next(package["version"] for package in metadata()["packages"] if package["name"] == "etched")
 
 
+def repository() -> str:
+    """The address of the repository, from the workspace; empty as long as it has none."""
+    return next(package["repository"] or "" for package in metadata()["packages"] if package["name"] == "etched")
+
+
 @functools.cache
 def commit_time() -> int:
     """When the commit was made. All files have this time, so that a second build gives the same bytes."""
-    return int(output("git", "log", "-1", "--format=%ct"))
+    return int(os.environ.get("SOURCE_DATE_EPOCH") or output("git", "log", "-1", "--format=%ct"))
 
 
 def cargo_tool(name: str, number: str) -> str:

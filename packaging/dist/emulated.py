@@ -9,6 +9,7 @@ import os
 import time
 
 from common import PROGRAMS, Stage, need, output, run
+from layouts import LAYOUTS
 from systems import Installation, system_for, unpack_image
 
 # Each command writes the content of the file $0 into the working directory.
@@ -26,7 +27,7 @@ def emulated(stage: Stage, name: str, path: str, folder: str) -> Installation:
     need(emulator)
     root, data, began = os.path.join(folder, "root"), os.path.join(folder, "data"), time.monotonic()
     os.mkdir(root)
-    if name == "image":
+    if name in LAYOUTS:
         unpack_image(path, root)
         libraries = root
     else:
@@ -41,7 +42,7 @@ def emulated(stage: Stage, name: str, path: str, folder: str) -> Installation:
         data=data,
         began=began,
         command=(*command, server, f"--data-dir={data}"),
-        client=(*command, find_program(root, "etcdctl")) if name == "image" else (),
+        client=(*command, find_program(root, "etcdctl")) if name in LAYOUTS else (),
     )
 
 

@@ -1,4 +1,4 @@
-"""The container image, written without a container engine.
+"""The container images, written without a container engine. `layouts.py` says how the two differ.
 
     apt-get download ──> C library, certificate authorities ──> first layer
     Go module of the tests ──> etcdctl ───────────────────────> second layer
@@ -7,6 +7,7 @@
 The file is an OCI image layout. Because it also has a `manifest.json`, `docker load` and `podman load` take it too.
 """
 
+import functools
 import gzip
 import hashlib
 import io
@@ -18,7 +19,8 @@ import subprocess
 import tarfile
 from datetime import datetime, timezone
 
-from common import BUILT, PROGRAMS, ROOT, Platform, Stage, Tar, commit_time, content_of, need, output, read, run, version
+from common import BUILT, ROOT, Platform, Stage, Tar, commit_time, content_of, need, output, read, repository, run, version
+from layouts import DATA, LAYOUTS, USER, Layout
 from materials import licences_in_go
 
 # Debian packages that the programs need, and the files of them that are used. base-files names the release of Debian.
@@ -26,16 +28,6 @@ PACKAGES = ("libc6", "libgcc-s1", "ca-certificates", "base-files")
 LIBRARIES = re.compile(r"lib[^/]*/(?:[^/]+/)?(?:ld-linux[^/]*|lib(?:c|m|gcc_s|dl|pthread|rt|resolv)\.so\.\d)")
 TEXT_FILES = re.compile(r"usr/share/doc/[^/]+/copyright|usr/lib/os-release")
 AUTHORITY = re.compile(r"usr/share/ca-certificates/.+\.crt")
-# The user of the image, and the folder of its data.
-USER = 65532
-DATA = "var/lib/etcd"
-# Other containers and the machine itself must reach the server. Not localhost: instead of this name, the server would
-# announce the address of the container, which is of no use outside.
-DEFAULTS = {
-    "DATA_DIR": f"/{DATA}",
-    "LISTEN_CLIENT_URLS": "http://0.0.0.0:2379",
-    "ADVERTISE_CLIENT_URLS": "http://127.0.0.1:2379",
-}
 TEXTS = {
     "etc/passwd": f"root:x:0:0:root:/:/sbin/nologin\netcd:x:{USER}:{USER}:etcd:/{DATA}:/sbin/nologin\n",
     "etc/group": f"root:x:0:\netcd:x:{USER}:\n",
@@ -46,8 +38,9 @@ OCI = "application/vnd.oci.image"
 LABEL = "org.opencontainers.image"
 
 
-def write_image(stage: Stage, out: str) -> str:
-    """Writes the image, and returns its path."""
+def write_image(name: str, stage: Stage, out: str) -> str:
+    """Writes the image with the layout `name`, and returns its path."""
+    layout = LAYOUTS[name]
     files: dict[str, bytes] = {}
 
     def add(content: bytes) -> str:
@@ -56,10 +49,9 @@ def write_image(stage: Stage, out: str) -> str:
         files[f"blobs/sha256/{digest}"] = content
         return digest
 
-    layers = [base(stage.platform), client(stage.platform), programs(stage)]
-    packed = [gzip.compress(layer, compresslevel=6, mtime=0) for layer in layers]
-    digests = [add(layer) for layer in packed]
-    config = add(json.dumps(configuration(stage.platform, layers)).encode())
+    layers = layers_of(layout, stage)
+    digests = [add(packed(layer)) for layer in layers]
+    config = add(json.dumps(configuration(layout, stage.platform, layers)).encode())
     described = [descriptor("layer.v1.tar+gzip", digest, files) for digest in digests]
     manifest = add(json.dumps({
         "schemaVersion": 2,
@@ -67,26 +59,38 @@ def write_image(stage: Stage, out: str) -> str:
         "config": descriptor("config.v1+json", config, files),
         "layers": described,
     }).encode())
-    name = f"etched:{version()}"
-    reference = {f"{LABEL}.ref.name": version(), "io.containerd.image.name": f"docker.io/library/{name}"}
-    entry = descriptor("manifest.v1+json", manifest, files) | {
+    entries = [descriptor("manifest.v1+json", manifest, files) | {
         "platform": {"os": "linux", "architecture": stage.platform.arch},
-        "annotations": reference,
-    }
+        "annotations": {
+            f"{LABEL}.ref.name": reference.split(":")[1],
+            "io.containerd.image.name": reference if "/" in reference else f"docker.io/library/{reference}",
+        },
+    } for reference in layout.references()]
     files["oci-layout"] = b'{"imageLayoutVersion":"1.0.0"}'
-    files["index.json"] = json.dumps({"schemaVersion": 2, "manifests": [entry]}).encode()
+    files["index.json"] = json.dumps({"schemaVersion": 2, "manifests": entries}).encode()
     files["manifest.json"] = json.dumps([{
         "Config": f"blobs/sha256/{config}",
-        "RepoTags": [name],
+        "RepoTags": layout.references(),
         "Layers": [f"blobs/sha256/{digest}" for digest in digests],
     }]).encode()
     tar = Tar()
     for path, content in files.items():
         tar.file(path, content)
-    path = os.path.join(out, f"etched-{version()}-image-{stage.platform.arch}.tar")
+    path = os.path.join(out, f"etched-{version()}-{name}-{stage.platform.arch}.tar")
     with open(path, "wb") as file:
         file.write(tar.finish())
     return path
+
+
+def layers_of(layout: Layout, stage: Stage) -> list[bytes]:
+    """The tar files with all files of an image."""
+    return [base(stage.platform), client(stage.platform), programs(layout, stage)]
+
+
+@functools.cache
+def packed(layer: bytes) -> bytes:
+    """A compressed layer. The images share two of them."""
+    return gzip.compress(layer, compresslevel=6, mtime=0)
 
 
 def descriptor(kind: str, digest: str, files: dict[str, bytes]) -> dict:
@@ -95,40 +99,34 @@ def descriptor(kind: str, digest: str, files: dict[str, bytes]) -> dict:
     return {"mediaType": f"{OCI}.{kind}", "digest": f"sha256:{digest}", "size": size}
 
 
-def configuration(platform: Platform, layers: list[bytes]) -> dict:
-    """What a container of the image runs.
-
-    The settings are defaults of the server. Its users can replace them by arguments and by variables, and the server
-    refuses a flag that has both.
-    """
+def configuration(layout: Layout, platform: Platform, layers: list[bytes]) -> dict:
+    """What a container of the image runs."""
     created = datetime.fromtimestamp(commit_time(), timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+    labels = {"version": version(), "licenses": "Apache-2.0", "source": repository()}
     return {
         "created": created,
         "os": "linux",
         "architecture": platform.arch,
-        "config": {
-            "User": f"{USER}:{USER}",
-            "Env": ["PATH=/usr/local/bin", *(f"ETCHED_DEFAULT_{name}={value}" for name, value in DEFAULTS.items())],
-            "Cmd": ["etched"],
-            "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}},
-            "Labels": {f"{LABEL}.version": version(), f"{LABEL}.licenses": "Apache-2.0"},
-        },
+        "config": layout.config | {"Labels": {f"{LABEL}.{name}": value for name, value in labels.items() if value}},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}" for layer in layers]},
         "history": [{"created": created, "created_by": "cargo xtask dist"} for _ in layers],
     }
 
 
-def programs(stage: Stage) -> bytes:
+def programs(layout: Layout, stage: Stage) -> bytes:
     """The layer that changes with each release. Manifests and scripts made for etcd call its names."""
     tar = Tar()
-    for program, other in zip(PROGRAMS, ("etcd", "etcdutl"), strict=True):
-        tar.file(f"usr/local/bin/{program}", read(stage.path(program)), 0o755)
-        tar.link(f"usr/local/bin/{other}", program)
+    for program, (file, link) in layout.programs.items():
+        tar.file(f"usr/local/bin/{file}", read(stage.path(program)), 0o755)
+        tar.link(f"usr/local/bin/{link}", file)
+    for folder, (mode, owner) in layout.folders.items():
+        tar.folder(folder, mode, owner)
     tar.file("usr/share/doc/etched/LICENSE", read("LICENSE"))
     tar.file("usr/share/doc/etched/LICENSES-OF-LIBRARIES", read(stage.path("LICENSES-OF-LIBRARIES")))
     return tar.finish()
 
 
+@functools.cache
 def client(platform: Platform) -> bytes:
     """The layer with etcd's client. Images of etcd have it, and many manifests run it to see whether a server is well."""
     need("go")
@@ -142,13 +140,13 @@ def client(platform: Platform) -> bytes:
     return tar.finish()
 
 
+@functools.cache
 def base(platform: Platform) -> bytes:
     """The layer with what the programs need from a system."""
     tar, authorities = Tar(), []
     for name, text in TEXTS.items():
         tar.file(name, text.encode())
     tar.folder("tmp", 0o1777)
-    tar.folder(DATA, 0o700, USER)
     # Debian 12 has these folders beside usr, and later releases have them in it.
     for folder in ("lib", "lib64"):
         tar.link(folder, f"usr/{folder}")

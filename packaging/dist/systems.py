@@ -2,7 +2,7 @@
 
     archive  the C library of CentOS 7      rpm    the same Debian with the program rpm, for lack of an RPM system
     deb      Debian 11 that runs systemd    wheel  a new virtual environment of Python
-    image    nothing but the image
+    image    nothing but the image; the same for the drop-in image
 
 Systems are made once. Debian comes from debootstrap, and the C library of CentOS 7 from conda-forge. Each check gets a
 layer above its system, so that the systems stay empty.
@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from common import BUILT, PLATFORMS, LeftOut, Stage, content_of, need, run
-from image import DATA as IMAGE_DATA
+from layouts import DATA as IMAGE_DATA
 
 DATA = "var/lib/etched"
 # The systems, and the minor version of glibc in each of them.
@@ -265,6 +265,26 @@ def image(_: Stage, path: str, folder: str) -> Installation:
     )
 
 
+def drop_in(_: Stage, path: str, folder: str) -> Installation:
+    """The drop-in image with its own command. As with etcd's image, the data is below the working directory."""
+    root, began = os.path.join(folder, "root"), time.monotonic()
+    config = unpack_image(path, root)
+    return Installation(
+        data=f"{root}/{IMAGE_DATA}/default.etcd",
+        began=began,
+        command=in_container(root, config, *config["Cmd"]),
+        client=in_container(root, config, "etcdctl"),
+    )
+
+
+def in_container(root: str, config: dict, *command: str) -> tuple[str, ...]:
+    """A command with the files, the user, the variables and the working directory of an unpacked image."""
+    need("unshare")
+    user, _, group = config["User"].partition(":")
+    return ("env", "-i", *config["Env"], str(shutil.which("unshare")), f"--root={root}", f"--wd={config.get('WorkingDir', '/')}",
+            f"--setuid={user}", f"--setgid={group or 0}", *command)
+
+
 def wheel(_: Stage, path: str, folder: str) -> Installation:
     """The wheel in a new virtual environment. pip chooses it among the wheels for all processors."""
     python = os.path.join(folder, "venv", "bin", "python")
@@ -281,4 +301,4 @@ def wheel(_: Stage, path: str, folder: str) -> Installation:
     )
 
 
-WAYS = {"archive": archive, "deb": deb, "rpm": rpm, "image": image, "wheel": wheel}
+WAYS = {"archive": archive, "deb": deb, "rpm": rpm, "image": image, "drop-in": drop_in, "wheel": wheel}

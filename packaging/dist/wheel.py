@@ -9,7 +9,7 @@ import os
 import time
 import zipfile
 
-from common import PROGRAMS, ROOT, Stage, commit_time, read, version
+from common import PROGRAMS, ROOT, Stage, commit_time, read, repository, version
 
 METADATA = """\
 Metadata-Version: 2.4
@@ -21,7 +21,7 @@ License-File: LICENSE
 License-File: LICENSES-OF-LIBRARIES
 Requires-Python: >=3.9
 Classifier: Framework :: Pytest
-
+{urls}
 This package has the programs `etched`, a key-value server with the API of etcd, and `etchedutl`, its offline tool.
 With it, pytest has the fixture `etched`, which runs a server for a test.
 """
@@ -36,12 +36,13 @@ def write_wheel(stage: Stage, out: str) -> str:
     name = f"etched-{version()}"
     tag = f"py3-none-manylinux_{stage.glibc.replace('.', '_')}_{stage.platform.cpu}"
     info = f"{name}.dist-info"
+    urls = f"Project-URL: Source, {repository()}\n" if repository() else ""
     files = {f"{name}.data/scripts/{program}": read(stage.path(program)) for program in PROGRAMS}
     modules = (name for name in sorted(os.listdir(os.path.join(ROOT, PACKAGE))) if name != "__pycache__")
     files |= {f"etched/{name}": read(f"{PACKAGE}/{name}") for name in modules}
     files |= {
         f"{info}/entry_points.txt": ENTRY_POINTS.encode(),
-        f"{info}/METADATA": METADATA.format(version=version()).encode(),
+        f"{info}/METADATA": METADATA.format(version=version(), urls=urls).encode(),
         f"{info}/WHEEL": WHEEL.format(tag=tag).encode(),
         f"{info}/licenses/LICENSE": read("LICENSE"),
         f"{info}/licenses/LICENSES-OF-LIBRARIES": read(stage.path("LICENSES-OF-LIBRARIES")),
