@@ -18,7 +18,7 @@ const clientTLS, peerTLS = "auth.client.secureTransport=true", "auth.peer.secure
 var chartOptions = [][]string{
 	{"replicaCount=1", "replicaCount=5", "replicaCount=1,persistence.enabled=false"},
 	{"fullnameOverride=config", "nameOverride=", "nameOverride=store"},
-	{"image.pullSecrets={one,two}", "image.registry=example.org"},
+	{"image.pullSecrets={one,two}", "image.registry=example.org", "image.digest=sha256:" + strings.Repeat("0", 64)},
 	{"initialClusterState=existing"},
 	{"auth.rbac.create=false", "auth.rbac.rootPassword=secret", "auth.rbac.existingSecret=given"},
 	{clientTLS, clientTLS + ",auth.client.enableAuthentication=true", clientTLS + ",auth.client.existingSecret=given",
@@ -44,6 +44,10 @@ var chartOptions = [][]string{
 	{"topologySpread.rack=DoNotSchedule", "topologySpread=null"},
 	{"nodeSelector.disk=ssd,priorityClassName=system-cluster-critical", "tolerations[0].operator=Exists"},
 	{"podLabels.a=b,podAnnotations.a=b"},
+	{"commonLabels.a=c,commonAnnotations.a=c"},
+	{"serviceAccount.create=true,serviceAccount.annotations.a=b", "serviceAccount.name=given", "serviceAccount=null,restore=null"},
+	{"extraVolumes[0].name=more,extraVolumes[0].secret.secretName=given,extraVolumeMounts[0].name=more,extraVolumeMounts[0].mountPath=/more"},
+	{"initContainers[0].name=first,initContainers[0].image=given", "sidecars[0].name=second,sidecars[0].image=given"},
 }
 
 // combinations has each pair of options in all four states: both changed, one of them, none. The numbers of two options
@@ -72,7 +76,7 @@ func TestChartIsAcceptedWithEachPairOfOptions(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		objects := map[string]Object{}
 		require.Subset(c, slices.Concat(combinations()...), slices.Concat(chartOptions...), "a value is in no combination")
-		for _, values := range combinations() {
+		for _, values := range append(combinations(), restores...) {
 			for _, object := range renderChart(c, values...) {
 				objects[string(asJSON(object))] = object
 			}
@@ -87,7 +91,7 @@ func TestChartIsAcceptedWithEachPairOfOptions(t *testing.T) {
 				c.Errorf("%s: %d: %.600s\n%s", kind, answer.Code, answer.Body, text)
 			}
 		}
-		require.Len(c, kinds, 13, "kinds of objects: %v", kinds)
+		require.Len(c, kinds, 15, "kinds of objects: %v", kinds)
 	})
 }
 
@@ -159,6 +163,14 @@ func TestChartNamesTheValueThatItRefuses(t *testing.T) {
 		"pdb.maxUnavailable=2": "pdb.maxUnavailable: with replicaCount=3, the highest value is 1",
 		"extraEnvVars[0].name=ETCD_DATA_DIR,extraEnvVars[0].value=/bitnami/etcd": "ETCD_DATA_DIR must be in /var/lib/etcd",
 		"extraEnvVars[0].name=ETCD_WAL_DIR,extraEnvVars[0].value=/var/lib/etcd2": "ETCD_WAL_DIR must be in /var/lib/etcd",
+		// The first step of a restore stops the store.
+		"restore.revision=5":                                          "restore.name: a restore needs a name",
+		"restore.run=true":                                            "restore.name: a restore needs a name",
+		"restore.name=a,restore.run=true":                             "there is nothing to restore from",
+		"restore.name=a,restore.run=true,backup.enabled=true":         "set either restore.at or restore.revision",
+		"restore.name=a,restore.run=true,restore.snapshot=/restore/a": "this value needs restore.volume",
+		"restore.name=a,restore.at=10:42":                             "at '/restore/at'",
+		"restore.name=a,initialClusterState=new":                      "a restored store cannot have `new`",
 		// These are misspelt.
 		"replicacount=5":           "additional properties 'replicacount' not allowed",
 		"auth.peer.issuer=x":       "at '/auth/peer': additional properties 'issuer' not allowed",
@@ -210,4 +222,39 @@ func TestChartShowsTheBackupToPrometheusButNotAsAStore(t *testing.T) {
 	endpoint := listAt(monitor, "spec", "podMetricsEndpoints")[0]
 	require.Equal(t, textAt(listAt(container(backup), "ports")[0], "name"), textAt(endpoint, "port"))
 	require.Equal(t, []Object{{"targetLabel": "job", "replacement": "store-kv-backup"}}, listAt(endpoint, "relabelings"))
+}
+
+func TestChartPutsCommonValuesOnAllObjectsAndPods(t *testing.T) {
+	t.Parallel()
+	digest := "sha256:" + strings.Repeat("1", 64)
+	objects := renderChart(t, append([]string{"commonLabels.team=a,commonAnnotations.owner=b,serviceAccount.create=true",
+		`commonLabels.app\.kubernetes\.io/instance=other`, "image.digest=" + digest, peerTLS, "metrics.dashboard.enabled=true",
+		"metrics.serviceMonitor.enabled=true,metrics.prometheusRule.enabled=true"}, restores[0]...)...)
+	pods := 0
+	for _, object := range objects {
+		described := []any{object}
+		if pod := at(object, "spec", "template"); pod != nil {
+			pods++
+			described = append(described, pod)
+			require.Equal(t, fullName, textAt(pod, "spec", "serviceAccountName"))
+			require.Equal(t, "example.com/etcd@"+digest, textAt(container(object), "image"))
+			require.Empty(t, textAt(object, "spec", "selector", "matchLabels", "team"), "a selector cannot change later")
+		}
+		for _, one := range described {
+			require.Equal(t, "a", textAt(one, "metadata", "labels", "team"), one)
+			require.Equal(t, "b", textAt(one, "metadata", "annotations", "owner"), one)
+			require.Equal(t, release, textAt(one, "metadata", "labels", "app.kubernetes.io/instance"))
+		}
+	}
+	require.Equal(t, 5, pods)
+}
+
+// With the default of Kubernetes, a tainted control-plane node counts, and the third member on two workers stays Pending.
+func TestChartSpreadsMembersOnlyOverNodesThatTakeThem(t *testing.T) {
+	t.Parallel()
+	constraints := listAt(chosen(t, renderChart(t), "StatefulSet", fullName), "spec", "template", "spec", "topologySpreadConstraints")
+	require.Len(t, constraints, 2)
+	for _, constraint := range constraints {
+		require.Equal(t, "Honor", textAt(constraint, "nodeTaintsPolicy"))
+	}
 }

@@ -119,17 +119,23 @@ func (p *pods) launch(name string, one *process) *process {
 func (p *pods) backUp() (*process, string) {
 	p.Helper()
 	name := fullName + "-backup"
-	deployment, folder := chosen(p, p.objects, "Deployment", name), filepath.Join(p.dir, "data-"+name)
-	environment, places := p.environment(deployment, name, "127.0.0.1", folder)
+	folder := filepath.Join(p.dir, name)
+	return p.launch(name, p.tool(chosen(p, p.objects, "Deployment", name), folder)), folder
+}
+
+// tool is the process of a pod that runs etchedutl. It is not started yet.
+func (p *pods) tool(owner Object, data string) *process {
+	p.Helper()
+	environment, places := p.environment(owner, textAt(owner, "metadata", "name"), "127.0.0.1", data)
 	var words []string
 	for _, list := range []string{"command", "args"} {
-		listed, _ := at(container(deployment), list).([]any)
+		listed, _ := at(container(owner), list).([]any)
 		for _, word := range listed {
 			words = append(words, places.Replace(word.(string)))
 		}
 	}
 	require.Equal(p, "etchedutl", words[0])
-	return p.launch(name, &process{program: harness.Binary("etchedutl"), flags: words[1:], env: environment}), folder
+	return &process{program: harness.Binary("etchedutl"), flags: words[1:], env: environment}
 }
 
 // environment is what the container gets. The process has no file system and no network of its own, so its address and its
@@ -142,6 +148,9 @@ func (p *pods) environment(owner Object, name, address, data string) ([]string, 
 		for _, volume := range listAt(owner, "spec", "template", "spec", "volumes") {
 			if textAt(volume, "name") == textAt(mount, "name") && at(volume, "secret") != nil {
 				folder = p.secret(textAt(volume, "secret", "secretName"))
+			}
+			if claim := textAt(volume, "persistentVolumeClaim", "claimName"); textAt(volume, "name") == textAt(mount, "name") && claim != "" {
+				folder = filepath.Join(p.dir, claim)
 			}
 		}
 		places = append(places, textAt(mount, "mountPath")+"/", folder+"/")

@@ -8,6 +8,9 @@ nameOverride: etcd
 fullnameOverride: ""
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
+# Labels and annotations for all objects and pods. The volume claims that the StatefulSet makes do not get them.
+commonLabels: {}
+commonAnnotations: {}
 
 image:
   # The registry, if it is not part of `repository`.
@@ -16,6 +19,8 @@ image:
   repository: ""
   # By default, the appVersion of the chart.
   tag: ""
+  # Replaces the tag: `sha256:...`.
+  digest: ""
   # When Kubernetes asks the registry for the image.
   pullPolicy: IfNotPresent
   # Names of secrets with a login for the registry.
@@ -76,6 +81,22 @@ autoCompactionRetention: 8h
 extraEnvVars: []
 # More flags for the server. A setting cannot have a flag and a variable.
 extraArgs: []
+# More volumes for the pods of the members, and where the server has them; as `volumes` and `volumeMounts` in a pod.
+extraVolumes: []
+extraVolumeMounts: []
+# Containers that run before the server, and together with it. The volume of the member has the name `data`.
+initContainers: []
+sidecars: []
+
+serviceAccount:
+  # Creates a service account for all pods of the chart.
+  create: false
+  # By default, the name of the other objects with `create`, and otherwise the default account of the namespace.
+  name: ""
+  # Annotations of the account that the chart creates.
+  annotations: {}
+  # Gives the pods a token for the apiserver. etched needs none.
+  automountServiceAccountToken: false
 
 persistence:
   # Without a volume, the data is lost when the pod is deleted, for example by `helm upgrade`. Only one member can run
@@ -116,7 +137,7 @@ backup:
   place: ""
   # The name of your secret with the credentials for the object store, as variables such as AWS_ACCESS_KEY_ID.
   existingSecret: ""
-  # The service account of the pod, if the object store accepts it instead of credentials.
+  # The service account of the pod, if the object store accepts it instead of credentials. By default, that of the members.
   serviceAccountName: ""
   # Hours in which you can restore each moment.
   keepHourly: 48
@@ -128,6 +149,38 @@ backup:
     size: 8Gi
   resources:
     requests: {cpu: 50m, memory: 100Mi}
+  # More flags for `etchedutl backup run`.
+  extraArgs: []
+  # More variables and volumes, as for the members. The Jobs of a restore get them too.
+  extraEnvVars: []
+  extraVolumes: []
+  extraVolumeMounts: []
+
+# Replaces all data of the store. "Restore" in README.md has the steps.
+restore:
+  # A new name for each restore, of up to 16 lower-case letters, digits and dashes. It is part of the name of the data
+  # directory, so keep this value afterwards.
+  name: ""
+  # `true` stops the members, and runs a Job that restores for each of them. `false` starts them again.
+  run: false
+  # The file of a snapshot, below /restore. Without it, the Jobs restore a backup.
+  snapshot: ""
+  # The place of the backup: in an object store, or a folder below /restore. By default, the backup of this release.
+  place: ""
+  # What to restore of a backup: either a moment with a date and a zone, such as "2026-12-24T10:42:00Z", or a revision.
+  at: ""
+  revision: 0
+  # The volume that the Jobs have at /restore, as in a pod but without a name: `{persistentVolumeClaim: {claimName: ...}}`.
+  volume: {}
+  # Containers that run first in each Job, for example to download a snapshot. `volume` has the name `source`.
+  initContainers: []
+  # The secret with the credentials for `place`. By default, that of the backup.
+  existingSecret: ""
+  # How much the revision rises. Clients that remember a revision then get an error, and not other data. With 0, the
+  # store keeps its revision and its history.
+  bumpRevision: 1000000000
+  # More flags for `etchedutl snapshot restore` or `etchedutl backup restore`.
+  extraArgs: []
 
 metrics:
   # Adds the annotations by which a Prometheus without the operator finds the pods.
@@ -186,6 +239,7 @@ resources:
   requests: {cpu: 100m, memory: 256Mi}
 
 # How the members are spread. Each key is a label of nodes. With `DoNotSchedule`, a pod waits until it has a good place.
+# Nodes with a taint that the pods do not tolerate do not count. So with fewer nodes than members, members share a node.
 topologySpread:
   kubernetes.io/hostname: DoNotSchedule
   topology.kubernetes.io/zone: ScheduleAnyway

@@ -10,27 +10,113 @@ app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
-{{/* The pod of the backup. The services of the store must not choose it. */}}
+{{/* The backup. The services of the store must not choose its pod, nor the command that deletes the store its volume. */}}
 {{- define "etched.backupSelector" -}}
 app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}-backup
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
-{{- define "etched.labels" -}}
-{{ include "etched.selector" . }}
-{{ include "etched.origin" . }}
+{{/* The pods of a restore. The services of the store must not choose them either. */}}
+{{- define "etched.restoreSelector" -}}
+app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}-restore
+app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
-{{/* The command that deletes the volumes of the store by their labels must not find the volume of the backup. */}}
-{{- define "etched.backupLabels" -}}
-{{ include "etched.backupSelector" . }}
-{{ include "etched.origin" . }}
+{{/*
+The labels and annotations of an object, from a dict:
+
+  root:                the root context
+  selector:            the template with the labels that say whose object it is; by default those of the store
+  labels, annotations: the object's own, which replace the common ones
+  pod:                 true for a pod. It does not name the chart's version, so that a new version alone restarts no member
+
+Templates read all values that the first release lacked as if they could be missing: `helm upgrade --reuse-values` does
+not add the defaults of a newer chart.
+*/}}
+{{- define "etched.metadata" -}}
+{{- $values := .root.Values -}}
+{{- $origin := .pod | default false | ternary dict (include "etched.origin" .root | fromYaml) -}}
+{{- $selector := include (.selector | default "etched.selector") .root | fromYaml -}}
+{{- $labels := mergeOverwrite dict $origin ($values.commonLabels | default dict) (.labels | default dict) $selector -}}
+{{- $annotations := mergeOverwrite dict ($values.commonAnnotations | default dict) (.annotations | default dict) -}}
+labels: {{- toYaml $labels | nindent 2 }}
+{{- with $annotations }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end -}}
 
 {{- define "etched.origin" -}}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+{{- end -}}
+
+{{/* The annotations by which Prometheus finds the metrics at this port. */}}
+{{- define "etched.scrape" -}}
+prometheus.io/scrape: "true"
+prometheus.io/port: {{ quote . }}
+prometheus.io/path: /metrics
+{{- end -}}
+
+{{/* The service account of the pods; empty for the default one of the namespace. */}}
+{{- define "etched.serviceAccount" -}}
+{{- with .Values.serviceAccount -}}
+{{ .name | default (.create | default false | ternary (include "etched.fullname" $) "") }}
+{{- end -}}
+{{- end -}}
+
+{{/* What all pods have in their `spec`: a list of the root context and of the pod's own service account, or "". */}}
+{{- define "etched.pod" -}}
+{{- $root := index . 0 -}}
+{{- $values := $root.Values -}}
+automountServiceAccountToken: {{ ($values.serviceAccount | default dict).automountServiceAccountToken | default false }}
+{{- with index . 1 | default (include "etched.serviceAccount" $root) }}
+serviceAccountName: {{ . | quote }}
+{{- end }}
+# Otherwise each service called etcd... adds variables that the server takes for settings.
+enableServiceLinks: false
+securityContext: {{- toYaml $values.podSecurityContext | nindent 2 }}
+{{- with $values.image.pullSecrets }}
+imagePullSecrets: {{- range . }}{{ dict "name" . | list | toYaml | nindent 2 }}{{ end }}
+{{- end }}
+{{- with $values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Where pods with the volume of a member may run: a list of the root context and of the labels of these pods. */}}
+{{- define "etched.placement" -}}
+{{- $values := (index . 0).Values -}}
+{{- $labels := index . 1 -}}
+topologySpreadConstraints:
+  {{- range $key, $otherwise := $values.topologySpread }}
+  - topologyKey: {{ $key }}
+    maxSkew: 1
+    whenUnsatisfiable: {{ $otherwise }}
+    # Otherwise a control-plane node counts as one without a member, and no other node may get a second member.
+    nodeTaintsPolicy: Honor
+    labelSelector:
+      matchLabels: {{- $labels | nindent 8 }}
+  {{- end }}
+{{- with $values.affinity }}
+affinity: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $values.priorityClassName }}
+priorityClassName: {{ . }}
+{{- end }}
+{{- end -}}
+
+{{/* The `spec` of the volume claim of a member. */}}
+{{- define "etched.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.persistence.storageClass }}
+storageClassName: {{ . }}
+{{- end }}
+resources:
+  requests: {storage: {{ .Values.persistence.size }}}
 {{- end -}}
 
 {{/* The domain of the members' own names. */}}
@@ -42,7 +128,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- $missing := "image.repository: give the name of your image of etched. docs/KUBERNETES.md says how to build it." -}}
 {{- $repository := required $missing .Values.image.repository -}}
 {{- with .Values.image.registry }}{{ . }}/{{ end -}}
-{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{ $repository }}
+{{- with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ end -}}
 {{- end -}}
 
 {{/* The secret with the password of root. */}}
@@ -63,14 +150,13 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 
 {{/* The variables of the server, without `extraEnvVars`. */}}
 {{- define "etched.environment" -}}
-{{- $full := include "etched.fullname" . -}}
 {{- $domain := include "etched.domain" . -}}
 {{- $client := .Values.auth.client.secureTransport | ternary "https" "http" -}}
 {{- $peer := .Values.auth.peer.secureTransport | ternary "https" "http" -}}
 - name: ETCD_NAME
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: ETCD_DATA_DIR
-  value: /var/lib/etcd/data
+  value: {{ include "etched.dataDir" . }}
 - name: ETCD_LISTEN_CLIENT_URLS
   value: {{ $client }}://0.0.0.0:2379
 - name: ETCD_ADVERTISE_CLIENT_URLS
@@ -86,7 +172,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
   valueFrom: {configMapKeyRef: {name: {{ include "etched.record" $ }}, key: {{ . }}}}
 {{- end }}
 - name: ETCD_INITIAL_CLUSTER_TOKEN
-  value: {{ .Release.Namespace }}/{{ $full }}
+  value: {{ include "etched.token" . }}
 - name: ETCD_AUTO_COMPACTION_MODE
   value: {{ .Values.autoCompactionMode }}
 - name: ETCD_AUTO_COMPACTION_RETENTION

@@ -24,10 +24,12 @@ names and URLs for life.
 {{/*
 What Kubernetes has of this store, as YAML:
 
-  members: what the last release wrote into the ConfigMap; empty if there is no ConfigMap, or no volume to go with it
-  ready:   for each member, whether its pod is ready
-  serves:  whether a pod is ready
-  joins:   whether a member without data has to join the others
+  members:   what the last release wrote into the ConfigMap; empty if there is no ConfigMap, or no volume to go with it
+  ready:     for each member, whether its pod is ready
+  serves:    whether a pod is ready
+  joins:     whether a member without data has to join the others
+  restored:  the `restore.name` with which the members were last started
+  restoring: the name of a restore that is in its first step
 
 All is empty if Helm cannot ask Kubernetes.
 */}}
@@ -48,13 +50,15 @@ All is empty if Helm cannot ask Kubernetes.
 {{- $ready = append $ready $one -}}
 {{- end -}}
 {{- $joins := or $serves (eq (get $record "ETCD_INITIAL_CLUSTER_STATE") "existing") -}}
-{{- $volume | ternary (dict "members" $members "ready" $ready "serves" $serves "joins" $joins) (dict "members" list) | toYaml -}}
+{{- $found := dict "members" $members "ready" $ready "serves" $serves "joins" $joins -}}
+{{- $found = merge $found (dict "restored" (get $record "restored") "restoring" (get $record "restoring")) -}}
+{{- $volume | ternary $found (dict "members" list "restored" "") | toYaml -}}
 {{- end -}}
 
-{{/* `existing` once a member has been ready: from then on, a member without data must not make a cluster of its own. */}}
+{{/* `existing` once a member has been ready, or after a restore: a member without data must not make a cluster of its own. */}}
 {{- define "etched.clusterState" -}}
 {{- $found := include "etched.found" . | fromYaml -}}
-{{- .Values.initialClusterState | default ($found.joins | default false | ternary "existing" "new") -}}
+{{- .Values.initialClusterState | default (or $found.joins (include "etched.restoreName" .) | empty | not | ternary "existing" "new") -}}
 {{- end -}}
 
 {{/* Stops Helm before a change that would take the quorum, or leave the data behind. */}}
@@ -76,7 +80,8 @@ All is empty if Helm cannot ask Kubernetes.
 {{- end -}}
 {{/* Kubernetes before 1.37 restarts the pod with the highest number first, even if another one is not ready. */}}
 {{- $missing := "" -}}
-{{- range $number, $ready := $found.ready -}}
+{{- /* A restore stops all members anyway. */ -}}
+{{- range $number, $ready := include "etched.restoring" . | empty | ternary $found.ready list -}}
 {{- $name := printf "%s-%d" $full $number -}}
 {{- if and $ready (ge $number $new) -}}
 {{- printf "replicaCount: %s is still a member. First remove it from the cluster with `etcdctl member remove`. \"Scale\" in the README of the chart has the commands." $name | fail -}}
@@ -111,6 +116,11 @@ All is empty if Helm cannot ask Kubernetes.
 {{- range .Values.extraEnvVars -}}
 {{- if and (has .name (list "ETCD_DATA_DIR" "ETCD_WAL_DIR")) .value (not (hasPrefix "/var/lib/etcd/" (printf "%s/" (clean (.value | default ""))))) -}}
 {{- printf "extraEnvVars: %s must be in /var/lib/etcd. Other folders are not on the volume." .name | fail -}}
+{{- end -}}
+{{- end -}}
+{{- with .Values.serviceAccount -}}
+{{- if and .annotations (not .create) -}}
+{{- fail "serviceAccount.annotations: this value needs serviceAccount.create=true." -}}
 {{- end -}}
 {{- end -}}
 {{- if and (not .Values.persistence.enabled) (gt (int .Values.replicaCount) 1) -}}

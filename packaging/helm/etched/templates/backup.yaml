@@ -6,38 +6,20 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  labels: {{- include "etched.backupLabels" $ | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" $ "selector" "etched.backupSelector") | nindent 2 }}
 spec:
-  replicas: 1
+  # All members must restore from the same backup, so it does not change meanwhile.
+  replicas: {{ if include "etched.restoring" $ }}0{{ else }}1{{ end }}
   # Two pods on different nodes cannot have the same volume.
   strategy: {type: Recreate}
   selector:
     matchLabels: {{- include "etched.backupSelector" $ | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "etched.backupSelector" $ | nindent 8 }}
-      {{- if $.Values.metrics.scrapeAnnotations }}
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "2390"
-        prometheus.io/path: /metrics
-      {{- end }}
+      {{- $annotations := $.Values.metrics.scrapeAnnotations | default false | ternary (include "etched.scrape" "2390" | fromYaml) dict }}
+      {{- include "etched.metadata" (dict "root" $ "pod" true "selector" "etched.backupSelector" "annotations" $annotations) | nindent 6 }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- with .serviceAccountName }}
-      serviceAccountName: {{ . }}
-      {{- end }}
-      securityContext: {{- toYaml $.Values.podSecurityContext | nindent 8 }}
-      {{- with $.Values.image.pullSecrets }}
-      imagePullSecrets: {{- range . }}{{ dict "name" . | list | toYaml | nindent 8 }}{{ end }}
-      {{- end }}
-      {{- with $.Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with $.Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "etched.pod" (list $ .serviceAccountName) | nindent 6 }}
       containers:
         - name: backup
           image: {{ include "etched.image" $ }}
@@ -48,6 +30,7 @@ spec:
             - --keep-hourly={{ .keepHourly }}
             - --keep-daily={{ .keepDaily }}
             - --metrics-addr=http://0.0.0.0:2390
+            {{- with .extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}
           env:
             - name: ETCDCTL_ENDPOINTS
               value: {{ $client.secureTransport | ternary "https" "http" }}://{{ include "etched.fullname" $ }}.{{ $.Release.Namespace }}.svc:{{ $.Values.service.port }}
@@ -66,6 +49,7 @@ spec:
                   name: {{ include "etched.passwordSecret" $ }}
                   key: {{ include "etched.passwordKey" $ }}
             {{- end }}
+            {{- with .extraEnvVars }}{{ toYaml . | nindent 12 }}{{ end }}
           {{- with .existingSecret }}
           envFrom:
             - secretRef: {name: {{ . }}}
@@ -83,7 +67,9 @@ spec:
             {{- if $client.secureTransport }}
             - {name: client-tls, mountPath: /etc/etcd/client, readOnly: true}
             {{- end }}
+            {{- with .extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
+        {{- with .extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
         - name: tmp
           emptyDir: {}
         {{- if not .place }}
@@ -103,10 +89,8 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $name }}
-  labels: {{- include "etched.backupLabels" $ | nindent 4 }}
-  annotations:
-    # A backup must outlive what it backs up.
-    helm.sh/resource-policy: keep
+  # A backup must outlive what it backs up.
+  {{- include "etched.metadata" (dict "root" $ "selector" "etched.backupSelector" "annotations" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 spec:
   accessModes: [ReadWriteOnce]
   {{- with .persistence.storageClass }}

@@ -10,7 +10,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $authority }}-root
-  labels: {{- include "etched.labels" $ | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" $) | nindent 2 }}
 spec:
   selfSigned: {}
 ---
@@ -18,7 +18,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $authority }}
-  labels: {{- include "etched.labels" $ | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" $) | nindent 2 }}
 spec:
   isCA: true
   commonName: {{ $authority }}
@@ -32,7 +32,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $authority }}
-  labels: {{- include "etched.labels" $ | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" $) | nindent 2 }}
 spec:
   ca: {secretName: {{ $authority }}}
 {{- end }}
@@ -41,7 +41,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $full }}-{{ $side }}
-  labels: {{- include "etched.labels" $ | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" $) | nindent 2 }}
 spec:
   secretName: {{ include "etched.certificateSecret" (list $ $side) }}
   issuerRef: {{- $own.issuerRef | default (dict "name" $authority "kind" "Issuer") | toYaml | nindent 4 }}

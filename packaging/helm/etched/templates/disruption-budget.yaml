@@ -3,7 +3,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "etched.fullname" . }}
-  labels: {{- include "etched.labels" . | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" .) | nindent 2 }}
 spec:
   maxUnavailable: {{ .Values.pdb.maxUnavailable }}
   selector:

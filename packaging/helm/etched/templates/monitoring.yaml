@@ -5,9 +5,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $full }}
-  labels:
-    {{- include "etched.labels" $ | nindent 4 }}
-    {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "etched.metadata" (dict "root" $ "labels" .labels) | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "etched.selector" $ | nindent 6 }}
@@ -24,9 +22,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ $full }}-backup
-  labels:
-    {{- include "etched.backupLabels" $ | nindent 4 }}
-    {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "etched.metadata" (dict "root" $ "selector" "etched.backupSelector" "labels" .labels) | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "etched.backupSelector" $ | nindent 6 }}
@@ -46,9 +42,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $full }}
-  labels:
-    {{- include "etched.labels" $ | nindent 4 }}
-    {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "etched.metadata" (dict "root" $ "labels" .labels) | nindent 2 }}
 spec: {{- $.Files.Get "monitoring/alerts.yaml" | fromYaml | toYaml | nindent 2 }}
 {{- end }}
 {{- end }}
@@ -59,9 +53,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $full }}-dashboard
-  labels:
-    {{- include "etched.labels" $ | nindent 4 }}
-    {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "etched.metadata" (dict "root" $ "labels" .labels) | nindent 2 }}
 data:
   etcd.json: |
     {{- $.Files.Get "monitoring/dashboard.json" | nindent 4 }}

@@ -3,7 +3,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ include "etched.fullname" . }}
-  labels: {{- include "etched.labels" . | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" .) | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "etched.selector" . | nindent 6 }}

@@ -6,10 +6,8 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}
-  labels: {{- include "etched.labels" . | nindent 4 }}
-  annotations:
-    # The volumes outlive the release too, and the store in them has this password.
-    helm.sh/resource-policy: keep
+  # The volumes outlive the release too, and the store in them has this password.
+  {{- include "etched.metadata" (dict "root" . "annotations" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 stringData:
   etcd-root-password: {{ .Values.auth.rbac.rootPassword | default $before | default (randAlphaNum 24) | quote }}
 {{- end }}

@@ -3,10 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "etched.fullname" . }}
-  labels: {{- include "etched.labels" . | nindent 4 }}
-  {{- with .Values.service.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "etched.metadata" (dict "root" . "annotations" .Values.service.annotations) | nindent 2 }}
 spec:
   type: {{ .Values.service.type }}
   selector: {{- include "etched.selector" . | nindent 4 }}
@@ -18,7 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "etched.fullname" . }}-headless
-  labels: {{- include "etched.labels" . | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" .) | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

@@ -1,57 +1,30 @@
 {{- $sides := list -}}
 {{- range list "client" "peer" }}{{ if (index $.Values.auth .).secureTransport }}{{ $sides = append $sides . }}{{ end }}{{ end -}}
+{{- $annotations := dict "kubectl.kubernetes.io/default-container" "etcd" -}}
+{{- if .Values.metrics.scrapeAnnotations -}}
+{{- $annotations = merge $annotations (include "etched.scrape" "2381" | fromYaml) -}}
+{{- end -}}
+{{- $annotations = mergeOverwrite $annotations (.Values.podAnnotations | default dict) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "etched.fullname" . }}
-  labels: {{- include "etched.labels" . | nindent 4 }}
+  {{- include "etched.metadata" (dict "root" .) | nindent 2 }}
 spec:
   serviceName: {{ include "etched.fullname" . }}-headless
-  replicas: {{ .Values.replicaCount }}
+  replicas: {{ if include "etched.restoring" . }}0{{ else }}{{ .Values.replicaCount }}{{ end }}
   # All pods start together: the first member is ready only when a second one runs.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "etched.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "etched.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      annotations:
-        kubectl.kubernetes.io/default-container: etcd
-        {{- if .Values.metrics.scrapeAnnotations }}
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "2381"
-        prometheus.io/path: /metrics
-        {{- end }}
-        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- include "etched.metadata" (dict "root" . "pod" true "labels" .Values.podLabels "annotations" $annotations) | nindent 6 }}
     spec:
-      automountServiceAccountToken: false
-      # Otherwise each service called etcd... adds variables that the server takes for settings.
-      enableServiceLinks: false
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- range . }}{{ dict "name" . | list | toYaml | nindent 8 }}{{ end }}
-      {{- end }}
-      topologySpreadConstraints:
-        {{- range $key, $otherwise := .Values.topologySpread }}
-        - topologyKey: {{ $key }}
-          maxSkew: 1
-          whenUnsatisfiable: {{ $otherwise }}
-          labelSelector:
-            matchLabels: {{- include "etched.selector" $ | nindent 14 }}
-        {{- end }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
+      {{- include "etched.pod" (list . "") | nindent 6 }}
+      {{- include "etched.placement" (list . (include "etched.selector" .)) | nindent 6 }}
+      {{- with .Values.initContainers }}
+      initContainers: {{- toYaml . | nindent 8 }}
       {{- end }}
       containers:
         - name: etcd
@@ -88,7 +61,10 @@ spec:
             {{- range $sides }}
             - {name: {{ . }}-tls, mountPath: /etc/etcd/{{ . }}, readOnly: true}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+        {{- with .Values.sidecars }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
         {{- if not .Values.persistence.enabled }}
         - name: data
           emptyDir: {}
@@ -104,11 +80,5 @@ spec:
   volumeClaimTemplates:
     - metadata:
         name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ .Values.persistence.size }}}
+      spec: {{- include "etched.claim" . | nindent 8 }}
   {{- end }}

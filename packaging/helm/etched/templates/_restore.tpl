@@ -1,0 +1,103 @@
+{{/*
+A restore of the whole store has two steps:
+
+  restore.run=true   the members and the backup stop; for each member, a Job writes a new data directory on its volume
+  restore.run=false  the members start on the new directories
+
+The directory and the token of the cluster contain `restore.name`. The old directories stay as they are.
+*/}}
+
+{{- define "etched.restoreName" -}}
+{{ (.Values.restore | default dict).name | default "" }}
+{{- end -}}
+
+{{/* The name of the restore during its first step; otherwise empty. */}}
+{{- define "etched.restoring" -}}
+{{ if (.Values.restore | default dict).run }}{{ include "etched.restoreName" . }}{{ end }}
+{{- end -}}
+
+{{- define "etched.dataDir" -}}
+/var/lib/etcd/data{{ with include "etched.restoreName" . }}-{{ . }}{{ end }}
+{{- end -}}
+
+{{/* With another token, the restored cluster has another ID. So no member with old data can connect to it. */}}
+{{- define "etched.token" -}}
+{{ .Release.Namespace }}/{{ include "etched.fullname" . }}{{ with include "etched.restoreName" . }}/{{ . }}{{ end }}
+{{- end -}}
+
+{{/* The Job for one member: a list of the root context and the member's number. Its name has at most 63 characters. */}}
+{{- define "etched.restoreJob" -}}
+{{- $root := index . 0 -}}
+{{ include "etched.fullname" $root | trunc 35 | trimSuffix "-" }}-restore-{{ include "etched.restoreName" $root }}-{{ index . 1 }}
+{{- end -}}
+
+{{/* Stops Helm if the values do not say what to restore. The first step stops the store, so it must not find that out. */}}
+{{- define "etched.checkRestoreValues" -}}
+{{- $restore := .Values.restore | default dict -}}
+{{- $moment := or $restore.at $restore.revision -}}
+{{- /* A store that exists may have these values from a restore that was given up. A new one would begin empty. */ -}}
+{{- $isNew := (include "etched.found" . | fromYaml).members | empty -}}
+{{- if and (not $restore.name) (or $restore.run (and $isNew (or $restore.snapshot $restore.place $restore.volume $moment))) -}}
+{{- fail "restore.name: a restore needs a name. \"Restore\" in the README of the chart has the commands." -}}
+{{- end -}}
+{{- if $restore.name -}}
+{{- if not .Values.persistence.enabled -}}
+{{- fail "restore.name: a restore needs persistence.enabled=true." -}}
+{{- end -}}
+{{- if eq (.Values.initialClusterState | default "") "new" -}}
+{{- fail "initialClusterState: a restored store cannot have `new`. Members without data would make an empty store." -}}
+{{- end -}}
+{{- range .Values.extraEnvVars -}}
+{{- if has .name (list "ETCD_DATA_DIR" "ETCD_WAL_DIR") -}}
+{{- printf "extraEnvVars: a restored store has a folder of its own. Remove %s." .name | fail -}}
+{{- end -}}
+{{- end -}}
+{{- range .Values.extraArgs -}}
+{{- if regexMatch "^--?wal-dir" . -}}
+{{- fail "extraArgs: a restored store has a folder of its own. Remove --wal-dir." -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- if and $restore.run $restore.snapshot -}}
+{{- if not $restore.volume -}}
+{{- fail "restore.snapshot: this value needs restore.volume, which has the file." -}}
+{{- end -}}
+{{- if or $restore.place $moment -}}
+{{- fail "restore.snapshot: restore.place, restore.at and restore.revision are for a backup. Remove them, or the snapshot." -}}
+{{- end -}}
+{{- else if $restore.run -}}
+{{- if not (or $restore.place .Values.backup.enabled .Values.backup.place) -}}
+{{- fail "restore.run: there is nothing to restore from. Set restore.snapshot or restore.place." -}}
+{{- end -}}
+{{- if and (hasPrefix "/" ($restore.place | default "")) (not $restore.volume) -}}
+{{- fail "restore.place: a folder needs restore.volume, which has it." -}}
+{{- end -}}
+{{- if or (not $moment) (and $restore.at $restore.revision) -}}
+{{- fail "restore.run: set either restore.at or restore.revision, so that all members get the same data." -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Stops Helm before members would start on other data than their own, or on a restore that is not complete. */}}
+{{- define "etched.checkRestore" -}}
+{{- $found := include "etched.found" . | fromYaml -}}
+{{- $name := include "etched.restoreName" . -}}
+{{- if not $found.members -}}
+{{- else if include "etched.restoring" . -}}
+{{- if eq $name $found.restored -}}
+{{- printf "restore.name: the store already runs on the data of the restore %q. Another restore needs another name." $name | fail -}}
+{{- end -}}
+{{- if ne (len $found.members) (int .Values.replicaCount) -}}
+{{- printf "replicaCount: a restore cannot change this number. Use %d." (len $found.members) | fail -}}
+{{- end -}}
+{{- else if and $name (eq $name $found.restoring) -}}
+{{- range until (int .Values.replicaCount) -}}
+{{- $job := include "etched.restoreJob" (list $ .) -}}
+{{- if not (dig "status" "succeeded" 0 (lookup "batch/v1" "Job" $.Release.Namespace $job)) -}}
+{{- printf "restore.run: the Job %s has not succeeded. Wait for it, or read its log. \"Restore\" in the README of the chart says how to return to the old data." $job | fail -}}
+{{- end -}}
+{{- end -}}
+{{- else if ne $name $found.restored -}}
+{{- printf "restore.name: the members have their data under the name %q, and would start on other data. Keep this name, or begin a restore with restore.run=true." $found.restored | fail -}}
+{{- end -}}
+{{- end -}}
