@@ -1,6 +1,5 @@
-# The manifest that kubeadm 1.37 writes to /etc/kubernetes/manifests/etcd.yaml when its configuration names the image of
-# packaging/Containerfile, here for the node node-1 at 10.0.0.5. A test compares this file with kubeadm's output. The
-# image has its own user; docs/KUBERNETES.md says who must own the keys and the data directory.
+# The manifest that kubeadm 1.37 writes to /etc/kubernetes/manifests/etcd.yaml when its configuration names the drop-in
+# image, here for the node node-1 at 10.0.0.5. A test compares this file with kubeadm's output.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -35,7 +34,7 @@ spec:
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --watch-progress-notify-interval=5s
     - --quota-backend-bytes=8589934592
-    image: example.com/etcd:3.7.4
+    image: example.com/etcd:3.7.4-0.1.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 8

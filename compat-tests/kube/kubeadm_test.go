@@ -37,7 +37,6 @@ apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 localAPIEndpoint: {advertiseAddress: ` + nodeAddress + `}
 nodeRegistration: {name: node-1, criSocket: "unix:///none"}
-<patches>
 ---
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
@@ -50,7 +49,7 @@ etcd:
   local:
     dataDir: <dir>/data
     imageRepository: example.com
-    imageTag: 3.7.4
+    imageTag: 3.7.4-0.1.0
     extraArgs: [{name: quota-backend-bytes, value: "8589934592"}]
 `
 	externalStore = `
@@ -67,8 +66,6 @@ type adm struct {
 	*testing.T
 	dir   string
 	ports map[string]string
-	// patches is a line of the InitConfiguration, or empty.
-	patches string
 	// cluster has only the apiserver, for the complaints in its log.
 	cluster Cluster
 }
@@ -92,7 +89,7 @@ func (a *adm) kubeadm(store string, args ...string) string {
 	a.Helper()
 	config := filepath.Join(a.dir, "config.yaml")
 	endpoint := "https://127.0.0.1:" + a.ports[storePort]
-	content := strings.NewReplacer("<dir>", a.dir, "<endpoint>", endpoint, "<patches>", a.patches).Replace(configuration + store)
+	content := strings.NewReplacer("<dir>", a.dir, "<endpoint>", endpoint).Replace(configuration + store)
 	require.NoError(a, os.WriteFile(config, []byte(content), 0o600))
 	ctx, cancel := context.WithTimeout(a.Context(), startDeadline)
 	defer cancel()
@@ -235,22 +232,6 @@ func TestTheManifestInPackagingIsAsKubeadmWritesIt(t *testing.T) {
 	}
 }
 
-func TestWithThePatchOfTheDocumentTheStoresPodRunsAsTheSuperuser(t *testing.T) {
-	t.Parallel()
-	const file = "etcd0+strategic.yaml"
-	_, shown, _ := strings.Cut(string(need(os.ReadFile("../../docs/KUBERNETES.md"))), "`"+file+"`")
-	_, shown, _ = strings.Cut(shown, "```yaml\n")
-	shown, _, _ = strings.Cut(shown, "```")
-	patches := t.TempDir()
-	require.NoError(t, os.WriteFile(filepath.Join(patches, file), []byte(shown), 0o600))
-	a := &adm{T: t, dir: t.TempDir(), ports: map[string]string{}, patches: "patches: {directory: " + patches + "}"}
-	a.kubeadm(localStore, "init", "phase", "etcd", "local", "--dry-run")
-	written := a.manifest("etcd")
-	if !strings.Contains(written, "\n  securityContext:\n    runAsGroup: 0\n    runAsUser: 0\n") {
-		t.Errorf("with the patch\n%s\nkubeadm writes\n%s", shown, written)
-	}
-}
-
 func TestTheStaticPodsThatKubeadmWritesRun(t *testing.T) {
 	t.Parallel()
 	for _, kind := range kinds {
@@ -349,7 +330,8 @@ func (a *adm) tool(name string, args ...string) string {
 func TestTheStaticPodsStoreMovesToEtchedAndBackByTheCommandsOfTheDocument(t *testing.T) {
 	harness.NeedsEtched(t)
 	t.Parallel()
-	there, back := recipes(t)
+	blocks := commands(t, "MIGRATING.md", "mv /etc/kubernetes/manifests/etcd.yaml")
+	there, back := blocks[0], blocks[1]
 	a := controlPlane(t)
 	store := a.store(harness.Etcd)
 	a.apiserver()
@@ -360,7 +342,7 @@ func TestTheStaticPodsStoreMovesToEtchedAndBackByTheCommandsOfTheDocument(t *tes
 	manifest := filepath.Join(a.dir, "etcd.yaml")
 	written := a.manifest("etcd")
 	older := strings.NewReplacer("--feature-gates=InitialCorruptCheck=true", "--experimental-initial-corrupt-check=true",
-		"--watch-progress", "--experimental-watch-progress", "example.com/etcd:3.7.4", "registry.k8s.io/etcd:3.5.24-0").Replace(written)
+		"--watch-progress", "--experimental-watch-progress", "example.com/etcd:3.7.4-0.1.0", "registry.k8s.io/etcd:3.5.24-0").Replace(written)
 	require.NoError(t, os.WriteFile(manifest, []byte(older), 0o600))
 	store = a.move(store, harness.Etched, there)
 	if now := a.manifest("etcd"); now != written {
@@ -369,22 +351,7 @@ func TestTheStaticPodsStoreMovesToEtchedAndBackByTheCommandsOfTheDocument(t *tes
 	a.move(store, harness.Etcd, back)
 }
 
-// recipes are the commands that docs/MIGRATING.md has for a static pod: to etched, and back.
-func recipes(t *testing.T) (there, back string) {
-	t.Helper()
-	var found []string
-	for paragraph := range strings.SplitSeq(string(need(os.ReadFile("../../docs/MIGRATING.md"))), "\n\n") {
-		if strings.HasPrefix(paragraph, "    mv /etc/kubernetes/manifests/etcd.yaml") {
-			found = append(found, paragraph)
-		}
-	}
-	if len(found) != 2 {
-		t.Fatalf("%d blocks of commands begin with moving the manifest away, not 2", len(found))
-	}
-	return found[0], found[1]
-}
-
-// move runs such commands in this control plane's folders, and does what the kubelet does: it ends the store when its manifest
+// move runs commands of the document in this control plane's folders, and does what the kubelet does: it ends the store when its manifest
 // is gone, and starts what the manifest says when it is back. The apiserver runs all the while.
 func (a *adm) move(store *process, to harness.Kind, commands string) *process {
 	a.Helper()
@@ -393,8 +360,7 @@ func (a *adm) move(store *process, to harness.Kind, commands string) *process {
 	hash := a.etcdctl(hashed...)
 	commands = strings.NewReplacer("/etc/kubernetes/manifests", a.dir, "/etc/kubernetes", a.TempDir(),
 		"/var/lib/etcd", filepath.Join(a.dir, "data"), "etchedutl", harness.Binary("etchedutl")).Replace(commands)
-	// Only the superuser can change the owner of a file. Here the store runs as the user of the test.
-	shell := exec.CommandContext(a.Context(), "sh", "-exc", "chown() { :; }\n"+commands)
+	shell := exec.CommandContext(a.Context(), "sh", "-exc", commands)
 	shell.Stdout, shell.Stderr = a.Output(), a.Output()
 	require.NoError(a, shell.Start())
 	harness.Within(a, Deadline, "the manifest is gone", func() bool {
