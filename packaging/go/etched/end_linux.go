@@ -9,3 +9,6 @@ import (
 func endWithThread(server *exec.Cmd) {
 	server.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 }
+
+// needsWatchdog is false, because endWithThread has the same effect.
+var needsWatchdog = false

@@ -51,7 +51,9 @@ func Start(t testing.TB, flags ...string) string {
 	}
 	log := &serverLog{url: make(chan string, 1)}
 	server.Stderr = log
-	endWithThread(server)
+	if !needsWatchdog {
+		endWithThread(server)
+	}
 	started, ended := make(chan error), make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -67,6 +69,9 @@ func Start(t testing.TB, flags ...string) string {
 		_ = server.Process.Kill()
 		<-ended
 	})
+	if needsWatchdog {
+		startWatchdog(t, server.Process.Pid)
+	}
 	select {
 	case url := <-log.url:
 		return url

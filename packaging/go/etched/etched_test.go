@@ -67,7 +67,16 @@ func TestAFlagThatWouldHideThePortIsRefused(t *testing.T) {
 }
 
 func TestTheServerEndsWithATestThatRunsNoCleanup(t *testing.T) {
+	expectEndWithTest(t, func() {})
+}
+
+func TestTheWatchdogEndsTheServerWhereTheSystemDoesNot(t *testing.T) {
+	expectEndWithTest(t, etched.UseWatchdog)
+}
+
+func expectEndWithTest(t *testing.T, prepare func()) {
 	url := inOtherProcess(t, func() {
+		prepare()
 		fmt.Print(etched.Start(t))
 		os.Exit(1)
 	})

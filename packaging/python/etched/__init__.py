@@ -9,6 +9,7 @@ pytest has the fixture `etched` as soon as this package is installed. Each test 
 import importlib.metadata
 import os
 import re
+import shutil
 import subprocess
 import tempfile
 import time
@@ -64,9 +65,13 @@ def start(*flags: str) -> Iterator[Server]:
 
 
 def program() -> str:
-    """The path of the program that was installed with this package."""
-    files = importlib.metadata.files("etched") or []
-    return next(str(file.locate()) for file in files if file.name == "etched")
+    """The path of the program in this package. If it has none, as on macOS, ETCHED_BIN or the PATH says where it is."""
+    for file in importlib.metadata.files("etched") or []:
+        if file.name == "etched":
+            return str(file.locate())
+    if found := os.environ.get("ETCHED_BIN") or shutil.which("etched"):
+        return found
+    raise FileNotFoundError("the program etched is not in the PATH: install it, or set ETCHED_BIN to its path")
 
 
 def served(process: "subprocess.Popen[bytes]", log: Path) -> Server:

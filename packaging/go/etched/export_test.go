@@ -1,0 +1,4 @@
+package etched
+
+// UseWatchdog makes Start behave as on macOS.
+func UseWatchdog() { needsWatchdog = true }
