@@ -2,19 +2,20 @@
 //!
 //! ```text
 //! rust    format, clippy with warnings denied, cargo test of the workspace
+//! publish the workflow files, deny.toml, the packages of the crates
 //! compat  Go and python clients on etched and on real etcd      (compat-tests/run)
 //! common  etcd's own black-box suite on etched, also over TLS   (compat-tests/common)
 //! crash   kill -9, full disks, damaged files                    (compat-tests/crash)
 //! robust  clusters under faults, linearizability of what clients saw, 5 minutes (compat-tests/robust)
-//! dist    the wheel and the image, installed and used           (packaging/dist)
+//! dist    the wheel and the images, installed and used          (packaging/dist)
 //! console the page of `etchedutl console` in Chromium           (compat-tests/console)
-//! kube    a real kube-apiserver on etched and on real etcd      (compat-tests/kube)
+//! kube    a real kube-apiserver on both servers, Helm, kubeadm  (compat-tests/kube)
 //! ```
 //! Stages named on the command line are the only ones that run. Tests of servers mostly wait, and the release build
 //! uses one processor for minutes, so stages run side by side:
 //!
 //! ```text
-//! rust                                    compat
+//! rust, publish                           compat
 //! build    the release build       ──>    crash, robust, dist    ──>    common, console, kube
 //! oracles  etcd and Kubernetes
 //! ```
@@ -56,8 +57,9 @@ enum Lane {
     Alone,
 }
 
-const STAGES: [Stage; 8] = [
+const STAGES: [Stage; 9] = [
     Stage { name: "rust", lane: Lane::Sources, needs: &[], parts: &[], commands: rust },
+    Stage { name: "publish", lane: Lane::Sources, needs: &[], parts: &[], commands: publish },
     Stage {
         name: "compat",
         lane: Lane::First,
@@ -105,9 +107,7 @@ const STAGES: [Stage; 8] = [
         lane: Lane::Alone,
         needs: &[&tools::GO, &tools::PYTHON],
         parts: &["kube-apiserver"],
-        commands: || {
-            vec![with_binary(tools::command("compat-tests", "./run", &["kube-apiserver"]))]
-        },
+        commands: kube,
     },
 ];
 
@@ -118,6 +118,26 @@ fn rust() -> Vec<Command> {
         // The feature adds the tests of the generated sources. They need a compiler that other builds do without.
         tools::cargo(&["test", "--workspace", "--no-fail-fast", "--features", "xtask/codegen"]),
     ]
+}
+
+/// The advisories are left out: their database is not in a package registry, and it changes without a commit.
+fn publish() -> Vec<Command> {
+    let deny = ["--log-level=error", "--locked", "check", "bans", "licenses", "sources"];
+    let package =
+        ["package", "--workspace", "--no-verify", "--allow-dirty", "--offline", "--quiet"];
+    // actionlint would run these two only where they are installed.
+    let mut commands = tools::ACTIONLINT.run(&["-shellcheck=", "-pyflakes="]);
+    commands.extend(tools::CARGO_DENY.run(&deny));
+    commands.push(tools::cargo(&package));
+    commands
+}
+
+fn kube() -> Vec<Command> {
+    let mut tests = with_binary(tools::command("compat-tests", "./run", &["kube-apiserver"]));
+    let Some(mut commands) = tools::KUBEADM.installation() else { return vec![tests] };
+    tests.env("KUBEADM_BIN", tools::KUBEADM.program());
+    commands.push(tests);
+    commands
 }
 
 fn compat() -> Vec<Command> {
@@ -153,14 +173,17 @@ fn robust() -> Vec<Command> {
     packages.into_iter().chain([with_binary(rounds)]).collect()
 }
 
-/// The two ways to install that are made and tried in seconds; `cargo xtask dist --check` tries all of them. Then the
-/// ways to start a server in a test: the wheel's fixture for pytest, and the package for Go.
+/// The ways to install that are made and tried in seconds; `cargo xtask dist --check` tries all of them. Then the
+/// ways to start a server in a test: the fixture for pytest, from the wheel and from its source, and the package for Go.
 fn dist() -> Vec<Command> {
     let mut quick = crate::dist::program();
-    quick.args(["wheel", "image", "--check", "--programs"]).arg(tools::etched().with_file_name(""));
+    quick
+        .args(["wheel", "image", "drop-in", "--check", "--programs"])
+        .arg(tools::etched().with_file_name(""));
     let fixture = tools::command(".", "python3", &["packaging/python/check.py"]);
+    let source = tools::command(".", "python3", &["packaging/python/check.py", "--source"]);
     let package = tools::command("packaging/go/etched", "go", &["test", "-v", "-count=1", "./..."]);
-    vec![quick, fixture, with_binary(package)]
+    vec![quick, fixture, with_binary(source), with_binary(package)]
 }
 
 /// Tells a program of compat-tests which server is under test.

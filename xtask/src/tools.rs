@@ -3,8 +3,9 @@
 //! ```text
 //! target/release/etched      the server, by cargo
 //! target/compat/etcd/        etcd, etcdctl, etcdutl, benchmark, by the Go module in compat-tests
+//! target/compat/NAME-N/      a package of conda-forge, by micromamba
 //! ```
-//! Nothing is installed here: what is missing is named, with the package that brings it.
+//! Nothing is installed outside of `target`: what is missing is named, with the package that brings it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -73,6 +74,57 @@ impl Tool {
             )),
             Err(error) => Some(format!("`{program}` cannot be run ({error}): {}", self.advice)),
         }
+    }
+}
+
+/// A package of conda-forge, which micromamba installs when a test needs it.
+pub(crate) struct Conda {
+    name: &'static str,
+    version: &'static str,
+    /// The program that the tests run.
+    program: &'static str,
+}
+
+/// The check of GitHub's workflow files.
+pub(crate) const ACTIONLINT: Conda =
+    Conda { name: "actionlint", version: "1.7.12", program: "actionlint" };
+/// The check of `deny.toml`.
+pub(crate) const CARGO_DENY: Conda =
+    Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny" };
+/// kubeadm, with the kube-apiserver of its version.
+pub(crate) const KUBEADM: Conda =
+    Conda { name: "kubernetes-server", version: "1.34.3", program: "kubeadm" };
+
+impl Conda {
+    fn folder(&self) -> PathBuf {
+        target().join("compat").join(format!("{}-{}", self.name, self.version))
+    }
+
+    /// Where the program is after the installation.
+    pub(crate) fn program(&self) -> PathBuf {
+        self.folder().join("bin").join(self.program)
+    }
+
+    /// The commands that install the package: none if it is there. `None` if it cannot be installed on this machine.
+    pub(crate) fn installation(&self) -> Option<Vec<Command>> {
+        if self.program().exists() {
+            return Some(Vec::new());
+        }
+        Command::new("micromamba").arg("--version").output().ok()?;
+        let mut install = command(".", "micromamba", &["create", "--yes", "--quiet"]);
+        install.args(["--override-channels", "--channel=conda-forge", "--prefix"]);
+        install.arg(self.folder()).arg(format!("{}={}", self.name, self.version));
+        Some(vec![install])
+    }
+
+    /// The commands that install the program and run it. Without micromamba, one that counts as a skipped test.
+    pub(crate) fn run(&self, arguments: &[&str]) -> Vec<Command> {
+        let Some(mut commands) = self.installation() else {
+            let skip = format!("--- SKIP: {} needs micromamba", self.program);
+            return vec![command(".", "echo", &[&skip])];
+        };
+        commands.push(command(".", &self.program().to_string_lossy(), arguments));
+        commands
     }
 }
 

@@ -1,0 +1,64 @@
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  version:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v5
+      - name: The tag is the version of the workspace
+        run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: The workspace has the address of this repository
+        run: grep --fixed-strings --line-regexp "repository = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" Cargo.toml
+
+  gate:
+    needs: version
+    uses: ./.github/workflows/gate.yml
+
+  advisories:
+    needs: version
+    uses: ./.github/workflows/advisories.yml
+
+  files:
+    needs: version
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # The images take their C library from the Debian that builds them.
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: ./.github/actions/tools
+      - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
+      - run: rustup target add aarch64-unknown-linux-gnu
+      - run: cargo xtask dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: files
+          path: target/dist/[0-9]*/*
+          if-no-files-found: error
+
+  publish:
+    needs: [gate, advisories, files]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: files
+      - name: Make the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          notes="[Changes]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"
+          find . -type f -exec gh release create "$GITHUB_REF_NAME" --verify-tag --notes "$notes" {} +
