@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! rust    format, clippy with warnings denied, cargo test of the workspace
+//! lint    gofmt, go vet, ruff and mypy, for new files           (xtask/lint)
 //! publish the workflow files, deny.toml, the packages of the crates
 //! compat  Go and python clients on etched and on real etcd      (compat-tests/run)
 //! common  etcd's own black-box suite on etched, also over TLS   (compat-tests/common)
@@ -15,7 +16,7 @@
 //! uses one processor for minutes, so stages run side by side:
 //!
 //! ```text
-//! rust, publish                           compat
+//! rust, lint, publish                     compat
 //! build    the release build       ──>    crash, robust, dist    ──>    common, console, kube
 //! oracles  etcd and Kubernetes
 //! ```
@@ -57,8 +58,15 @@ enum Lane {
     Alone,
 }
 
-const STAGES: [Stage; 9] = [
+const STAGES: [Stage; 10] = [
     Stage { name: "rust", lane: Lane::Sources, needs: &[], parts: &[], commands: rust },
+    Stage {
+        name: "lint",
+        lane: Lane::Sources,
+        needs: &[&tools::GO, &tools::PYTHON],
+        parts: &[],
+        commands: || vec![tools::command(".", "python3", &["-B", "xtask/lint"])],
+    },
     Stage { name: "publish", lane: Lane::Sources, needs: &[], parts: &[], commands: publish },
     Stage {
         name: "compat",
