@@ -34,6 +34,7 @@ mod join_cluster;
 mod limits;
 mod listen;
 mod member_error;
+mod memory_lock;
 mod reverse_dns;
 mod run;
 mod service;

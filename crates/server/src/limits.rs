@@ -1,13 +1,9 @@
-//! Before the start: warns of unusual limits, locks memory (`--memory-mlock`) and defragments
-//! (`--bootstrap-defrag-threshold-megabytes`).
+//! Before the start: warns of unusual limits, and defragments (`--bootstrap-defrag-threshold-megabytes`).
 
-use std::hint::black_box;
 use std::os::unix::fs::PermissionsExt as _;
 
 use etched_datadir::error::StartError;
 use etched_storage::Storage;
-use rustix::io::Errno;
-use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use etched_member::config::Config;
@@ -92,83 +88,6 @@ pub(crate) fn descriptors() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Prevents that the memory of the process is swapped out. Each page is locked at its first use, so reserved but unused
-/// pages, as in most stacks, take no memory.
-///
-/// # Errors
-/// [`StartError::MemoryLock`]: the system does not allow to lock even the present memory.
-pub(crate) fn lock_memory(config: &Config) -> Result<(), StartError> {
-    if !config.memory_lock {
-        return Ok(());
-    }
-    let limit = getrlimit(Resource::Memlock).current;
-    match lock(limit, &|flags| mlockall(flags)) {
-        Ok(Locked::Everything) => tracing::info!("locked the memory of the process"),
-        Ok(Locked::Present { limit_bytes }) => tracing::warn!(
-            "limit-bytes" = limit_bytes,
-            "locked the memory the process has now, not what it will get: that would fail at the limit; \
-             give it CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK"
-        ),
-        Err(error) => {
-            let what = match error {
-                Errno::NOMEM => "cannot allocate memory".to_owned(),
-                Errno::PERM => "operation not permitted".to_owned(),
-                other => other.to_string(),
-            };
-            let reason = limit.map_or_else(
-                || what.clone(),
-                |limit| {
-                    format!(
-                        "{what}: no more than {limit} bytes may be locked; give the process \
-                         CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK"
-                    )
-                },
-            );
-            return Err(StartError::MemoryLock { reason });
-        }
-    }
-    Ok(())
-}
-
-/// The part of the memory that is locked.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Locked {
-    /// All present and future memory.
-    Everything,
-    /// Only the present memory.
-    Present {
-        /// The limit of the process.
-        limit_bytes: u64,
-    },
-}
-
-/// Locks as much as possible without reaching the limit later: at the limit, the process gets no more memory and ends.
-/// This tries out whether the limit applies, because the capability that lifts it works only outside of user
-/// namespaces.
-fn lock(
-    limit: Option<u64>,
-    lock_all: &dyn Fn(MlockAllFlags) -> Result<(), Errno>,
-) -> Result<Locked, Errno> {
-    let present = MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT;
-    let Some(limit_bytes) = limit else {
-        lock_all(present | MlockAllFlags::FUTURE)?;
-        return Ok(Locked::Everything);
-    };
-    // This reserves addresses, and not memory. With them, the process is above the limit, so the call shows whether the
-    // limit applies.
-    let mut beyond: Vec<u8> = Vec::new();
-    let bytes = usize::try_from(limit_bytes);
-    if bytes.is_ok_and(|bytes| beyond.try_reserve_exact(bytes).is_ok()) {
-        black_box(&mut beyond);
-        if lock_all(present | MlockAllFlags::FUTURE).is_ok() {
-            return Ok(Locked::Everything);
-        }
-    }
-    drop(beyond);
-    lock_all(present)?;
-    Ok(Locked::Present { limit_bytes })
-}
-
 /// Defragments the store's file if it has enough free pages. If that fails, the member starts with the file as it is.
 ///
 /// # Errors
@@ -220,7 +139,6 @@ fn bytes_in_use(storage: &Storage, threshold: u64) -> Result<u64, StartError> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
     use std::sync::Arc;
 
     use etched_mvcc::{Record, Revision};
@@ -315,36 +233,5 @@ mod tests {
             let (_, boot) = open().unwrap_or_else(|error| panic!("sync {sync}: {error}"));
             assert_eq!(boot.counts.records, 101, "sync {sync}");
         }
-    }
-
-    /// Locks the memory on a system that refuses calls as `refused` says. Returns the flags of all calls.
-    fn tried(
-        limit: Option<u64>,
-        refused: fn(MlockAllFlags) -> bool,
-    ) -> (Result<Locked, Errno>, Vec<bool>) {
-        let asked = RefCell::new(Vec::new());
-        let locked = lock(limit, &|flags| {
-            asked.borrow_mut().push(flags.contains(MlockAllFlags::FUTURE));
-            if refused(flags) { Err(Errno::NOMEM) } else { Ok(()) }
-        });
-        (locked, asked.into_inner())
-    }
-
-    #[test]
-    fn memory_to_come_is_locked_only_where_no_limit_counts() {
-        let nothing = |_: MlockAllFlags| false;
-        let future = |flags: MlockAllFlags| flags.contains(MlockAllFlags::FUTURE);
-        let all = |_: MlockAllFlags| true;
-        let limit_bytes = 1 << 20;
-        assert_eq!(tried(None, nothing), (Ok(Locked::Everything), vec![true]));
-        assert_eq!(tried(None, all), (Err(Errno::NOMEM), vec![true]));
-        // With the capability, memory above the limit is locked too.
-        assert_eq!(tried(Some(limit_bytes), nothing), (Ok(Locked::Everything), vec![true]));
-        let present = Ok(Locked::Present { limit_bytes });
-        assert_eq!(tried(Some(limit_bytes), future), (present, vec![true, false]));
-        assert_eq!(tried(Some(limit_bytes), all), (Err(Errno::NOMEM), vec![true, false]));
-        // So many addresses cannot be reserved, so nothing shows the capability.
-        let present = Ok(Locked::Present { limit_bytes: u64::MAX - 1 });
-        assert_eq!(tried(Some(u64::MAX - 1), nothing), (present, vec![false]));
     }
 }
