@@ -379,6 +379,24 @@ fn a_server_is_held_to_the_allowed_names_too() {
 }
 
 #[test]
+fn members_agree_on_the_post_quantum_key_exchange_unless_tls_1_2_is_the_limit() {
+    let folder = CertificateFolder::new();
+    let server = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..folder.info() };
+    let server = Server::new(server).unwrap();
+    folder.write("servers.pem", &folder.server_ca.pem);
+    let exchange = |max_version| {
+        let trusted_ca_file = Some(folder.path("servers.pem"));
+        let info = TlsInfo { trusted_ca_file, max_version, ..TlsInfo::default() };
+        let client = Client::new(&info, false).unwrap();
+        let connection = shake_hands(client.config().unwrap(), &server).unwrap();
+        assert_eq!(connection.handshake_kind(), Some(rustls::HandshakeKind::Full));
+        connection.negotiated_key_exchange_group().unwrap().name()
+    };
+    assert_eq!(exchange(None), rustls::NamedGroup::X25519MLKEM768);
+    assert_eq!(exchange(Some(crate::Version::Tls12)), rustls::NamedGroup::X25519);
+}
+
+#[test]
 fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
     let room = CertificateFolder::new();
     let numbered = |serial: u64| {
