@@ -146,9 +146,9 @@ impl Group {
             let kind = if steps_back { "-idle" } else { "" };
             let thread = std::thread::Builder::new().name(format!("{}{kind}-{number}", self.name));
             let work = move || {
-                if steps_back {
-                    // On Linux, each thread has its own nice value. If a sandbox refuses the call, helpers take more of
-                    // the cores.
+                if steps_back && cfg!(target_os = "linux") {
+                    // Only on Linux does each thread have its own nice value. If a sandbox refuses the call, helpers take
+                    // more of the cores.
                     let _ = rustix::process::nice(NICE);
                 }
                 work(&receiver);

@@ -48,7 +48,7 @@ pub(crate) fn platform() -> (&'static str, &'static str) {
         "powerpc64" => "ppc64le",
         other => other,
     };
-    (std::env::consts::OS, arch)
+    (if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS }, arch)
 }
 
 /// The list of flags in groups; goes to stdout.

@@ -24,9 +24,11 @@ const REST_MAX: Duration = Duration::from_millis(100);
 /// Gives the current thread a lower priority, for the rest of its life. A thread that writes files must not call this:
 /// while it waits for the processor, it could hold up the file system, and with it the sync of the log.
 pub fn lower_priority() {
-    // On Linux each thread has its own nice value. If a sandbox refuses the call, background work only disturbs
-    // requests more.
-    let _ = rustix::process::nice(NICE);
+    // Only on Linux does each thread have its own nice value; elsewhere the call would slow down the whole process. If a
+    // sandbox refuses the call, background work only disturbs requests more.
+    if cfg!(target_os = "linux") {
+        let _ = rustix::process::nice(NICE);
+    }
 }
 
 /// Starts a thread that runs as long as the member. An error or a panic of `work` goes to `failed`.

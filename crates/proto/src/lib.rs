@@ -5,6 +5,12 @@
 //! otherwise than prost ([`as_go`], [`txn`]). Knows nothing of
 //! the rest.
 
+// All other crates of the server are built after this one, or are empty on Windows. So this is the only error there.
+#[cfg(windows)]
+compile_error!(
+    "etched does not run on Windows: use WSL 2 or the container image (docs/INSTALL.md)"
+);
+
 macro_rules! generated {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {$(
         $(#[$doc])*

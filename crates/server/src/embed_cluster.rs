@@ -9,7 +9,7 @@ use etched_wal::disk::RealDisk;
 use tokio::net::TcpSocket;
 
 use crate::run::{Handle, start};
-use crate::{bind, chosen_ports};
+use crate::{bind, chosen_ports, system};
 
 /// Starts the members of a new cluster in this process. Each one needs a name and a directory of its own.
 ///
@@ -35,14 +35,18 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
     for config in &configs {
         refuse_new_ports(config)?;
     }
-    let _held: Vec<_> = configs.iter_mut().flat_map(hold_peer_ports).collect();
+    let held: Vec<_> = configs.iter_mut().map(hold_peer_ports).collect();
     let member = |config: &Config| InitialMember {
         name: config.name.clone(),
         peer_urls: config.advertise_peer_urls.clone(),
     };
     let initial_cluster: Vec<_> = configs.iter().map(member).collect();
     let with_others = |config| Config { initial_cluster: initial_cluster.clone(), ..config };
-    configs.into_iter().map(|config| start(with_others(config))).collect()
+    let start_one = |(config, held)| {
+        let _held = system::CAN_BIND_TWICE.then_some(held);
+        start(with_others(config))
+    };
+    configs.into_iter().zip(held).map(start_one).collect()
 }
 
 /// Refuses port 0 for a member that has data: the others know it by the port of its first start.
@@ -61,7 +65,7 @@ fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
 }
 
 /// Replaces port 0 in the peer URLs. As long as the sockets exist, the system gives their ports to nobody who asks for
-/// any port. The sockets do not listen, so the member can.
+/// any port. The sockets do not listen, so on Linux the member can.
 fn hold_peer_ports(config: &mut Config) -> Vec<TcpSocket> {
     let mut held = Vec::new();
     let chosen = chosen_ports::choose_each(&mut config.peer, |host| {

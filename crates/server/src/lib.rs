@@ -34,6 +34,7 @@ mod join_cluster;
 mod limits;
 mod listen;
 mod member_error;
+#[cfg(target_os = "linux")]
 mod memory_lock;
 mod reverse_dns;
 mod run;
@@ -44,6 +45,7 @@ mod service_tests;
 mod stall_tests;
 #[cfg(test)]
 mod stop_tests;
+mod system;
 mod systemd;
 mod terminal;
 mod tls_accept;

@@ -75,8 +75,9 @@ fn letters(mode: u32) -> String {
 /// Raises the limit of open files to the maximum that the system allows, as Go's runtime does. Returns the limit.
 pub fn raise_descriptors() {
     let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        let all = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let wanted = crate::system::descriptors_max(limit.current, limit.maximum);
+    if limit.current != wanted {
+        let all = Rlimit { current: wanted, maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, all) {
             tracing::warn!(error = %error, "cannot raise the limit of open files");
         }

@@ -269,7 +269,7 @@ pub(crate) fn start_on<D: Disk>(
     }
     limits::warn_of_limits(&config);
     limits::warn_of_permissions(&config);
-    crate::memory_lock::lock_memory(&config)?;
+    crate::system::lock_memory(&config)?;
     let rooms = ConnectionLimits::of(limits::descriptors());
     let first = runtime().map_err(io("start a runtime"))?;
     let sides = TlsSettings::new(&config)?;

@@ -4,9 +4,10 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use crate::system::abstract_address;
 
 const VARIABLE: &str = "NOTIFY_SOCKET";
 const READY: &[u8] = b"READY=1";
@@ -26,20 +27,20 @@ pub fn ready() {
 /// A name that begins with `@` lies outside of the file system.
 fn send(socket: &OsStr) -> io::Result<()> {
     let address = match socket.as_bytes().split_first() {
-        Some((b'@', name)) => SocketAddr::from_abstract_name(name)?,
+        Some((b'@', name)) => abstract_address(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };
     UnixDatagram::unbound()?.send_to_addr(READY, &address).map(|_| ())
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
 
     #[test]
     fn a_socket_outside_of_the_file_system_is_told() {
         let name = format!("etched-notify-{}", std::process::id());
-        let address = SocketAddr::from_abstract_name(&name).expect("a short name");
+        let address = abstract_address(name.as_bytes()).expect("a short name");
         let daemon = UnixDatagram::bind_addr(&address).expect("a free name");
         send(OsStr::new(&format!("@{name}"))).expect("somebody listens");
         let mut said = [0; 32];

@@ -45,6 +45,7 @@ mod file;
 mod fuzz_tests;
 mod guard;
 mod medium;
+#[cfg(target_os = "linux")]
 mod only_handle;
 mod packed;
 mod pages;

@@ -59,8 +59,10 @@ pub trait ReplacedFile: Debug + Send {
     /// Whether the file is not open anywhere else, in this process or another.
     ///
     /// # Errors
-    /// The operating system's, if it cannot tell.
-    fn is_only_handle(&self) -> io::Result<bool>;
+    /// The operating system's, if it cannot tell. Only Linux can.
+    fn is_only_handle(&self) -> io::Result<bool> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Whether the file still has a name, such as a hard link that serves as a backup.
     ///
@@ -82,6 +84,7 @@ pub trait ReplacedFile: Debug + Send {
 }
 
 impl ReplacedFile for File {
+    #[cfg(target_os = "linux")]
     fn is_only_handle(&self) -> io::Result<bool> {
         crate::only_handle::is_only_handle(self)
     }

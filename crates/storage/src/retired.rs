@@ -66,8 +66,6 @@ impl Retired {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read as _;
-
     use super::*;
     use crate::{Options, Storage};
 
@@ -85,8 +83,39 @@ mod tests {
         assert_eq!(std::fs::metadata(&link).unwrap().len(), before);
     }
 
+    /// A file on a system that cannot tell who has it open.
+    #[derive(Debug)]
+    struct AsOnMacos(std::fs::File);
+
+    impl ReplacedFile for AsOnMacos {
+        fn has_a_name(&self) -> std::io::Result<bool> {
+            self.0.has_a_name()
+        }
+
+        fn length(&self) -> std::io::Result<u64> {
+            self.0.length()
+        }
+
+        fn cut(&self, length: u64) -> std::io::Result<()> {
+            self.0.cut(length)
+        }
+    }
+
     #[test]
+    fn a_replaced_file_is_closed_and_not_cut_if_the_system_cannot_tell_who_reads_it() {
+        let backup = tempfile::tempfile().unwrap();
+        backup.set_len(10_000).unwrap();
+        let file = AsOnMacos(backup.try_clone().unwrap());
+        let mut old = Retired::new(Some(Box::new(file)), Weak::new());
+        assert!(!old.is_read() && !old.shrink(4096) && old.file.is_none());
+        assert_eq!(backup.length().unwrap(), 10_000);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
     fn a_replaced_file_that_is_being_copied_keeps_its_bytes_until_the_copy_is_done() {
+        use std::io::Read as _;
+
         let folder = tempfile::tempdir().expect("a folder");
         let name = folder.path().join("db");
         let (storage, _) = Storage::open(&name, Options::default()).unwrap();
@@ -108,6 +137,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn a_replaced_file_is_cut_to_nothing_once_its_last_reader_has_gone() {
         let folder = tempfile::tempdir().expect("a folder");
         let (storage, _) = Storage::open(&folder.path().join("db"), Options::default()).unwrap();

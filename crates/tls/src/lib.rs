@@ -14,6 +14,9 @@
 //!
 //! It knows no sockets, no HTTP and no gRPC: the server drives rustls with what it gets here.
 
+// On Windows, the build must end with the message of `etched-proto`, and not with errors of this crate.
+#![cfg(not(windows))]
+
 mod client;
 mod error;
 mod files;

@@ -5,6 +5,9 @@
 //! [`DiskFile::write_at`] returns, every reader of the file sees the bytes, and only [`DiskFile::sync_data`] makes them
 //! survive a power cut. Names survive one only after [`Disk::sync_dir`] on their directory.
 
+#[cfg(target_os = "linux")]
+mod linux;
+mod portable;
 mod real;
 
 use std::io;

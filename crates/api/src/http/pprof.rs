@@ -36,6 +36,9 @@ pub async fn serve(name: &str, query: Option<&str>) -> Response<Body> {
     match name {
         "" => index(),
         "cmdline" => plain(std::env::args().collect::<Vec<_>>().join("\0")),
+        "goroutine" | "threadcreate" | "heap" | "profile" if !cfg!(target_os = "linux") => {
+            text(StatusCode::NOT_IMPLEMENTED, format!("etched: the profile {name} needs Linux\n"))
+        }
         "goroutine" | "threadcreate" => plain(threads_as_text(&threads())),
         "heap" => plain(memory()),
         "profile" => profile(query).await,

@@ -1,5 +1,7 @@
 //! Reads the kernel's data about this process, for `/metrics` and `/debug/vars`.
 
+mod portable;
+
 use etched_metrics::{CounterValues, GaugeValues};
 
 /// Clock ticks of `/proc/<pid>/stat` in a second; fixed by the kernel's interface.
@@ -7,6 +9,9 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Fills in the values of this process. Values that cannot be read stay 0.
 pub(super) fn observe(values: &mut GaugeValues, totals: &mut CounterValues) {
+    if !cfg!(target_os = "linux") {
+        return portable::observe(values, totals);
+    }
     let stat = read("/proc/self/stat");
     // The name of the command may have spaces, so fields are counted after its closing bracket.
     let fields: Vec<f64> = stat

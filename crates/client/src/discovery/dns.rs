@@ -226,15 +226,17 @@ pub(super) struct NameServers {
 impl NameServers {
     /// Servers, search list, attempts and timeouts are those of `/etc/resolv.conf`.
     pub(super) fn of_system() -> Result<Self, String> {
-        let failed = |error: NetError| format!("cannot use /etc/resolv.conf: {error}");
-        let (config, mut options) = read_system_conf().map_err(failed)?;
+        // The type of the first error differs between systems.
+        let failed =
+            |error: &dyn std::fmt::Display| format!("cannot use /etc/resolv.conf: {error}");
+        let (config, mut options) = read_system_conf().map_err(|error| failed(&error))?;
         // The resolver counts the attempts after the first one.
         options.attempts = options.attempts.saturating_sub(1);
         let servers = config.name_servers().iter();
         let servers: Vec<String> =
             servers.map(|server| SocketAddr::new(server.ip, DNS_PORT).to_string()).collect();
         let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        let resolver = builder.with_options(options).build().map_err(failed)?;
+        let resolver = builder.with_options(options).build().map_err(|error| failed(&error))?;
         Ok(Self { resolver, servers: servers.join(",") })
     }
 

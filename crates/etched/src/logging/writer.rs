@@ -157,7 +157,7 @@ mod tests {
 
     fn to_pipe() -> Result<(Writer, io::PipeReader), OutputError> {
         let (reader, pipe) = io::pipe().expect("a pipe");
-        let path = format!("/proc/self/fd/{}", pipe.as_raw_fd());
+        let path = format!("/dev/fd/{}", pipe.as_raw_fd());
         let sink = Sink::open(&Output::File(path.into()), None)?;
         let report = |lost| line(format!("lost {lost}\n"));
         Ok((Writer::start(vec![sink], report).expect("a thread"), reader))

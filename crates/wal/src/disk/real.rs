@@ -1,17 +1,15 @@
 //! The log's disk interface on the operating system.
 
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc;
-use rustix::fs::{FallocateFlags, SeekFrom};
-use rustix::io::Errno as Failed;
-
-use super::{Disk, DiskFile, OpenMode, parent};
+#[cfg(target_os = "linux")]
+use super::linux as system;
+#[cfg(not(target_os = "linux"))]
+use super::portable as system;
+use super::{Disk, DiskFile, OpenMode, parent, portable};
 
 /// The operating system's files.
 #[derive(Debug, Clone, Copy, Default)]
@@ -128,6 +126,7 @@ impl DiskFile for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        // On macOS, the standard library syncs files and folders with `F_FULLFSYNC`, which also empties the disk's cache.
         self.file.sync_data()
     }
 
@@ -136,12 +135,7 @@ impl DiskFile for RealFile {
     }
 
     fn allocate(&self, len: u64, reserved: u64) -> io::Result<()> {
-        match rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, reserved.max(len)) {
-            // As etcd does: a file system that cannot reserve, or one that is interrupted every
-            // time, gives a file of the right length and its space later.
-            Ok(()) | Err(Failed::OPNOTSUPP | Failed::INTR | Failed::NOSYS) => {}
-            Err(errno) => return Err(errno.into()),
-        }
+        system::reserve(&self.file, reserved.max(len))?;
         if self.size()? < len { self.file.set_len(len) } else { Ok(()) }
     }
 
@@ -150,55 +144,22 @@ impl DiskFile for RealFile {
     }
 
     fn next_data(&self, offset: u64) -> io::Result<u64> {
-        match rustix::fs::seek(&self.file, SeekFrom::Data(offset)) {
-            Ok(at) => Ok(at),
-            Err(Failed::NXIO) => self.size(),
-            Err(Failed::INVAL | Failed::OPNOTSUPP) => Ok(offset),
-            Err(errno) => Err(errno.into()),
-        }
+        system::next_data(&self.file, offset)
     }
 
     fn try_lock(&self) -> io::Result<bool> {
-        // A reader takes a shared lock, which keeps writers out.
-        let locked = if self.writes { self.file.try_lock() } else { self.file.try_lock_shared() };
-        match locked {
-            Ok(()) => Ok(true),
-            Err(TryLockError::WouldBlock) => Ok(false),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+        portable::try_lock(&self.file, self.writes)
     }
 
     fn lock(&self) -> io::Result<()> {
-        self.file.lock()
+        portable::lock(&self.file)
     }
 
     fn try_lock_segment(&self) -> io::Result<bool> {
-        let kind = if self.writes { libc::F_WRLCK } else { libc::F_RDLCK };
-        match fcntl(&self.file, FcntlArg::F_OFD_SETLK(&whole_file(kind))) {
-            Ok(_) => Ok(true),
-            Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
-            Err(Errno::EINVAL) => self.try_lock(),
-            Err(errno) => Err(errno.into()),
-        }
+        system::try_lock(&self.file, self.writes)
     }
 
     fn lock_segment(&self) -> io::Result<()> {
-        match fcntl(&self.file, FcntlArg::F_OFD_SETLKW(&whole_file(libc::F_WRLCK))) {
-            Ok(_) => Ok(()),
-            Err(Errno::EINVAL) => self.lock(),
-            Err(errno) => Err(errno.into()),
-        }
+        system::lock(&self.file)
     }
-}
-
-/// An open file description lock on the whole file. etcd takes the same lock on a segment, and uses `flock` if the
-/// system has no such locks. It conflicts with a second lock in this process and with record locks. Do not take both
-/// kinds on one file: NFS treats them as two owners of one lock.
-#[allow(
-    clippy::cast_possible_truncation,
-    reason = "the constants fit into the fields they are for"
-)]
-const fn whole_file(kind: i32) -> libc::flock {
-    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
-    libc::flock { l_type, l_whence, l_start: 0, l_len: 0, l_pid: 0 }
 }

@@ -1,0 +1,58 @@
+//! The data about this process on a system without `/proc`, such as macOS. It has no counters of network bytes.
+
+use etched_metrics::{CounterValues, GaugeValues};
+use rustix::process::{Resource, getrlimit};
+use rustix::time::{ClockId, clock_gettime};
+
+pub(super) fn observe(values: &mut GaugeValues, totals: &mut CounterValues) {
+    let cpu = clock_gettime(ClockId::ProcessCPUTime);
+    totals.cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
+    values.open_fds = std::fs::read_dir("/dev/fd").map_or(0.0, |entries| entries.count() as f64);
+    values.fd_used = values.open_fds;
+    let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX) as f64;
+    values.max_fds = limit(Resource::Nofile);
+    values.fd_limit = values.max_fds;
+    values.virtual_memory_max = limit(Resource::As);
+    #[cfg(target_os = "macos")]
+    if let Some(libc::proc_taskallinfo { pbsd, ptinfo }) = task() {
+        values.resident = ptinfo.pti_resident_size as f64;
+        values.virtual_memory = ptinfo.pti_virtual_size as f64;
+        values.start_time = pbsd.pbi_start_tvsec as f64 + pbsd.pbi_start_tvusec as f64 / 1e6;
+    }
+}
+
+#[cfg(target_os = "macos")]
+#[allow(unsafe_code, reason = "no library that is used here has a safe call for it")]
+fn task() -> Option<libc::proc_taskallinfo> {
+    let mut task = std::mem::MaybeUninit::<libc::proc_taskallinfo>::zeroed();
+    let bytes = i32::try_from(size_of_val(&task)).ok()?;
+    let process = i32::try_from(std::process::id()).ok()?;
+    // SAFETY: The call writes at most `bytes` bytes, which `task` has. It consists of integers, so all bytes are valid.
+    unsafe {
+        let buffer = task.as_mut_ptr().cast();
+        let written = libc::proc_pidinfo(process, libc::PROC_PIDTASKALLINFO, 0, buffer, bytes);
+        (written == bytes).then(|| task.assume_init())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_values_without_proc_are_those_that_linux_has_there() {
+        let observed = |observe: fn(&mut GaugeValues, &mut CounterValues)| {
+            let (mut values, mut totals) = (GaugeValues::default(), CounterValues::default());
+            observe(&mut values, &mut totals);
+            (values, totals.cpu_seconds)
+        };
+        let (usual, cpu_before) = observed(super::super::observe);
+        let (values, cpu) = observed(observe);
+        let (_, cpu_after) = observed(super::super::observe);
+        assert_eq!(values.max_fds, usual.max_fds);
+        assert_eq!(values.virtual_memory_max, usual.virtual_memory_max);
+        assert!(values.open_fds >= 1.0 && values.open_fds <= values.max_fds);
+        // `/proc` counts in hundredths of a second.
+        assert!(cpu > 0.0 && (cpu_before - 1.0..cpu_after + 1.0).contains(&cpu), "{cpu}");
+    }
+}

@@ -1,0 +1,62 @@
+//! Space, holes and locks of segments on Linux. Where a file system lacks one of them, `portable` takes its place.
+
+use std::fs::File;
+use std::io;
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use rustix::fs::{FallocateFlags, SeekFrom};
+use rustix::io::Errno as Failed;
+
+use super::portable;
+
+/// Reserves space for so many bytes, and leaves the length as it is.
+pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes) {
+        Ok(()) => Ok(()),
+        // As etcd does: a file system that cannot reserve, or one that is interrupted every
+        // time, gives a file of the right length and its space later.
+        Err(Failed::OPNOTSUPP | Failed::INTR | Failed::NOSYS) => portable::reserve(file, bytes),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+pub(super) fn next_data(file: &File, offset: u64) -> io::Result<u64> {
+    match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+        Ok(at) => Ok(at),
+        Err(Failed::NXIO) => Ok(file.metadata()?.len()),
+        Err(Failed::INVAL | Failed::OPNOTSUPP) => portable::next_data(file, offset),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+pub(super) fn try_lock(file: &File, writes: bool) -> io::Result<bool> {
+    let kind = if writes { libc::F_WRLCK } else { libc::F_RDLCK };
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file(kind))) {
+        Ok(_) => Ok(true),
+        Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
+        Err(Errno::EINVAL) => portable::try_lock(file, writes),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+pub(super) fn lock(file: &File) -> io::Result<()> {
+    match fcntl(file, FcntlArg::F_OFD_SETLKW(&whole_file(libc::F_WRLCK))) {
+        Ok(_) => Ok(()),
+        Err(Errno::EINVAL) => portable::lock(file),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// An open file description lock on the whole file. etcd takes the same lock on a segment, and uses `flock` if the
+/// system has no such locks. It conflicts with a second lock in this process and with record locks. Do not take both
+/// kinds on one file: NFS treats them as two owners of one lock.
+#[allow(
+    clippy::cast_possible_truncation,
+    reason = "the constants fit into the fields they are for"
+)]
+const fn whole_file(kind: i32) -> libc::flock {
+    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+    libc::flock { l_type, l_whence, l_start: 0, l_len: 0, l_pid: 0 }
+}

@@ -1,0 +1,86 @@
+//! Space, holes and locks of segments without Linux's calls, as on macOS. There, etcd locks with `flock` too.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+
+/// The unit in which the system counts the space of a file.
+const BLOCK_BYTES: u64 = 512;
+
+/// Reserves space for so many bytes if the system can, and leaves the length as it is. On macOS, rustix's `fallocate`
+/// sets the length, and so would cut off records.
+pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    match bytes.saturating_sub(file.metadata()?.blocks() * BLOCK_BYTES) {
+        0 => Ok(()),
+        missing => add_space(file, missing),
+    }
+}
+
+#[cfg(target_os = "macos")]
+fn add_space(file: &File, bytes: u64) -> io::Result<()> {
+    use nix::errno::Errno;
+    use nix::fcntl::{FcntlArg, fcntl};
+    use nix::libc;
+
+    let mut request = libc::fstore_t {
+        fst_flags: libc::F_ALLOCATEALL,
+        fst_posmode: libc::F_PEOFPOSMODE,
+        fst_offset: 0,
+        fst_length: bytes.try_into().map_err(|_| io::ErrorKind::FileTooLarge)?,
+        fst_bytesalloc: 0,
+    };
+    match fcntl(file, FcntlArg::F_PREALLOCATE(&mut request)) {
+        Ok(_) | Err(Errno::ENOTSUP | Errno::EINVAL | Errno::EINTR) => Ok(()),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// The file gets its space when it is written.
+#[cfg(not(target_os = "macos"))]
+fn add_space(_: &File, _: u64) -> io::Result<()> {
+    Ok(())
+}
+
+/// Takes no part of the file for a hole. So the caller reads all of it, and misses no record.
+pub(super) fn next_data(_: &File, offset: u64) -> io::Result<u64> {
+    Ok(offset)
+}
+
+/// A reader takes a shared lock, which keeps writers out.
+pub(super) fn try_lock(file: &File, writes: bool) -> io::Result<bool> {
+    match if writes { file.try_lock() } else { file.try_lock_shared() } {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+pub(super) fn lock(file: &File) -> io::Result<()> {
+    file.lock()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserving_space_keeps_the_length_and_the_bytes_of_a_file() {
+        let segment = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&segment, [7; 10_000]).unwrap();
+        for bytes in [100, 1 << 20] {
+            reserve(segment.as_file(), bytes).unwrap();
+            assert_eq!(std::fs::read(&segment).unwrap(), [7; 10_000]);
+        }
+    }
+
+    #[test]
+    fn readers_share_a_lock_and_a_writer_has_it_alone() {
+        let segment = tempfile::NamedTempFile::new().unwrap();
+        let [first, second, writer] = [(); 3].map(|()| segment.reopen().unwrap());
+        assert!(try_lock(&first, false).unwrap() && try_lock(&second, false).unwrap());
+        assert!(!try_lock(&writer, true).unwrap());
+        drop((first, second));
+        lock(&writer).unwrap();
+        assert!(!try_lock(&segment.reopen().unwrap(), false).unwrap());
+    }
+}
