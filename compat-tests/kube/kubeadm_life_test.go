@@ -180,7 +180,8 @@ func (m *machine) etcdctl(args ...string) string {
 	m.Helper()
 	pki := m.root + "/etc/kubernetes/pki/etcd/"
 	return m.run(nil, harness.Binary("etcdctl"), append([]string{"--endpoints=https://" + m.address() + ":2379",
-		"--command-timeout=60s", "--cacert=" + pki + "ca.crt", "--cert=" + pki + "peer.crt", "--key=" + pki + "peer.key"}, args...)...)
+		"--dial-timeout=60s", "--command-timeout=60s",
+		"--cacert=" + pki + "ca.crt", "--cert=" + pki + "peer.crt", "--key=" + pki + "peer.key"}, args...)...)
 }
 
 // registration is what kubeadm's configuration says about this node.
