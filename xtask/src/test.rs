@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! rust    format, clippy with warnings denied, cargo test of the workspace
+//! macos   cargo check of the programs and the library for macOS
 //! lint    gofmt, go vet, ruff and mypy, for new files           (xtask/lint)
 //! publish the workflow files, deny.toml, the packages of the crates
 //! compat  Go and python clients on etched and on real etcd      (compat-tests/run)
@@ -16,7 +17,7 @@
 //! uses one processor for minutes, so stages run side by side:
 //!
 //! ```text
-//! rust, lint, publish                     compat
+//! rust, macos, lint, publish              compat
 //! build    the release build       ──>    crash, robust, dist    ──>    common, console, kube
 //! oracles  etcd and Kubernetes
 //! ```
@@ -58,8 +59,9 @@ enum Lane {
     Alone,
 }
 
-const STAGES: [Stage; 10] = [
+const STAGES: [Stage; 11] = [
     Stage { name: "rust", lane: Lane::Sources, needs: &[], parts: &[], commands: rust },
+    Stage { name: "macos", lane: Lane::Sources, needs: &[], parts: &[], commands: macos },
     Stage {
         name: "lint",
         lane: Lane::Sources,
@@ -126,6 +128,17 @@ fn rust() -> Vec<Command> {
         // The feature adds the tests of the generated sources. They need a compiler that other builds do without.
         tools::cargo(&["test", "--workspace", "--no-fail-fast", "--features", "xtask/codegen"]),
     ]
+}
+
+/// A check links nothing. So it needs no C compiler for macOS, and `true` takes the place of one in the build scripts.
+fn macos() -> Vec<Command> {
+    let rust = tools::RUST_FOR_MACOS;
+    let mut commands =
+        rust.run(&["check", "--locked", "--package=etched", "--target=aarch64-apple-darwin"]);
+    let check = commands.last_mut().expect("the last command runs the program");
+    check.env("RUSTC", rust.program().with_file_name("rustc"));
+    check.env("CC_aarch64_apple_darwin", "true").env("AR_aarch64_apple_darwin", "true");
+    commands
 }
 
 /// The advisories are left out: their database is not in a package registry, and it changes without a commit.

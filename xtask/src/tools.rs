@@ -83,17 +83,31 @@ pub(crate) struct Conda {
     version: &'static str,
     /// The program that the tests run.
     program: &'static str,
+    /// The packages of the same version that it needs. If there are some, no other dependencies are installed.
+    parts: &'static [&'static str],
 }
 
 /// The check of GitHub's workflow files.
 pub(crate) const ACTIONLINT: Conda =
-    Conda { name: "actionlint", version: "1.7.12", program: "actionlint" };
+    Conda { name: "actionlint", version: "1.7.12", program: "actionlint", parts: &[] };
 /// The check of `deny.toml`.
 pub(crate) const CARGO_DENY: Conda =
-    Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny" };
+    Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny", parts: &[] };
 /// kubeadm, with the kube-apiserver of its version.
 pub(crate) const KUBEADM: Conda =
-    Conda { name: "kubernetes-server", version: "1.34.3", program: "kubeadm" };
+    Conda { name: "kubernetes-server", version: "1.34.3", program: "kubeadm", parts: &[] };
+/// A Rust with the standard library for macOS. conda-forge lacks that library for the project's own version.
+pub(crate) const RUST_FOR_MACOS: Conda = Conda {
+    name: "rust",
+    version: "1.96.0",
+    program: "cargo",
+    parts: &[RUST_STD_HOST, "rust-std-aarch64-apple-darwin"],
+};
+const RUST_STD_HOST: &str = if cfg!(target_arch = "aarch64") {
+    "rust-std-aarch64-unknown-linux-gnu"
+} else {
+    "rust-std-x86_64-unknown-linux-gnu"
+};
 
 impl Conda {
     fn folder(&self) -> PathBuf {
@@ -113,7 +127,9 @@ impl Conda {
         Command::new("micromamba").arg("--version").output().ok()?;
         let mut install = command(".", "micromamba", &["create", "--yes", "--quiet"]);
         install.args(["--override-channels", "--channel=conda-forge", "--prefix"]);
-        install.arg(self.folder()).arg(format!("{}={}", self.name, self.version));
+        install.arg(self.folder()).args((!self.parts.is_empty()).then_some("--no-deps"));
+        let packages = std::iter::once(&self.name).chain(self.parts);
+        install.args(packages.map(|name| format!("{name}={}", self.version)));
         Some(vec![install])
     }
 

@@ -1,0 +1,42 @@
+name: macos
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  short:
+    strategy:
+      fail-fast: false
+      matrix:
+        # arm64 and amd64
+        runner: [macos-15, macos-15-intel]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    env:
+      ETCHED_BIN: ${{ github.workspace }}/target/debug/etched
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: cargo build --locked --package etched
+      - name: The crates that differ between systems
+        run: |
+          cargo test --locked --lib --package etched-wal --package etched-storage --package etched-tls
+          cargo test --locked --lib --package etched-api http::process
+          cargo test --locked --lib --package etched-server system
+      - name: A server in a test in Rust
+        run: |
+          cargo test --locked --doc --package etched-server
+          cargo test --locked --test embedded --package etched-server -- --skip leave_nothing_in_their_process
+      - name: A server in a test in Go
+        run: go test -count=1 ./...
+        working-directory: packaging/go/etched
+      - name: A server in a test in Python
+        run: python3 packaging/python/check.py --source
