@@ -53,8 +53,11 @@ pub struct Threads {
     running: Mutex<Vec<JoinHandle<()>>>,
     /// Set if a test chooses when each job runs: the jobs that wait, oldest first.
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) deferred: Mutex<Option<Vec<Box<dyn FnOnce() + Send>>>>,
+    pub(crate) deferred: Mutex<Option<Vec<Job>>>,
 }
+
+#[cfg(any(test, feature = "testing"))]
+type Job = Box<dyn FnOnce() + Send>;
 
 impl Threads {
     /// Starts a thread.

@@ -72,8 +72,11 @@ impl Waiters {
 
 /// Collects outcomes, so that each network thread gets all of its own in one message.
 pub(crate) struct Answers {
-    threads: Vec<(Arc<Mailbox>, Vec<(oneshot::Sender<Outcome>, Outcome)>)>,
+    threads: Vec<(Arc<Mailbox>, Vec<Delivery>)>,
 }
+
+/// An outcome, and the client that waits for it.
+type Delivery = (oneshot::Sender<Outcome>, Outcome);
 
 impl Answers {
     pub(crate) fn new(mailboxes: &[Arc<Mailbox>]) -> Self {
