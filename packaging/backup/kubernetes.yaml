@@ -57,6 +57,7 @@ spec:
                 - etchedutl
                 - backup
                 - verify
+                # For an encrypted backup, mount its secret key, and add --identity=FILE.
                 - --from=s3://bucket/prefix
               envFrom:
                 - secretRef: {name: etched-backup}

@@ -82,6 +82,8 @@ impl World {
             draws: 0,
         };
         world.set_timing(timing);
+        // This leader needs up to three round trips for a renewal, and etcd needs one. At 600 ms that takes too long.
+        world.renews_singly &= world.config.heartbeat_interval < Duration::from_millis(600);
         world
     }
 
