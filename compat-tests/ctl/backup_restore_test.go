@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -117,6 +118,32 @@ func TestARestoredMomentHasTheRolesOfThatTimeUntilItIsPruned(t *testing.T) {
 		b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
 		require.Empty(t, roles("now"))
 		b.refuses(t, "the backup begins later", "restore", "--at", before, "--data-dir", filepath.Join(t.TempDir(), "data"))
+	})
+}
+
+func TestARestoreHasTheRolesOfABaseThatIsNewerThanTheLastState(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b := inFolder(t)
+		running := b.started(t, from.Server.URL())
+		b.storesStates(t, 1)
+		first := b.objects(t, "states/*.zst")[0]
+		_, err := pb.NewAuthClient(from.Conn).RoleAdd(t.Context(), &pb.AuthRoleAddRequest{Name: "app"})
+		require.NoError(t, err)
+		running.signal(syscall.SIGUSR1)
+		running.saysInTheEnd("stored a base", 2)
+		stop(t, running)
+		for _, state := range b.objects(t, "states/*.zst") {
+			if state != first {
+				require.NoError(t, os.Remove(state))
+			}
+		}
+		data := filepath.Join(t.TempDir(), "data")
+		b.must(t, "restore", "--data-dir", data,
+			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
+		restored := pb.NewAuthClient(harness.Start(t, harness.Etched, "--data-dir", data).Dial(t))
+		answer, err := restored.RoleList(t.Context(), &pb.AuthRoleListRequest{})
+		require.NoError(t, err)
+		require.Equal(t, []string{"app"}, answer.Roles)
 	})
 }
 

@@ -19,6 +19,9 @@ pub(crate) enum Location {
     Bucket(Box<Url>, ObjectStoreScheme, Path),
 }
 
+/// The ends of the host names of object stores.
+const HOSTS: [&str; 3] = [".amazonaws.com", ".googleapis.com", ".core.windows.net"];
+
 impl Location {
     /// # Errors
     /// The reason why the text is no location.
@@ -30,12 +33,24 @@ impl Location {
     }
 
     fn folder(text: &str) -> Result<Self, &'static str> {
-        let (first, rest) = text.split_once('/').unwrap_or((text, ""));
-        let lacks_colon = rest.starts_with('/') && SCHEMES.contains(&&*first.to_lowercase());
-        if first.contains(':') || lacks_colon || first.ends_with(".amazonaws.com") {
+        if text.starts_with("./") {
+            return Ok(Self::Folder(text.into()));
+        }
+        let (first, rest) = text.split_once(['/', '\\']).unwrap_or((text, ""));
+        let scheme = first.trim_end_matches(|c: char| c.is_ascii_punctuation()).to_lowercase();
+        let is_scheme = SCHEMES.contains(&&*scheme) || scheme == "gcs";
+        let lacks_colon =
+            is_scheme && (rest.starts_with(['/', '\\']) || scheme.len() < first.len());
+        if first.contains(':') || lacks_colon || HOSTS.iter().any(|host| first.ends_with(host)) {
             return Err(
                 "a URL is written as s3://bucket/prefix; for a folder of this name, write ./ before it",
             );
+        }
+        if first.starts_with('-') {
+            return Err("it looks like a flag; for a folder of this name, write ./ before it");
+        }
+        if text.contains("${") || text.contains("$(") || text.contains("{{") {
+            return Err("a variable in it was not replaced");
         }
         if first.starts_with(['~', '$', '"', '\'']) {
             return Err(
@@ -115,6 +130,14 @@ mod tests {
             "s3:bucket",
             "s3//bucket",
             "S3:/b",
+            "s3;//bucket/p",
+            "gcs//bucket",
+            "s3\\\\bucket",
+            "storage.googleapis.com/b",
+            "a.blob.core.windows.net/c",
+            "backups/${CLUSTER}",
+            "{{bucket}}/x",
+            "--recipient=age1",
             "host:/backups",
             "~/etcd",
             "~root/etcd",

@@ -69,9 +69,10 @@ pub struct Piece {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Base {
     pub revision: i64,
+    /// Before `floor`, so that the newest base of a revision is the last one.
+    pub time: Millis,
     /// Earlier revisions had been compacted.
     pub floor: i64,
-    pub time: Millis,
     pub id: u32,
 }
 

@@ -70,10 +70,7 @@ pub(crate) async fn prune_at(
 ) -> Result<Pruned, Error> {
     let (place, mut pruned, mut damage) = (backup.place(), Pruned::default(), None);
     for (at, timeline) in backup.timelines.iter().enumerate() {
-        // A timeline without a base replaces nothing.
-        let replaces =
-            |next: &Timeline| next.name.cluster == timeline.name.cluster && !next.bases.is_empty();
-        let is_last = !backup.timelines[at + 1..].iter().any(replaces);
+        let is_last = !is_replaced(place, timeline, &backup.timelines[at + 1..]).await?;
         let old = old(timeline, is_last, keep, now);
         if let Some(base) = old.replaced_by {
             match check_base(place, timeline.name, base, Depth::Contents).await {
@@ -95,6 +92,23 @@ pub(crate) async fn prune_at(
         pruned.objects.extend(objects);
     }
     damage.map_or(Ok(pruned), Err)
+}
+
+/// Whether one of the `later` timelines is of the same cluster, and ends with a whole base.
+async fn is_replaced(
+    place: &Place,
+    timeline: &Timeline,
+    later: &[Timeline],
+) -> Result<bool, Error> {
+    for next in later.iter().rev().filter(|next| next.name.cluster == timeline.name.cluster) {
+        let Some(base) = next.bases.last() else { continue };
+        match check_base(place, next.name, *base, Depth::Contents).await {
+            Ok(_) => return Ok(true),
+            Err(error) if error.is_damage() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(false)
 }
 
 fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
@@ -130,7 +144,7 @@ fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
         };
         is_recent(0, piece.until)
             || all_since.is_some_and(follows)
-            || ends.iter().any(|(base, end)| follows(base) && piece.end <= *end)
+            || ends.iter().any(|(base, end)| follows(base) && piece.end < *end || piece.end == *end)
     };
     let bases: Vec<Base> = timeline.bases.iter().copied().filter(is_old).collect();
     let pieces: Vec<Piece> =
@@ -152,7 +166,10 @@ fn ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revisio
     let end = |(at, (span, base)): (usize, (Span, &Base))| {
         let is_end = match timeline.bases.get(at + 1) {
             // A base of a day has no pieces any more.
-            Some(next) => base.revision < span.last && span.last < next.revision,
+            Some(next) => {
+                let end = Revision::start_of(span.last + 1);
+                span.last < next.revision && timeline.pieces.iter().any(|piece| piece.end == end)
+            }
             None => !is_last,
         };
         (is_end && span.until > since).then_some((*base, Revision::start_of(span.last + 1)))
@@ -220,6 +237,7 @@ mod tests {
             bases: hours.clone().step_by(12).map(base).collect(),
             pieces: hours.map(piece).collect(),
             states: Vec::new(),
+            users_at: None,
         };
         let keep = Keep { hours: 48, days: 30 };
         let removed = old(&timeline, true, keep, now);
@@ -241,5 +259,30 @@ mod tests {
         );
         let idle = old(&timeline, true, keep, now + 90 * DAY);
         assert_eq!(idle.bases.len(), timeline.bases.len() - 1, "the newest state stays");
+    }
+
+    #[test]
+    fn a_base_at_the_last_revision_before_a_gap_stays() {
+        let base = |revision, time| Base { revision, floor: revision, time, id: revision as u32 };
+        let (start, end) = (Revision::start_of(3), Revision::start_of(4));
+        let mut timeline = Timeline {
+            name: TimelineName { cluster: 1, serial: 1 },
+            bases: vec![base(2, DAY + 1), base(3, DAY + 3), base(7, DAY + 5)],
+            pieces: vec![Piece { start, end, since: DAY + 1, until: DAY + 2, checksum: None }],
+            states: Vec::new(),
+            users_at: None,
+        };
+        for _ in 0..2 {
+            let removed = old(&timeline, true, Keep { hours: 0, days: 30 }, DAY + HOUR);
+            timeline.bases.retain(|base| !removed.bases.contains(base));
+            timeline.pieces.retain(|piece| !removed.pieces.contains(piece));
+            assert_eq!(timeline.bases, [base(3, DAY + 3), base(7, DAY + 5)]);
+        }
+    }
+
+    #[test]
+    fn the_newest_base_of_a_revision_is_the_last_one_whatever_was_compacted() {
+        let older = Base { revision: 5, floor: 5, time: 1, id: 2 };
+        assert!(older < Base { revision: 5, floor: 1, time: 2, id: 1 });
     }
 }

@@ -150,9 +150,9 @@ impl Contents {
         history: History,
         scratch: &Path,
     ) -> Result<(Self, Restored), Error> {
-        let (auth, is_known) = match backup.state(timeline, revision).await {
+        let (auth, is_known) = match auth_at(backup, timeline, revision).await {
             Err(error) if error.is_damage() => (None, false),
-            state => (state?.and_then(|state| state.auth), true),
+            auth => (auth?, true),
         };
         let mut bases: Vec<Base> = timeline.bases_for(revision).collect();
         if let Some(at) = base_with(backup, timeline, &bases, auth).await? {
@@ -258,6 +258,29 @@ impl RestoreSource for Contents {
             error => etched_bolt::Error::Io(std::io::Error::other(error)).into(),
         })
     }
+}
+
+/// The users and roles at a revision. A base may be newer than the last state: that one may be late, or lost.
+async fn auth_at(
+    backup: &Backup,
+    timeline: &Timeline,
+    revision: i64,
+) -> Result<Option<Auth>, Error> {
+    let Some(state) = backup.state(timeline, revision).await? else { return Ok(None) };
+    let is_newer = |base: &&Base| {
+        (state.revision..=revision).contains(&base.revision)
+            && base.time > state.time
+            && timeline.users_at.is_none_or(|time| base.time <= time)
+    };
+    let Some(base) = timeline.bases.iter().rfind(is_newer) else { return Ok(state.auth) };
+    let of_base = match backup.place().read::<BaseContent>(&base_name(timeline.name, *base)).await {
+        // The restore names this damage when it passes over the base.
+        Err(error) if error.is_damage() => None,
+        content => content?.auth,
+    };
+    // A clock that was ahead makes an old base look new.
+    let is_later = |auth: &Auth| state.auth.is_none_or(|known| auth.revision >= known.revision);
+    Ok(of_base.filter(is_later).or(state.auth))
 }
 
 /// The place of the first base with these users and roles. Passwords are only in snapshots, so the next base after a

@@ -14,6 +14,8 @@ pub struct Timeline {
     pub bases: Vec<Base>,
     pub pieces: Vec<Piece>,
     pub states: Vec<StateName>,
+    /// A restore has the users of this time. None stands for the newest ones.
+    pub users_at: Option<Millis>,
 }
 
 /// Revisions that can all be restored.
@@ -41,7 +43,7 @@ impl Timeline {
         let bases = names(&place.objects(&format!("{name}/bases")).await?);
         let states = names(&place.objects(&format!("{name}/states")).await?);
         let mut objects = place.objects(&format!("{name}/changes")).await?;
-        let mut timeline = Self { name, bases, pieces: names(&objects), states };
+        let mut timeline = Self { name, bases, pieces: names(&objects), states, users_at: None };
         if timeline.missing().is_some() {
             // A list that is made during a merge may have neither the small pieces nor the large one.
             objects = place.objects(&format!("{name}/changes")).await?;
@@ -55,6 +57,7 @@ impl Timeline {
     pub fn forget_states_after(&mut self, time: Millis) {
         let first = self.states.iter().map(|state| state.time).min().unwrap_or_default();
         self.states.retain(|state| state.time <= time.max(first));
+        self.users_at = Some(time);
     }
 
     /// The revisions that can be restored.
@@ -240,7 +243,13 @@ mod tests {
         let mut pieces: Vec<_> = pieces.iter().map(piece).collect();
         pieces.sort_unstable();
         let name = TimelineName { cluster: 1, serial: 1 };
-        Timeline { name, bases: bases.iter().map(base).collect(), pieces, states: Vec::new() }
+        Timeline {
+            name,
+            bases: bases.iter().map(base).collect(),
+            pieces,
+            states: Vec::new(),
+            users_at: None,
+        }
     }
 
     fn spans(timeline: &Timeline) -> Vec<(i64, i64)> {

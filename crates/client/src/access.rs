@@ -46,9 +46,16 @@ impl Default for Timeouts {
 }
 
 impl Access {
-    /// Whether an endpoint without a scheme uses TLS. Each setting of TLS says so.
+    /// Whether an endpoint without a scheme uses TLS. Each setting of TLS says so, and so does another endpoint.
     pub(crate) fn is_secure(&self) -> bool {
-        self.tls != TlsInfo::default() || self.skip_verify || self.needs_tls
+        let has_tls = |endpoint: &String| {
+            let scheme = endpoint.trim().split(':').next().unwrap_or_default();
+            endpoint.contains(":/") && ["https", "unixs"].contains(&&*scheme.to_lowercase())
+        };
+        self.tls != TlsInfo::default()
+            || self.skip_verify
+            || self.needs_tls
+            || self.endpoints.iter().any(has_tls)
     }
 }
 
@@ -73,6 +80,7 @@ mod tests {
             Access { tls: cert, ..Access::default() },
             Access { skip_verify: true, ..Access::default() },
             Access { needs_tls: true, ..Access::default() },
+            Access { endpoints: vec!["https://a:1".into(), "b:1".into()], ..Access::default() },
         ] {
             assert!(access.is_secure());
         }

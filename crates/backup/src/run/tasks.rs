@@ -19,7 +19,7 @@ use crate::clock::STEP_MIN;
 use crate::error::Error;
 use crate::format::State;
 use crate::merge::merge;
-use crate::names::{Piece, TimelineName, now};
+use crate::names::{Millis, Piece, TimelineName, now};
 use crate::place::Place;
 use crate::prune::{Keep, Pruned, prune};
 use crate::snapshot::parts_folder;
@@ -89,10 +89,10 @@ impl Tasks {
             if let Some(written) = writing.written() {
                 // It is of no use to download a base that the next one replaces.
                 let depth = if writing.bases.is_pending() { Depth::Names } else { Depth::Contents };
-                let place = self.place.clone();
+                let (place, state) = (self.place.clone(), writing.state.time);
                 self.next_check = None;
                 self.running.spawn(async move {
-                    Done::Checked(check_written(&place, timeline, depth, written).await)
+                    Done::Checked(check_written(&place, timeline, depth, written, state).await)
                 });
             }
         }
@@ -227,12 +227,13 @@ impl Tasks {
     }
 }
 
-/// See [`Done::Checked`].
+/// See [`Done::Checked`]. `state` is the time of the last stored state, or 0.
 async fn check_written(
     place: &Place,
     name: TimelineName,
     depth: Depth,
     written: Written,
+    state: Millis,
 ) -> Result<Result<bool, Error>, Error> {
     let (timeline, _) = check(place, name, depth, Some(written)).await?;
     let is_needless = |name: &str| {
@@ -240,6 +241,9 @@ async fn check_written(
         piece.is_some_and(|piece| piece.end.main <= written.base || piece.start == piece.end)
     };
     place.forget(is_needless);
+    if state != 0 && timeline.states.iter().all(|stored| stored.time != state) {
+        return Ok(Err(Error::Missing { name: format!("the last object of {name}/states") }));
+    }
     Ok(check_state(place, &timeline, i64::MAX).await)
 }
 

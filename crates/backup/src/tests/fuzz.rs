@@ -104,8 +104,13 @@ fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
     target("names").seeds([seed]).words(&[".zst\n", "-"]).bytes_max(1024).run(|input| {
         let text = &String::from_utf8_lossy(input);
         let name = names::<TimelineName>(text).pop().unwrap_or(NAME);
-        let timeline =
-            Timeline { name, bases: names(text), pieces: names(text), states: names(text) };
+        let timeline = Timeline {
+            name,
+            bases: names(text),
+            pieces: names(text),
+            states: names(text),
+            users_at: None,
+        };
         let spans = timeline.spans();
         for span in spans.iter().filter(|span| span.first <= span.last) {
             for revision in [span.first, span.first.midpoint(span.last), span.last] {

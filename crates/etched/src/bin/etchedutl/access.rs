@@ -107,6 +107,16 @@ pub(crate) fn access_at(
         let wrong = |reason| refused(source, &format!("{shown:?} is no endpoint: {reason}"));
         Endpoint::check(text).map_err(wrong)?;
     }
+    // A variable that is not set must not turn TLS off.
+    let is_empty = |flag: &Flag| is_given(given, flag) && value(given, flag).is_empty();
+    if let Some(flag) = [CA, CERT, KEY].into_iter().find(is_empty)
+        && endpoints.iter().any(|text| !text.contains("://"))
+    {
+        return Err(refused(
+            flag.name,
+            "it is empty; for no TLS, write http:// before each endpoint",
+        ));
+    }
     let (skip_verify, usual) = (switch(given, &SKIP_VERIFY)?.unwrap_or(false), Timeouts::default());
     Ok(Access {
         endpoints: endpoints.into_iter().map(str::to_owned).collect(),
@@ -135,6 +145,12 @@ fn value(given: &ParsedArguments, flag: &Flag) -> String {
         "" => std::env::var(variable()).unwrap_or_default(),
         text => text.to_owned(),
     }
+}
+
+/// Whether a flag is among the arguments, also with an empty value.
+pub(crate) fn is_given(given: &ParsedArguments, flag: &Flag) -> bool {
+    // No argument can contain this character.
+    given.text(&Flag { default: "\0", ..*flag }) != "\0"
 }
 
 fn switch(given: &ParsedArguments, flag: &Flag) -> Result<Option<bool>, Failure> {
@@ -213,6 +229,8 @@ mod tests {
             ("--cacert missing.pem", "--cacert"),
             ("--cert missing.pem --key missing.key", "--cert and --key"),
             ("--key missing.key", "--cert and --key"),
+            ("--cacert=", "--cacert"),
+            ("--cert= --key=", "--cert"),
             ("--dial-timeout -1s", "--dial-timeout"),
         ] {
             let said = of(line).unwrap_err().to_string();

@@ -133,7 +133,7 @@ fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> 
             "backup {name} takes only flags, not {word:?}; a value with a space needs quotes"
         ));
     }
-    for flag in SINGLE {
+    let values = |flag: &str| -> Vec<String> {
         let value = |(at, argument): (usize, &'_ String)| match argument
             .strip_prefix("--")?
             .strip_prefix(flag)?
@@ -141,18 +141,24 @@ fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> 
             "" => arguments.get(at + 1).cloned(),
             rest => rest.strip_prefix('=').map(str::to_owned),
         };
-        let values: Vec<String> = arguments.iter().enumerate().filter_map(value).collect();
-        if values.windows(2).any(|two| two[0] != two[1]) {
+        arguments.iter().enumerate().filter_map(value).collect()
+    };
+    for flag in SINGLE {
+        if values(flag).windows(2).any(|two| two[0] != two[1]) {
             return Err(format!("--{flag} can have only one value"));
         }
     }
+    for flag in ["identity", "recipient", "recipients-file"] {
+        if values(flag).iter().any(String::is_empty) {
+            return Err(format!("--{flag}: there is no key in an empty value"));
+        }
+    }
+    for flag in ["data-dir", "wal-dir", "snapshot-file"] {
+        if values(flag).iter().any(|path| path.starts_with("~/") || path.contains("://")) {
+            return Err(format!("--{flag} needs a path on this machine, without ~"));
+        }
+    }
     Ok(())
-}
-
-/// Whether a flag is among the arguments, also with an empty value.
-fn is_given(given: &ParsedArguments, flag: &Flag) -> bool {
-    // No argument can contain this character.
-    given.text(&Flag { default: "\0", ..*flag }) != "\0"
 }
 
 /// The text of a file with keys.

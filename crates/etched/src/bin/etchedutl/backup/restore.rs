@@ -12,8 +12,9 @@ use serde_json::json;
 
 use super::moment::{AT, Found, REVISION, Wanted, message};
 use super::show::{self, Words};
-use super::{FROM, IDENTITY, TIMELINE, flag, is_given, is_json, time, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, flag, is_json, time, with_backup};
 use crate::Failure;
+use crate::access::is_given;
 use crate::access::{self, access};
 use crate::progress::with_progress_bar;
 use crate::restore as directory;

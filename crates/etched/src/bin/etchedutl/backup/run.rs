@@ -6,8 +6,9 @@ use etched::cobra::{Flag, Kind, ParsedArguments};
 use etched::go_values::GoDuration;
 use etched_backup::{Encryption, Settings};
 
-use super::{flag, is_given, key_file, prune, required};
+use super::{flag, key_file, prune, required};
 use crate::Failure;
+use crate::access::is_given;
 use crate::access::{self, access};
 use crate::usage::joined;
 
@@ -72,7 +73,10 @@ fn encryption(given: &ParsedArguments) -> Result<Encryption, Failure> {
     };
     let mut keys = given.texts(&RECIPIENT);
     for path in given.texts(&RECIPIENTS_FILE) {
-        keys.push(key_file(&RECIPIENTS_FILE, &path)?);
+        let text = key_file(&RECIPIENTS_FILE, &path)?;
+        let wrong = |reason| Failure::BadArguments(format!("--{}: {reason}", RECIPIENTS_FILE.name));
+        Encryption::for_recipients(&text).map_err(wrong)?;
+        keys.push(text);
     }
     let wrong = |reason| Failure::BadArguments(format!("--{}: {reason}", flag.name));
     Encryption::for_recipients(&keys.join("\n")).map_err(wrong)

@@ -48,9 +48,23 @@ impl GivenTime {
         }
         Self::of_words(text, now).or_else(|reason| {
             // The other forms of ISO 8601.
-            let timestamp = text.parse().map_err(|_| reason)?;
-            Ok(Self { timestamp, offset: Offset::UTC, is_fixed: true })
+            match text.parse() {
+                Ok(timestamp) => Ok(Self { timestamp, offset: Offset::UTC, is_fixed: true }),
+                Err(_) => Self::of_short_iso(text, now).ok_or(reason),
+            }
         })
+    }
+
+    /// Reads local times such as `20261224T104200`, `2026-12-24 10` and `T10:42`.
+    fn of_short_iso(text: &str, now: &ZonedDateTime) -> Option<Self> {
+        let (day, clock) = text.split_once(['T', 't', ' '])?;
+        if !clock.chars().all(|c| c.is_ascii_digit() || ":.".contains(c)) {
+            return None;
+        }
+        let clock: Time = format!("T{clock}").parse().ok()?;
+        let day =
+            if day.is_empty() { String::new() } else { day.parse::<Date>().ok()?.to_string() };
+        Self::of_words(format!("{day} {clock}").trim_start(), now).ok()
     }
 
     fn of(time: &ZonedDateTime, is_fixed: bool) -> Self {
@@ -77,7 +91,13 @@ impl GivenTime {
             rest.find(|c: char| !c.is_ascii_digit() && !":.,".contains(c)).unwrap_or(rest.len()),
         );
         let clock = match clock.find(':') {
-            None if clock.is_empty() && date.is_some() => Time::midnight(),
+            // In `2026-12-24-10:42`, the last part is no offset.
+            None if clock.is_empty()
+                && date.is_some()
+                && !text[10..].trim_start_matches(['T', 't', '_']).starts_with(['+', '-']) =>
+            {
+                Time::midnight()
+            }
             Some(1) => format!("0{clock}").parse().map_err(|_| FORMS)?,
             Some(2) => clock.parse().map_err(|_| FORMS)?,
             _ => return Err(FORMS),
@@ -153,6 +173,10 @@ mod tests {
             ("2026-12-24T10:42", "2026-12-24T09:42:00Z", false),
             ("2026-12-24 10:42:07.5", "2026-12-24T09:42:07.5Z", false),
             ("2026-12-24", "2026-12-23T23:00:00Z", false),
+            ("20261224T104200", "2026-12-24T09:42:00Z", false),
+            ("2026-12-24T1042", "2026-12-24T09:42:00Z", false),
+            ("2026-12-24 10", "2026-12-24T09:00:00Z", false),
+            ("T10:42", "2026-12-24T09:42:00Z", false),
             ("9:05", "2026-12-24T08:05:00Z", false),
             ("10:51:00", "2026-12-23T09:51:00Z", false),
             ("10:42 UTC", "2026-12-23T10:42:00Z", false),
@@ -184,6 +208,8 @@ mod tests {
             "2026-13-01T00:00:00Z",
             "1042",
             "10.42",
+            "2026-12-24-10:42",
+            "2026-12-24-1042",
             "9:05 pm",
             "10:42 CST",
             "10:42 +1",
