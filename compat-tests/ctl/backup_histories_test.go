@@ -122,6 +122,9 @@ func (h *backupHistory) holds() int64 {
 		return revision
 	case strings.Contains(said, "has been compacted"):
 		// A backup may be some seconds behind a compaction. Then the cluster has no hash to compare.
+	case strings.Contains(said, "compare another revision"):
+		// At the revision of a compaction, the cluster answers with a hash that covers what it has removed. A base from
+		// after that compaction cannot have it. The caller waits for the next revision, and compares that.
 	case strings.Contains(said, "differs from the cluster") || h.status() == revision:
 		// Otherwise a writer has found a gap between the two commands.
 		h.Fatalf("status names revision %d, but: %s", revision, said)
