@@ -171,10 +171,10 @@ func hasSnapshot(s *Server) bool {
 func leaveBehind(t *testing.T, lags *Server, writer *clientv3.Client) {
 	t.Helper()
 	signal(t, lags, syscall.SIGSTOP)
-	// More entries than are under way to one member, and enough bytes.
-	value := make([]byte, 400<<10)
+	// More entries than the 512 that can be under way to one member, and enough bytes.
+	value := make([]byte, 100<<10)
 	_, _ = rand.Read(value)
-	for number := range 160 {
+	for number := range 640 {
 		put(t, writer, fmt.Sprint("k", number), string(value))
 	}
 	signal(t, lags, syscall.SIGCONT)
