@@ -312,7 +312,12 @@ impl MemberState {
         } else {
             connected(leader)
         };
-        if is_connected { Error::Timeout } else { Error::TimeoutConnectionLost }
+        match is_connected {
+            // An election can take longer than two of its timeouts.
+            true if started < elected && self.had_leader_since(started) => Error::TimeoutLeaderFail,
+            true => Error::Timeout,
+            false => Error::TimeoutConnectionLost,
+        }
     }
 
     /// Whether there was a leader at any time since `moment`.
