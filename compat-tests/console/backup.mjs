@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { join } from "node:path";
 import { newPage, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
-import { backedUp, command, folder, place } from "./place.mjs";
+import { backedUp, command, folder, place, stored } from "./place.mjs";
 import { configMap } from "./store.mjs";
 
 const SETTINGS = "/registry/configmaps/shop/settings";
@@ -42,6 +42,8 @@ async function fillStore() {
       configMap("settings", { workers: "1" }, [...managers, ["kubectl-edit", "2026-12-23T22:47:31Z"]]),
     );
     for (let count = 1; count <= 25; count += 1) await store.put("/app/long", String(count));
+    // Otherwise the compaction can overtake the backup.
+    await stored();
     await compact();
   });
   await store.put("/app/count", "now");

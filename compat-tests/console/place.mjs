@@ -23,7 +23,7 @@ export async function command(...words) {
 }
 
 /** Waits until the backup has everything that was written. */
-async function stored() {
+export async function stored() {
   const key = `/mark/${Date.now()}`;
   await store.put(key, "");
   const end = Date.now() + PATIENCE;
@@ -36,6 +36,8 @@ async function stored() {
 export async function backedUp(write) {
   const child = spawn(etchedutl, ["backup", "run", "--endpoints", store.url, "--to", place], { stdio: "ignore" });
   process.on("exit", () => child.kill());
+  await stored();
+  // The first base can be there before the watch works. A change after that base shows that it does.
   await stored();
   await write();
   await stored();
