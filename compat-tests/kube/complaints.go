@@ -36,6 +36,10 @@ var excused = []struct {
 		"an apiserver that is stopped ends its watches",
 	},
 	{
+		regexp.MustCompile(`unary invoker failed.*code = Canceled desc = grpc: the client connection is closing`),
+		"an apiserver has closed its own client while that had a request",
+	},
+	{
 		regexp.MustCompile(`Resetting endpoints for master service`),
 		"said whenever an apiserver comes or goes",
 	},
