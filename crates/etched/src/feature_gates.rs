@@ -20,8 +20,18 @@ pub struct Gate {
     pub scope: FlagSupport,
 }
 
-/// All gates of etcd 3.7, by name.
-pub const GATES: [Gate; 9] = [
+impl Gate {
+    /// A gate that etcd does not have.
+    const fn own(name: &'static str, default: bool, help: &'static str) -> Self {
+        Self { name, beta: default, default, help, scope: FlagSupport::Effective }
+    }
+}
+
+/// So many gates at the beginning of [`GATES`] are etcd's. `AllAlpha` and `AllBeta` switch only these.
+const OF_ETCD: usize = 9;
+
+/// All gates of etcd 3.7 by name, and then those that only etched has.
+pub const GATES: &[Gate] = &[
     Gate {
         name: "CompactHashCheck",
         beta: false,
@@ -87,6 +97,8 @@ pub const GATES: [Gate; 9] = [
         help: "share one read buffer inside a transaction; changes nothing here",
         scope: FlagSupport::NoEffect("it concerns buffers of bbolt"),
     },
+    Gate::own("FastFailover", true, "replace a dead leader at once, and repeat the writes it lost"),
+    Gate::own("AvoidLeadership", false, "lead only while no other member can"),
 ];
 
 /// Which gates are on.
@@ -99,7 +111,7 @@ pub struct FeatureGates {
 
 impl Default for FeatureGates {
     fn default() -> Self {
-        Self { on: GATES.map(|gate| gate.default), stages: [false; 2] }
+        Self { on: std::array::from_fn(|at| GATES[at].default), stages: [false; 2] }
     }
 }
 
@@ -158,7 +170,7 @@ impl FeatureGates {
 
     fn switch_all(&mut self, beta: bool, on: bool) {
         self.stages[usize::from(beta)] = on;
-        for (gate, state) in GATES.iter().zip(&mut self.on) {
+        for (gate, state) in GATES.iter().zip(&mut self.on).take(OF_ETCD) {
             if gate.beta == beta {
                 *state = on;
             }
@@ -198,6 +210,12 @@ mod tests {
         let gates = FeatureGates::default().with("PriorityRequest=false, AllAlpha=true").unwrap();
         assert!(gates.is_on("LeaseCheckpoint"));
         assert!(!gates.is_on("PriorityRequest"));
+    }
+
+    #[test]
+    fn a_stage_switches_no_gate_that_etcd_lacks() {
+        let gates = FeatureGates::default().with("AllAlpha=true,AllBeta=false").unwrap();
+        assert!(gates.is_on("FastFailover") && !gates.is_on("AvoidLeadership"));
     }
 
     #[test]

@@ -89,8 +89,8 @@ pub struct Feature {
     pub enabled: bool,
 }
 
-/// The gates and their defaults. They are etcd's, except that CompactHashCheck is on.
-const FEATURES: [Feature; 11] = [
+/// The gates and their defaults: first etcd's, of which CompactHashCheck is on here, and then those that only etched has.
+const FEATURES: &[Feature] = &[
     Feature { name: "AllAlpha", beta: false, enabled: false },
     Feature { name: "AllBeta", beta: true, enabled: false },
     Feature { name: "CompactHashCheck", beta: false, enabled: true },
@@ -102,6 +102,8 @@ const FEATURES: [Feature; 11] = [
     Feature { name: "SetMemberLocalAddr", beta: false, enabled: false },
     Feature { name: "StopGRPCServiceOnDefrag", beta: false, enabled: false },
     Feature { name: "TxnModeWriteWithSharedBuffer", beta: true, enabled: true },
+    Feature { name: "FastFailover", beta: true, enabled: true },
+    Feature { name: "AvoidLeadership", beta: false, enabled: false },
 ];
 
 /// Distributed tracing: where spans go, and what they say about this member.
