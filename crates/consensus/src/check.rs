@@ -174,8 +174,12 @@ fn check_envelope(
         return Err(InvalidMessage::Sender(message.from()));
     }
     // raft-rs takes a message without a term for one of its own making.
-    let has_term = !matches!(kind, Type::MsgProp | Type::MsgReadIndex);
     let term = message.term();
+    // A proposal that is bound to a term has a number too. It loses its term before raft-rs gets it.
+    let has_term = match kind {
+        Type::MsgProp => term != 0 && message.index() != 0,
+        _ => kind != Type::MsgReadIndex,
+    };
     if has_term != (term != 0) || term >= NUMBER_MAX || message.log_term() > term.max(view.term) {
         return Err(InvalidMessage::Term(term));
     }

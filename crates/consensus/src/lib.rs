@@ -37,7 +37,8 @@ pub use check::InvalidMessage;
 pub use convert::{ConfChange, ConfChangeKind};
 pub use etched_wal::{Entry, EntryKind};
 pub use node::{
-    Config, DISK_STALL_MAX, FlowLimits, InitialState, Node, Output, PeerProgress, Role, SoftState,
+    Binding, Config, DISK_STALL_MAX, FlowLimits, InitialState, Node, Output, PeerProgress,
+    Proposed, Role, SoftState,
 };
 pub use reads::ReadState;
 pub use recover::{force_new_cluster, keep_committed};

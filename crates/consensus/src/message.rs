@@ -6,6 +6,9 @@
 //! In raft-rs, a vote request and a refused vote also have the commit index and its term. So a member learns of a
 //! committed membership change even from a member that cannot lead any more. The term is sent in a field that votes do
 //! not use: `rejectHint` of a request, `logTerm` of an answer. Members of etcd ignore both.
+//!
+//! A heartbeat and its answer can be marked in `rejectHint`, which etcd ignores too. A marked heartbeat says that the leader
+//! binds proposals to its term. A marked answer says that the follower avoids the leadership.
 
 use etched_proto::raftpb;
 use raft::eraftpb;
@@ -122,6 +125,14 @@ pub(crate) fn from_wire(message: raftpb::Message) -> Option<eraftpb::Message> {
         entries.map(|entry| entry_from_wire(entry).map(entry_to_raft)).collect();
     out.set_entries(entries?.into());
     Some(out)
+}
+
+/// The bit that marks a heartbeat or its answer.
+pub(crate) const MARK: u64 = 1;
+
+/// Whether a heartbeat or its answer is marked.
+pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
+    message.reject_hint & MARK != 0
 }
 
 /// The field for the term of a vote's commit index.

@@ -1,9 +1,13 @@
 //! One member's raft state machine. A follower forwards proposals to the leader here.
 
+mod failover;
 mod flow;
+mod forwarded;
+mod preference;
 mod removed_leader;
 mod stale_candidate;
 mod stall;
+mod types;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,113 +25,19 @@ use crate::convert::{
     hard_state_to_raft,
 };
 use crate::log::{Log, RetainedEntries};
-use crate::reads::{ReadContexts, ReadState};
-use crate::writer::Append;
+use crate::reads::ReadContexts;
 use crate::{Error, logger, message};
 
+use failover::Failover;
 use flow::Flow;
 pub use flow::FlowLimits;
+use forwarded::Forwarded;
+pub use forwarded::{Binding, Proposed};
+use preference::Preference;
 use removed_leader::RemovedLeader;
 pub use stall::DISK_STALL_MAX;
 use stall::Stall;
-
-/// Timing and identity of a member.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// Member id; not 0.
-    pub id: u64,
-    /// Ticks without a leader before a campaign (`--election-timeout` / `--heartbeat-interval`).
-    pub election_ticks: usize,
-    /// Whether a pre-vote round comes first (`--pre-vote`).
-    pub pre_vote: bool,
-    /// Applied entries that are kept for slow followers (`--snapshot-catchup-entries`), up to 64 MiB. A follower that
-    /// is further behind gets a snapshot. A lone member keeps none.
-    pub catch_up_entries: usize,
-    /// Limits for unanswered messages to a follower.
-    pub flow: FlowLimits,
-    /// A different number after each start of the member. It is part of the ids of reads.
-    pub boot: u64,
-    /// Computes election timeouts from seed, member and term instead of random numbers; for simulations.
-    pub seed: Option<u64>,
-}
-
-/// The state on the disk when the member starts.
-///
-/// A crash may have happened after the log got the mark of a received snapshot, but before the snapshot replaced the
-/// store. Then the caller opens the log at this mark, and replaces the store only after that: opening the log also
-/// syncs it, and without the sync a second crash could take back a part of what was read. If there is no snapshot for a
-/// mark, the mark is older than the entries of the log, and the caller opens the log at the previous one.
-#[derive(Debug, Clone)]
-pub struct InitialState {
-    /// Last hard state of the log.
-    pub hard_state: HardState,
-    /// Index and term of the entry before the first one in `entries`.
-    pub mark: (u64, u64),
-    /// All entries of the log after the mark.
-    pub entries: Vec<Entry>,
-    /// Members at index `applied`; empty for a member that has yet to join.
-    pub conf_state: raftpb::ConfState,
-    /// The store has the entries up to this index. They are not returned again.
-    pub applied: u64,
-}
-
-/// Who leads, as far as this member knows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SoftState {
-    /// Leader's id; 0 when there is none.
-    pub leader: u64,
-    /// This member's role.
-    pub role: Role,
-}
-
-/// A member's role in the current term.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// Follows a leader, also as a learner.
-    Follower,
-    /// Asks for votes or pre-votes.
-    Candidate,
-    /// Leads.
-    Leader,
-}
-
-/// The results of all input since the last [`Node::advance`]. The caller must handle the fields in this order.
-#[derive(Debug, Default)]
-pub struct Output {
-    /// Set when the leader or this member's role has changed.
-    pub soft_state: Option<SoftState>,
-    /// Messages to send now. Messages that wait for the disk are returned by a later call. A `MsgSnap` has only the
-    /// metadata of its snapshot, and the caller must report its outcome with [`Node::report_snapshot`].
-    pub messages: Vec<raftpb::Message>,
-    /// For the log's [`Writer`](crate::Writer). The caller calls [`Node::persisted`] when it is on disk. A lone member
-    /// never has one.
-    pub append: Option<Append>,
-    /// A received snapshot must replace the store. Its mark is in the log already. The caller calls [`Node::applied`]
-    /// with its index afterwards.
-    pub snapshot: Option<SnapshotMark>,
-    /// Entries to apply, in index order.
-    pub committed: Vec<Entry>,
-    /// Reads that may be answered once their index is applied.
-    pub read_states: Vec<ReadState>,
-    /// Followers that need a snapshot, because the log does not have the entries that they lack. Repeated with each
-    /// heartbeat until the caller calls [`Node::offer_snapshot`].
-    pub snapshots_wanted: Vec<u64>,
-}
-
-/// The progress of a member, as the leader knows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PeerProgress {
-    /// Its id.
-    pub id: u64,
-    /// Its log matches up to this index.
-    pub matched: u64,
-    /// It has sent a message during the last election timeout.
-    pub recent_active: bool,
-    /// Whether it is a learner.
-    pub is_learner: bool,
-    /// Index of a snapshot that is being sent to it; 0 = none.
-    pub pending_snapshot: u64,
-}
+pub use types::{Config, InitialState, Output, PeerProgress, Role, SoftState};
 
 /// An append that was returned and is not known to be on disk.
 #[derive(Debug)]
@@ -213,6 +123,9 @@ pub struct Node {
     pub(crate) reads: ReadContexts,
     pub(crate) flow: Flow,
     pub(crate) stall: Stall,
+    failover: Failover,
+    forwarded: Forwarded,
+    preference: Preference,
     /// The entries that are kept for each follower that gets a snapshot.
     pub(crate) holds: BTreeMap<u64, SnapshotHold>,
     /// See [`Self::set_stored`].
@@ -251,6 +164,8 @@ impl Node {
         let raft_config = raft::Config {
             id: config.id,
             election_tick: config.election_ticks,
+            min_election_tick: config.campaigns_after(),
+            max_election_tick: config.campaigns_after() + config.election_ticks,
             heartbeat_tick: 1,
             applied: start.applied,
             max_size_per_msg: config.flow.message_bytes,
@@ -279,6 +194,9 @@ impl Node {
             reads: ReadContexts::new(config.id, config.boot),
             flow: Flow::new(config.flow),
             stall: Stall::default(),
+            failover: Failover::default(),
+            forwarded: Forwarded::default(),
+            preference: Preference::default(),
             holds: BTreeMap::new(),
             stored: None,
             now: Duration::ZERO,
@@ -298,6 +216,8 @@ impl Node {
         self.now = now;
         self.commits.tick();
         self.send_commit_index();
+        self.tick_failover();
+        self.tick_preference();
         if self.disk_stalls() {
             self.give_up_leading();
         } else if self.is_leader() || self.may_campaign() || !self.campaign_is_due() {
@@ -321,8 +241,17 @@ impl Node {
         }
         let number = kind.into();
         let mut message = message::from_wire(message).ok_or(InvalidMessage::Type(number))?;
+        if !self.passes_failover(&message) {
+            self.settle();
+            return Ok(());
+        }
+        let (from, is_marked) = (message.from, message::is_marked(&message));
         match kind {
+            Type::MsgProp if message.term != 0 && !self.unbind(&mut message) => return Ok(()),
+            Type::MsgHeartbeat if is_marked => self.leader_binds(message.term),
+            Type::MsgHeartbeatResp => self.peer_avoids(from, is_marked),
             Type::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
+            Type::MsgTimeoutNow => self.preference.predecessor = (from, message.term),
             // The last vote would make this member the leader at once.
             Type::MsgVoteResp | Type::MsgPreVoteResp if !self.may_campaign() => return Ok(()),
             Type::MsgPreVoteResp => self.accept_old_refusal(&mut message),
@@ -336,7 +265,7 @@ impl Node {
             }
             _ => {}
         }
-        let from = message.from;
+        let (led, binds) = (self.is_leader(), self.config.fast_failover);
         let only_commits = kind == Type::MsgApp
             && message.entries.is_empty()
             && message.commit > self.raw.raft.raft_log.committed;
@@ -346,6 +275,11 @@ impl Node {
         }
         if kind == Type::MsgHeartbeatResp {
             self.probe_for_lost_entries(from);
+        } else if binds && !led && self.is_leader() {
+            // The followers should know that this leader binds proposals before they forward any.
+            self.raw.ping();
+        } else if kind == Type::MsgVoteResp {
+            self.follow_vote();
         }
         self.settle();
         match stepped {
@@ -725,7 +659,7 @@ impl Node {
         if let Some(seed) = self.config.seed {
             let ticks = self.config.election_ticks;
             let more = mixed([seed, raft.id, raft.term]) as usize % ticks;
-            raft.set_randomized_election_timeout(ticks + more);
+            raft.set_randomized_election_timeout(self.config.campaigns_after() + more);
         }
         if raft.state == StateRole::Leader {
             self.reads.set_leader_term(raft.term);

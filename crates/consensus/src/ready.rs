@@ -262,8 +262,15 @@ impl Node {
     }
 
     fn send(&mut self, mut message: eraftpb::Message, output: &mut Output) {
-        if message.get_msg_type() == MessageType::MsgReadIndexResp {
-            self.reads.restore_context(&mut message);
+        match message.get_msg_type() {
+            MessageType::MsgReadIndexResp => self.reads.restore_context(&mut message),
+            MessageType::MsgHeartbeat if self.config.fast_failover => {
+                message.reject_hint = message::MARK;
+            }
+            MessageType::MsgHeartbeatResponse if self.config.avoids_leadership => {
+                message.reject_hint = message::MARK;
+            }
+            _ => {}
         }
         self.flow.sent(&message);
         output.messages.push(message::to_wire(message));

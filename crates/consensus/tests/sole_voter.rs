@@ -15,6 +15,8 @@ fn config() -> Config {
         id: ID,
         election_ticks: 10,
         pre_vote: true,
+        fast_failover: true,
+        avoids_leadership: false,
         catch_up_entries: 5,
         flow: FlowLimits::default(),
         boot: 1,

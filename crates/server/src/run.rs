@@ -418,8 +418,8 @@ impl Running {
         }
         let Some(to) = etched_member::peers::longest_connected(shared) else { return };
         let deadline = Instant::now() + shared.config.request_timeout();
-        shared.inbox.push(Event::Transfer(to));
-        while shared.leader() != to {
+        shared.inbox.push(Event::Resign(to));
+        while [0, shared.member_id].contains(&shared.leader()) {
             if Instant::now() >= deadline {
                 tracing::warn!("leadership transfer failed");
                 return;

@@ -48,6 +48,10 @@ impl Raft for Inbox {
         println!("unreachable {id:x}");
     }
 
+    fn report_down(&self, _: u64) {}
+
+    fn report_connected(&self, _: u64) {}
+
     fn report_snapshot(&self, id: u64, sent: bool) {
         println!("snapshot {id:x} {sent}");
     }

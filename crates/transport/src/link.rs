@@ -1,7 +1,7 @@
 //! The state that all connections to one peer share: its URLs, whether it is active, and its metrics.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::Error;
 use crate::local::{Hex, LocalMember};
@@ -21,6 +21,24 @@ pub(crate) struct Link {
     pub(crate) sends_snapshot: AtomicBool,
     /// Whether the peer accepts snapshots as rows, by its last request for a stream.
     pub(crate) takes_rows: AtomicBool,
+    /// Open streams, in both directions.
+    streams: AtomicUsize,
+}
+
+/// Counts a stream while it is open.
+pub(crate) struct OpenStream(Arc<Link>);
+
+impl OpenStream {
+    pub(crate) fn new(link: &Arc<Link>) -> Self {
+        link.streams.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(link))
+    }
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.0.streams.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Link {
@@ -29,7 +47,12 @@ impl Link {
         let status = Status::new(id, Arc::clone(&metrics));
         let (local, picker) = (Arc::clone(local), Picker::new(urls));
         let (sends_snapshot, takes_rows) = (AtomicBool::new(false), AtomicBool::new(false));
-        Arc::new(Self { id, local, picker, status, metrics, sends_snapshot, takes_rows })
+        let streams = AtomicUsize::new(0);
+        Arc::new(Self { id, local, picker, status, metrics, sends_snapshot, takes_rows, streams })
+    }
+
+    pub(crate) fn has_streams(&self) -> bool {
+        self.streams.load(Ordering::Relaxed) > 0
     }
 
     /// Reports that a connection to `url` failed.

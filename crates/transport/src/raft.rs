@@ -26,6 +26,12 @@ pub trait Raft: Send + Sync + 'static {
     /// A message to `id` was lost.
     fn report_unreachable(&self, id: u64);
 
+    /// All streams with `id` are closed, and each of its URLs refuses connections. Repeated ten times a second.
+    fn report_down(&self, id: u64);
+
+    /// `id` has opened a stream for messages. Those in its previous stream may be lost.
+    fn report_connected(&self, id: u64);
+
     /// The snapshot for `id` was taken by it, or was not.
     fn report_snapshot(&self, id: u64, sent: bool);
 

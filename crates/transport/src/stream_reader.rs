@@ -1,5 +1,9 @@
 //! The receiving side of a stream: it connects to the peer, reads messages, and connects again when the stream ends.
+//!
+//! It also notices that the peer's process has ended: no stream is left in either direction, and each URL refuses
+//! connections. A living peer behind a proxy that restarts still has the streams that it has opened itself.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,28 +16,67 @@ use tokio::time::Instant;
 
 use crate::codec::{Decoder, StreamType, is_link_heartbeat};
 use crate::connect::drive;
-use crate::link::Link;
+use crate::link::{Link, OpenStream};
 use crate::local::Hex;
 use crate::url::PeerUrl;
 use crate::{Error, MessageRefused, wire};
 
 /// Time from one attempt to dial to the next, at least; etcd's.
 const RETRY: Duration = Duration::from_millis(100);
+/// The same for the first attempts after the end of a stream, and their number.
+const QUICK_RETRY: Duration = Duration::from_millis(4);
+const QUICK_ATTEMPTS: u32 = 12;
+/// A peer is down when it has refused connections for so long. A proxy that stops has closed all its links by then.
+const DOWN_AFTER: Duration = Duration::from_millis(10);
 
 /// Reads a stream until the task is aborted.
 pub(crate) async fn run(link: Arc<Link>, kind: StreamType) {
+    let (mut quick_attempts, mut refusals) = (0_u32, Refusals::default());
     loop {
         let began = Instant::now();
         let url = link.picker.pick();
-        if let Err(error) = once(&link, kind, &url).await {
-            link.failed(&url, kind.name(), "dial", &error);
+        let result = once(&link, kind, &url).await;
+        match &result {
+            Ok(()) if began.elapsed() >= RETRY => quick_attempts = QUICK_ATTEMPTS,
+            Ok(()) => {}
+            Err(error) => link.failed(&url, kind.name(), "dial", error),
         }
-        tokio::time::sleep_until(began + RETRY).await;
+        if refusals.show_down(&link, url, &result) && kind == StreamType::Message {
+            link.local.raft.report_down(link.id);
+        }
+        let pause = if quick_attempts > 0 { QUICK_RETRY } else { RETRY };
+        quick_attempts = quick_attempts.saturating_sub(1);
+        tokio::time::sleep_until(began + pause).await;
+    }
+}
+
+/// The attempts to dial that were refused in a row.
+#[derive(Default)]
+struct Refusals {
+    since: Option<Instant>,
+    /// The other reader of the peer picks URLs too, so this one may see them in any order.
+    urls: Vec<PeerUrl>,
+}
+
+impl Refusals {
+    /// Adds the result of an attempt. Returns whether the peer is down.
+    fn show_down(&mut self, link: &Link, url: PeerUrl, result: &Result<(), Error>) -> bool {
+        if !matches!(result, Err(Error::Io(error)) if error.kind() == ErrorKind::ConnectionRefused)
+        {
+            *self = Self::default();
+            return false;
+        }
+        if !self.urls.contains(&url) {
+            self.urls.push(url);
+        }
+        self.since.get_or_insert_with(Instant::now).elapsed() >= DOWN_AFTER
+            && link.picker.all(|url| self.urls.contains(url))
+            && !link.has_streams()
     }
 }
 
 /// One connection. An error means that there was no stream.
-async fn once(link: &Link, kind: StreamType, url: &PeerUrl) -> Result<(), Error> {
+async fn once(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), Error> {
     let local = &link.local;
     let (mut sender, connection) = local.config.dialer.dial(url, local.config.read_timeout).await?;
     let path = format!("/raft/stream/{}/{:x}", kind.path(), local.config.id);
@@ -43,6 +86,7 @@ async fn once(link: &Link, kind: StreamType, url: &PeerUrl) -> Result<(), Error>
         if response.status() != StatusCode::OK {
             return Err(wire::refusal(local, link.id, response).await);
         }
+        let _open = OpenStream::new(link);
         link.status.activate();
         let named = (kind.name(), Hex(local.config.id), Hex(link.id));
         tracing::info!(

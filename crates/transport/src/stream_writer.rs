@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::codec::{Encoder, StreamType, link_heartbeat};
-use crate::link::Link;
+use crate::link::{Link, OpenStream};
 use crate::local::Hex;
 
 /// Messages that may wait in one stream, as in etcd. Further ones are dropped, and raft gets a report.
@@ -134,8 +134,11 @@ impl StreamWriter {
         let period = link.local.config.read_timeout / 3;
         let mut heartbeat = tokio::time::interval_at(Instant::now() + period, period);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (kind, link) = (self.kind, Arc::clone(link));
-        Stream { kind, link, queue, bytes, encoder: Encoder::new(kind), heartbeat }
+        let (kind, _open, link) = (self.kind, OpenStream::new(link), Arc::clone(link));
+        if kind == StreamType::Message {
+            link.local.raft.report_connected(link.id);
+        }
+        Stream { kind, link, queue, bytes, encoder: Encoder::new(kind), heartbeat, _open }
     }
 
     /// Ends the stream, and refuses later ones.
@@ -159,6 +162,7 @@ pub(crate) struct Stream {
     bytes: Arc<AtomicUsize>,
     encoder: Encoder,
     heartbeat: Interval,
+    _open: OpenStream,
 }
 
 impl Stream {

@@ -121,6 +121,11 @@ impl Picker {
         picked.urls[picked.at].clone()
     }
 
+    /// Whether `is_so` holds for each URL.
+    pub(crate) fn all(&self, is_so: impl Fn(&PeerUrl) -> bool) -> bool {
+        self.0.lock().urls.iter().all(is_so)
+    }
+
     /// Goes on to the next URL, unless another task already did.
     pub(crate) fn unreachable(&self, url: &PeerUrl) {
         let mut picked = self.0.lock();

@@ -62,7 +62,7 @@ async fn unhealthy(shared: &Arc<Api>, query: Option<&str>) -> Option<String> {
             return Some(format!("ALARM {name}"));
         }
     }
-    if !serializable && shared.leader() == 0 {
+    if !serializable && !shared.has_leader_soon().await {
         return Some("RAFT NO LEADER".to_owned());
     }
     if !serializable && let Err(error) = shared.wait_for_raft_thread().await {

@@ -75,9 +75,15 @@ pub(super) async fn time_to_live(
         true => shared.require_of_store(&credentials, Action::ReadLease(request.id))?,
         false => 0,
     };
-    let found = match shared.is_leader() {
-        true => time_here(&shared, &request).await?,
-        false => Box::pin(leader::time_to_live(&shared, request.id, request.keys)).await?,
+    let here = match shared.is_leader() {
+        true => time_here(&shared, &request).await,
+        false => Err(Error::LeaderChanged),
+    };
+    let found = match here {
+        Err(Error::LeaderChanged) => {
+            Box::pin(leader::time_to_live(&shared, request.id, request.keys)).await?
+        }
+        found => found?,
     };
     let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let mut response = found.unwrap_or_else(none);
@@ -100,7 +106,7 @@ async fn time_here(
     Ok(Some(pb::LeaseTimeToLiveResponse {
         header: None,
         id: request.id,
-        // This member has lost the leadership and does not know the remaining time. The client can ask again.
+        // This member has lost the leadership, or has only just got it, and does not know the remaining time.
         ttl: lease.remaining.ok_or(Error::LeaderChanged)?,
         granted_ttl: lease.granted,
         keys: lease.keys,

@@ -69,10 +69,12 @@ pub fn serve(
     let begun = begin(&shared, method, &head);
     let ending = Ending::new(&shared, method, head.wants_leader);
     let (answer_type, credentials) = (head.answer_type(), head.credentials(common_name));
+    let lacks_leader = head.wants_leader && shared.leader() == 0;
     let answer = move || match begun {
         Ok((encoding, deadline)) => {
             let call = Call { shared, connection, method, encoding, deadline, ending };
-            of_type(answer_type, dispatch_for(call, request, credentials))
+            let dispatch = if lacks_leader { dispatch_with_leader } else { dispatch_for };
+            of_type(answer_type, dispatch(call, request, credentials))
         }
         Err(status) => {
             ending.with(status.code());
@@ -83,6 +85,20 @@ pub fn serve(
         None => answer(),
         Some(call) => traced::run(call, answer),
     }
+}
+
+/// Dispatches a call that requires a leader, if an election ends soon.
+fn dispatch_with_leader(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> ResponseFuture {
+    Box::pin(async move {
+        match call.shared.has_leader_soon().await {
+            true => dispatch_for(call, request, credentials).await,
+            false => call.finish(Err(Error::NoLeader.into())),
+        }
+    })
 }
 
 /// Dispatches a call as soon as this member knows the token of the caller.
@@ -145,9 +161,6 @@ fn begin(
         }
     };
     shared.metrics.client_request(method.kind() != MethodKind::Unary, version);
-    if head.wants_leader && shared.leader() == 0 {
-        return Err(Error::NoLeader.into());
-    }
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     Ok((encoding, deadline.map(Deadline::from_std)))
 }

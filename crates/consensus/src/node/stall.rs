@@ -54,13 +54,11 @@ impl Node {
         }
     }
 
-    /// Transfers the leadership to the active voter with the most entries, or to the next ones in later `attempt`s.
+    /// Transfers the leadership to the best successor, or to the next ones in later `attempt`s.
     /// Returns false if there is none.
     pub fn hand_over(&mut self, attempt: usize) -> bool {
-        let mut others = self.peers();
-        others.retain(|peer| peer.id != self.config.id && !peer.is_learner && peer.recent_active);
-        others.sort_by_key(|peer| peer.matched);
-        let Some(peer) = others.iter().rev().cycle().nth(attempt) else { return false };
+        let others = self.successors();
+        let Some(peer) = others.iter().cycle().nth(attempt) else { return false };
         self.transfer_leader(peer.id);
         true
     }

@@ -38,6 +38,8 @@ pub(crate) fn config(id: u64) -> Config {
         id,
         election_ticks: ELECTION_TICKS,
         pre_vote: true,
+        fast_failover: true,
+        avoids_leadership: false,
         catch_up_entries: 5,
         flow: FlowLimits::default(),
         boot: 100 + id,

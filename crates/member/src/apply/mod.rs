@@ -264,7 +264,9 @@ impl Apply {
             return;
         }
         if !lessor.is_primary() {
-            lessor.promote(shared.now(), shared.config.election_timeout);
+            // A former leader that is only cut off may renew leases for two election timeouts.
+            let timeouts = 1 + u32::from(shared.raft_status.after_failover.load(Ordering::Acquire));
+            lessor.promote(shared.now(), timeouts * shared.config.election_timeout);
         }
         shared.became_leader.notify_one();
     }

@@ -181,6 +181,8 @@ pub fn boot<D: Disk>(
         id: shared.member_id,
         election_ticks: shared.config.election_ticks() as usize,
         pre_vote: shared.config.pre_vote,
+        fast_failover: shared.config.is_on("FastFailover"),
+        avoids_leadership: shared.config.is_on("AvoidLeadership"),
         boot: now.as_nanos() as u64,
         catch_up_entries: shared.config.snapshot_catch_up_entries,
         flow: FlowLimits::default(),

@@ -7,6 +7,7 @@
 //! If the leader cannot be reached or no longer leads, the request is repeated until its timeout. A new leader is asked
 //! at once.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +32,9 @@ pub const PROMOTE: &str = "/members/promote/";
 
 /// Content type of the first two.
 pub(crate) const PROTOBUF: &str = "application/protobuf";
-/// Pause before the leader is asked again, as in etcd.
+/// The first pause before the leader is asked again. It doubles up to [`AGAIN_AFTER`].
+const FIRST_PAUSE: Duration = Duration::from_millis(4);
+/// etcd's pause.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// What a response of the leader means.
@@ -115,6 +118,7 @@ pub(crate) async fn ask_leader<T>(
     judge: impl Fn(PeerResponse) -> LeaderAnswer<T>,
 ) -> Result<T, Error> {
     let network = shared.network.get().ok_or(Error::NoLeader)?;
+    let mut pause = FIRST_PAUSE;
     loop {
         let leader = timeout_at(deadline, leader_other_than(shared, 0)).await;
         let leader = leader.map_err(|_| Error::NoLeader)?;
@@ -136,9 +140,39 @@ pub(crate) async fn ask_leader<T>(
         if Instant::now() + AGAIN_AFTER >= deadline {
             return Err(Error::Timeout);
         }
-        if shared.leader() == leader.id {
-            sleep(AGAIN_AFTER).await;
+        // A new leader refuses until it has applied its first entry, which takes little time.
+        shared.wait_for_leader(Instant::now() + pause, |id| id != leader.id).await;
+        pause = if shared.leader() == leader.id { AGAIN_AFTER.min(2 * pause) } else { FIRST_PAUSE };
+    }
+}
+
+impl MemberState {
+    /// Waits until the id of the leader `fits`; 0 is no leader. Returns false at the deadline.
+    pub(crate) async fn wait_for_leader(
+        &self,
+        deadline: Instant,
+        fits: impl Fn(u64) -> bool,
+    ) -> bool {
+        loop {
+            let changed = self.leader_changed.notified();
+            if fits(self.leader()) {
+                return true;
+            }
+            if timeout_at(deadline, changed).await.is_err() {
+                return false;
+            }
         }
+    }
+
+    /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an
+    /// election timeout after the loss.
+    pub async fn has_leader_soon(&self) -> bool {
+        let lost = self.raft_status.leaderless_since.load(Ordering::Acquire);
+        if lost == 0 || !self.config.is_on("FastFailover") {
+            return self.leader() != 0;
+        }
+        let deadline = self.started + Duration::from_nanos(lost) + self.config.election_timeout;
+        self.wait_for_leader(deadline.into(), |leader| leader != 0).await
     }
 }
 

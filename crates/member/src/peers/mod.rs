@@ -120,6 +120,14 @@ impl Raft for RaftHandle {
         self.tell(Event::Unreachable(id));
     }
 
+    fn report_down(&self, id: u64) {
+        self.tell(Event::Down(id));
+    }
+
+    fn report_connected(&self, id: u64) {
+        self.tell(Event::Connected(id));
+    }
+
     fn report_snapshot(&self, id: u64, sent: bool) {
         self.tell(Event::SnapshotSent(id, sent));
     }
@@ -199,7 +207,6 @@ pub fn connect(
 /// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than
 /// `wait`.
 pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) -> bool {
-    let interval = shared.config.heartbeat_interval;
     let (from, began) = (shared.leader(), tokio::time::Instant::now());
     tracing::info!(
         "local-member-id" = %format!("{:x}", shared.member_id),
@@ -208,11 +215,8 @@ pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) 
         "leadership transfer starting"
     );
     shared.inbox.push(Event::Transfer(to));
-    while shared.leader() != to {
-        if began.elapsed() >= wait {
-            return false;
-        }
-        tokio::time::sleep(interval).await;
+    if !shared.wait_for_leader(began + wait, |leader| leader == to).await {
+        return false;
     }
     tracing::info!(
         "local-member-id" = %format!("{:x}", shared.member_id),

@@ -30,10 +30,16 @@ pub enum Event {
     Message(Box<Message>),
     /// A message to that member was lost.
     Unreachable(u64),
+    /// The process of that member seems to have ended.
+    Down(u64),
+    /// That member has opened a new stream.
+    Connected(u64),
     /// A snapshot has reached that member (true), or has not.
     SnapshotSent(u64, bool),
     /// Transfer the leadership to that member.
     Transfer(u64),
+    /// The same, unless that member avoids the leadership and another one does not.
+    Resign(u64),
     /// Return the last log index of each member. None if this member does not lead.
     Matched(oneshot::Sender<Option<Vec<(u64, u64)>>>),
     /// Records up to this revision are visible in the store's file.

@@ -41,6 +41,7 @@ pub mod inbox;
 mod lease_expiry;
 mod log;
 pub(crate) mod lost_entries;
+mod lost_proposals;
 mod own_removal;
 mod peers;
 mod proposals;
@@ -85,6 +86,8 @@ pub struct RaftThread<D: Disk> {
     last_committed: u64,
     /// The applied index, as raft knows it. Apply may be further.
     applied: u64,
+    /// The term of the applied entry, when lost proposals were last looked for.
+    applied_term: u64,
     /// The index of the store's file, as raft knows it.
     stored: u64,
     /// Whether the flusher was asked for a commit since `stored` has changed.
@@ -136,6 +139,7 @@ impl<D: Disk> RaftThread<D> {
             committed: Vec::new(),
             last_committed: applied.index,
             applied: applied.index,
+            applied_term: applied.term,
             stored: 0,
             wants_commit: false,
             next_tick: now,
@@ -214,7 +218,9 @@ impl<D: Disk> RaftThread<D> {
     fn on_event(&mut self, event: Event) -> Result<(), Fatal> {
         match event {
             Event::Propose { id, data, waiter } => {
-                self.waiters.proposals.lock().extend(waiter.map(|waiter| (id, waiter)));
+                if let Some(waiter) = waiter {
+                    self.waiters.add(id, waiter);
+                }
                 if raft_request::adds_data(&data) || !self.has_leader() {
                     self.waiting.push((id, data));
                 } else {
@@ -225,7 +231,7 @@ impl<D: Disk> RaftThread<D> {
                 if self.is_own_removal(&change) {
                     self.own_removal.calls.push(change.id);
                 }
-                self.waiters.proposals.lock().insert(change.id, waiter);
+                self.waiters.add(change.id, waiter);
                 self.changes.push(change);
             }
             Event::Read(waiter) => self.reads.add(Reader::Read(waiter)),
@@ -238,6 +244,12 @@ impl<D: Disk> RaftThread<D> {
                 let _ = sender.send(self.node.is_leader().then_some(matched));
             }
             Event::Unreachable(id) => self.node.report_unreachable(id),
+            Event::Down(id) => {
+                self.node.set_time(self.shared.now());
+                self.node.report_down(id);
+            }
+            Event::Connected(id) => self.on_connected(id),
+            Event::Resign(to) => self.resign(to),
             Event::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
             Event::Transfer(to) => self.node.transfer_leader(to),
             Event::Flushed(upto) => self.apply.push(Job::Flushed(upto)),
@@ -266,6 +278,7 @@ impl<D: Disk> RaftThread<D> {
         }
         self.follow_apply();
         self.on_time(now);
+        self.repeat_lost_proposals();
         self.propose()?;
         self.begin_reads(now);
         if self.node.syncs_inline() {
@@ -332,10 +345,11 @@ impl<D: Disk> RaftThread<D> {
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
         let status = &self.shared.raft_status;
-        let before = status.leader.swap(soft_state.leader, Ordering::AcqRel);
+        let before = self.shared.leader();
         if soft_state.leader == 0 && before != 0 {
             status.leaderless_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
         }
+        status.leader.store(soft_state.leader, Ordering::Release);
         if soft_state.leader != 0 && soft_state.leader != before {
             self.reads.leader_changed(clock::now());
             self.store_stall = StoreStall::new(clock::now());
@@ -345,6 +359,7 @@ impl<D: Disk> RaftThread<D> {
         self.report_leader(before, soft_state.leader);
         // A new leader begins to expire leases later, when it has applied the first entry of its term.
         let term = if soft_state.role == Role::Leader { self.node.term() } else { 0 };
+        status.after_failover.store(self.node.was_failover(), Ordering::Release);
         let led_in = status.leading_term.swap(term, Ordering::AcqRel);
         if term == 0 && led_in != 0 {
             self.leadership_check = None;
@@ -397,12 +412,15 @@ impl<D: Disk> RaftThread<D> {
     /// The time at which something is due even without an event. None if nothing is.
     fn next_deadline(&self) -> Option<Instant> {
         let is_alone = self.node.syncs_inline();
-        let waits_for_apply = !self.committed.is_empty() || self.has_proposals();
+        let waits_for_apply =
+            !self.committed.is_empty() || self.has_proposals() || self.awaits_later_term();
         if waits_for_apply && !is_alone {
             self.apply.report_progress();
         }
         let applied = self.shared.raft_status.applied.load(Ordering::Acquire);
-        if waits_for_apply && applied != self.applied || self.can_propose() {
+        let has_lost =
+            self.awaits_later_term() && self.node.term_of(applied) > Some(self.applied_term);
+        if waits_for_apply && applied != self.applied || has_lost || self.can_propose() {
             return Some(clock::now());
         }
         let tick = (!self.node.is_sole_leader()).then_some(self.next_tick);

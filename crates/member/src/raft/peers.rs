@@ -70,6 +70,12 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
+    /// Transfers the leadership, because this member leaves.
+    pub(super) fn resign(&mut self, chosen: u64) {
+        let to = self.node.successor(chosen, |id| self.shared.active_since(id).is_some());
+        self.node.transfer_leader(to);
+    }
+
     /// After a pause, this leader may have been replaced without knowing it, and would lose the proposals that it
     /// takes. So it takes none until a quorum has confirmed it. The other members elect a new leader after an election
     /// timeout. This checks after half of that time to be on the safe side, because a check costs little.

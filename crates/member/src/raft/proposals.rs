@@ -95,9 +95,7 @@ impl<D: Disk> RaftThread<D> {
         self.shared.timings.taken(&self.next_batch);
         if self.node.syncs_inline() {
             self.node.propose(self.next_batch.drain(..).map(|(_, data)| data))?;
-        } else if self.node.propose(self.next_batch.iter().map(|(_, data)| data.clone()))? {
-            self.next_batch.clear();
-        } else {
+        } else if !self.propose_batch()? {
             // The leadership is being transferred. The next leader gets these proposals, except revocations of leases
             // that have expired here: the next leader gives all leases their full time again.
             self.drop_abandoned();
@@ -164,7 +162,9 @@ impl<D: Disk> RaftThread<D> {
 
     /// Takes a proposal of another member, or holds it until that is possible.
     pub(super) fn on_forwarded(&mut self, message: raftpb::Message) {
-        if self.takes_forwarded() {
+        // A proposal that is bound to another term is dropped at once.
+        let is_stale = ![0, self.node.term()].contains(&message.term());
+        if self.takes_forwarded() || is_stale {
             return self.step_proposal(message);
         }
         // After a pause, the message may have waited since the pause began.

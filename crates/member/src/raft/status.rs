@@ -11,6 +11,8 @@ pub struct RaftStatus {
     pub(crate) leaderless_since: AtomicU64,
     /// When the leader was elected, in nanoseconds since the start.
     pub(crate) led_since: AtomicU64,
+    /// The last election did not wait for the election timeout.
+    pub(crate) after_failover: AtomicBool,
     pub commit: AtomicU64,
     /// The term in which this member leads; 0 if it does not lead.
     pub(crate) leading_term: AtomicU64,

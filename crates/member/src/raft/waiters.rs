@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use etched_apply::answer::Outcome;
+use etched_consensus::Binding;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
@@ -16,21 +18,64 @@ use crate::raft::status::RaftStatus;
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
     /// By the id of the request.
-    pub(crate) proposals: Mutex<FxHashMap<u64, Waiter>>,
+    pub(crate) proposals: Mutex<FxHashMap<u64, Proposal>>,
     /// Linearizable reads, each with the index that must be applied before it.
     reads: Mutex<Vec<(u64, ReadWaiter)>>,
 }
 
+/// A request whose client waits.
+#[derive(Debug)]
+pub(crate) struct Proposal {
+    waiter: Waiter,
+    /// Set while it is under way and could be proposed again.
+    bound: Option<(Binding, Bytes)>,
+}
+
 impl Waiters {
+    pub(crate) fn add(&self, id: u64, waiter: Waiter) {
+        self.proposals.lock().insert(id, Proposal { waiter, bound: None });
+    }
+
+    /// Notes where a batch went.
+    pub(crate) fn bind(&self, binding: Binding, batch: impl Iterator<Item = (u64, Bytes)>) {
+        let mut proposals = self.proposals.lock();
+        for (id, data) in batch {
+            if let Some(proposal) = proposals.get_mut(&id) {
+                proposal.bound = Some((binding, data));
+            }
+        }
+    }
+
+    /// The bound requests whose clients still wait, with their ids, in the order of their batches.
+    pub(crate) fn bound(&self) -> Vec<(Binding, u64, Bytes)> {
+        let proposals = self.proposals.lock();
+        let waiting = proposals.iter().filter(|(_, of)| !of.waiter.sender.is_closed());
+        let mut bound: Vec<_> = waiting
+            .filter_map(|(id, of)| of.bound.clone().map(|(binding, data)| (binding, *id, data)))
+            .collect();
+        bound.sort_unstable_by_key(|(binding, id, _)| (*binding, *id));
+        bound
+    }
+
+    /// Takes back the requests that are bound to a term before `term`, in the same order.
+    pub(crate) fn unbind_before(&self, term: u64) -> Vec<(u64, Bytes)> {
+        let mut bound = self.bound();
+        let mut proposals = self.proposals.lock();
+        bound.retain(|(binding, id, _)| {
+            binding.term < term && proposals.get_mut(id).and_then(|of| of.bound.take()).is_some()
+        });
+        bound.into_iter().map(|(_, id, data)| (id, data)).collect()
+    }
+
     /// Takes out the client of a request.
     pub(crate) fn take(&self, id: u64) -> Option<Waiter> {
-        self.proposals.lock().remove(&id)
+        self.proposals.lock().remove(&id).map(|proposal| proposal.waiter)
     }
 
     /// Forgets the client of a request if it has given up. Returns whether it had.
     pub(crate) fn forget_if_gone(&self, id: u64) -> bool {
         let mut proposals = self.proposals.lock();
-        let is_gone = proposals.get(&id).is_some_and(|waiter| waiter.sender.is_closed());
+        let is_gone = proposals.get(&id).is_some_and(|of| of.waiter.sender.is_closed());
         is_gone && proposals.remove(&id).is_some()
     }
 
@@ -39,9 +84,9 @@ impl Waiters {
         self.proposals.lock().contains_key(&id)
     }
 
-    /// Forgets all clients that have given up. A proposal that was lost with a leader is never answered.
+    /// Forgets all clients that have given up. A lost proposal may never be answered.
     pub(crate) fn purge(&self) {
-        self.proposals.lock().retain(|_, waiter| !waiter.sender.is_closed());
+        self.proposals.lock().retain(|_, of| !of.waiter.sender.is_closed());
         self.reads.lock().retain(|(_, reader)| !reader.is_closed());
     }
 

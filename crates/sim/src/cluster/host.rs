@@ -186,6 +186,8 @@ impl Host {
             id: self.id,
             election_ticks: ELECTION_TICKS,
             pre_vote: !world.seed.is_multiple_of(4),
+            fast_failover: true,
+            avoids_leadership: false,
             catch_up_entries: world.catch_up_entries,
             flow: world.flow,
             boot: self.lives,

@@ -73,6 +73,10 @@ impl Raft for Fake {
         self.tell(Event::Unreachable(id));
     }
 
+    fn report_down(&self, _: u64) {}
+
+    fn report_connected(&self, _: u64) {}
+
     fn report_snapshot(&self, id: u64, sent: bool) {
         self.tell(Event::Sent(id, sent));
     }

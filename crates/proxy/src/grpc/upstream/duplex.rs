@@ -8,6 +8,7 @@ use bytes::Bytes;
 use h2::SendStream;
 use h2::client::ResponseFuture;
 use prost::Message;
+use tokio::sync::watch;
 use tonic::Status;
 
 use super::Received;
@@ -19,6 +20,8 @@ pub(in crate::grpc) struct Duplex {
     answer: Answer,
     cutter: Cutter,
     pub(super) call: Call,
+    /// Changes when the member has no leader and another one has.
+    must_move: watch::Receiver<()>,
 }
 
 enum Answer {
@@ -30,15 +33,20 @@ enum Answer {
 /// How a call ended.
 #[derive(Debug)]
 pub(in crate::grpc) enum Ended {
-    /// The connection was lost.
+    /// The connection was lost, or its member has no leader.
     Lost,
     /// The server ended it.
     By(Status),
 }
 
 impl Duplex {
-    pub(super) fn new(response: ResponseFuture, body: SendStream<Bytes>, call: Call) -> Self {
-        Self { body, answer: Answer::Awaited(response), cutter: Cutter::default(), call }
+    pub(super) fn new(
+        response: ResponseFuture,
+        body: SendStream<Bytes>,
+        call: Call,
+        must_move: watch::Receiver<()>,
+    ) -> Self {
+        Self { body, answer: Answer::Awaited(response), cutter: Cutter::default(), call, must_move }
     }
 
     /// Sends a message. If the call has ended, [`Self::next`] says so.
@@ -51,7 +59,12 @@ impl Duplex {
     /// # Errors
     /// The call has ended.
     pub(in crate::grpc) async fn next(&mut self, limit: usize) -> Result<Bytes, Ended> {
-        poll_fn(|cx| self.poll_next(cx, limit)).await
+        let mut must_move = self.must_move.clone();
+        tokio::select! {
+            biased;
+            next = poll_fn(|cx| self.poll_next(cx, limit)) => next,
+            Ok(()) = must_move.changed() => Err(Ended::Lost),
+        }
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, Ended>> {

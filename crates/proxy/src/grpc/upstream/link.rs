@@ -3,14 +3,14 @@
 //! There is one connection, and more only while the server allows no further call on it. A connection that can open no more
 //! calls is replaced at once, and serves its open calls to their end.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etched_client::endpoint::Endpoint;
 use http::{Method, Request, Uri, Version};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use tonic::Status;
@@ -26,6 +26,10 @@ pub(super) struct Link {
     pub(super) address: String,
     endpoint: Endpoint,
     connections: RefCell<Vec<Connection>>,
+    /// Probes in a row that have found no leader.
+    pub(super) failed_probes: Cell<u32>,
+    /// Tells the open streams to go on at another endpoint.
+    pub(super) streams_move: watch::Sender<()>,
     /// Told when another connection may be needed.
     wanted: Notify,
     /// Connects until the endpoint is removed.
@@ -39,6 +43,8 @@ impl Link {
             address: address.to_owned(),
             endpoint: Endpoint::read(address, dial.secure),
             connections: RefCell::default(),
+            failed_probes: Cell::new(0),
+            streams_move: watch::Sender::new(()),
             wanted: Notify::new(),
             task: RefCell::default(),
         });
@@ -63,6 +69,10 @@ impl Link {
         let is_other = |connection: &Connection| !Arc::ptr_eq(&connection.calls, calls);
         self.connections.borrow_mut().retain(is_other);
         self.wanted.notify_one();
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        !self.connections.borrow().is_empty()
     }
 
     fn has_room(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The cluster behind the proxy: connections to its endpoints, and calls over them.
 //!
 //! ```text
-//! call ──> pick: the next connection with room ──> h2 ──> server
+//! call ──> pick: the next connection with room, to a member with a leader ──> h2 ──> server
 //!            ^ waits for one
 //! Link, one for each endpoint: connects, and connects again when a connection opens no more calls
 //! ```
@@ -10,6 +10,7 @@
 
 mod connection;
 mod duplex;
+mod leaders;
 mod link;
 mod received;
 
@@ -76,6 +77,7 @@ impl Upstream {
             ready: Arc::default(),
         });
         upstream.set_endpoints(endpoints);
+        tokio::task::spawn_local(leaders::watch(Rc::downgrade(&upstream)));
         upstream
     }
 
@@ -128,11 +130,15 @@ impl Upstream {
 
     fn find_slot(&self) -> Option<CallSlot> {
         let links = self.links.borrow();
-        (0..links.len()).find_map(|_| {
-            let link = &links[self.next_turn() % links.len()];
-            let (requests, call) = link.connection()?.enter();
-            Some(CallSlot { requests, call, link: Rc::clone(link) })
-        })
+        let find = |needs_leader: bool| {
+            let in_turn = (0..links.len()).map(|_| &links[self.next_turn() % links.len()]);
+            in_turn
+                .filter(|link| !needs_leader || link.failed_probes.get() == 0)
+                .find_map(CallSlot::of)
+        };
+        // If an endpoint with a leader only lacks a free stream, it soon has another connection.
+        let is_usable = |link: &Rc<Link>| link.failed_probes.get() == 0 && link.is_connected();
+        find(links.iter().any(is_usable))
     }
 
     /// Opens no more calls where this one is. Its server does not answer.
@@ -214,7 +220,7 @@ impl Upstream {
         loop {
             let mut slot = self.pick().await;
             if let Ok((response, body)) = slot.begin(path, headers).await {
-                return Duplex::new(response, body, slot.call);
+                return Duplex::new(response, body, slot.call, slot.link.streams_move.subscribe());
             }
             sleep(Duration::from_millis(1)).await;
         }
@@ -222,6 +228,11 @@ impl Upstream {
 }
 
 impl CallSlot {
+    fn of(link: &Rc<Link>) -> Option<Self> {
+        let (requests, call) = link.connection()?.enter();
+        Some(Self { requests, call, link: Rc::clone(link) })
+    }
+
     /// Sends the head of a call.
     async fn begin(
         &mut self,

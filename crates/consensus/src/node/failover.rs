@@ -1,0 +1,192 @@
+//! Replaces a leader whose process has ended, without waiting for the election timeout.
+//!
+//! ```text
+//! report_down(leader) ──> forget the leader ──> pre-vote ──> the best candidate gets a quorum ──> election
+//! ```
+//! A follower that still hears the leader ignores pre-votes. So a wrong belief of a minority changes no term.
+//!
+//! All followers begin at the same time. To avoid a split vote, each one supports only a candidate that is better than
+//! itself, and then gives up its own pre-vote. The better candidate has the longer log, or else the lower id. No step
+//! needs a timer, so this works at any distance. After one election timeout, only raft's usual rules apply.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+
+use super::Node;
+
+/// A report that a member is down counts for so long. The transport repeats it three times as often.
+const REPORT_HOLDS: Duration = Duration::from_millis(300);
+
+/// The members that are down, and the search for a new leader.
+#[derive(Debug, Default)]
+pub(crate) struct Failover {
+    /// The time of the last report about each member that has sent nothing since.
+    down: BTreeMap<u64, Duration>,
+    search: Option<Search>,
+    /// Ticks since a leader was found to be down, up to the election timeout.
+    ticks: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Search {
+    /// The term of the leader that is down.
+    term: u64,
+    /// The better candidate whose pre-vote this member has granted; 0 is none.
+    supports: u64,
+}
+
+impl Node {
+    /// Reports that all connections with `peer` are closed, and that it refuses new ones.
+    pub fn report_down(&mut self, peer: u64) {
+        if !self.config.fast_failover || self.raw.raft.prs().get(peer).is_none() {
+            return;
+        }
+        self.failover.down.insert(peer, self.now);
+        if !self.is_quorum_without(0) {
+            // A proxy between all members may be restarting. The leader's next heartbeat shows that.
+            self.failover.search = None;
+            return;
+        }
+        let is_leader = peer == self.leader() && self.raw.raft.promotable();
+        if is_leader {
+            tracing::warn!(
+                "leader-id" = %format!("{peer:x}"),
+                "the leader has closed its connections and refuses new ones; asking the other members"
+            );
+            self.raw.raft.leader_id = raft::INVALID_ID;
+            self.failover.search = Some(Search { term: self.term(), supports: 0 });
+            self.failover.ticks = Some(0);
+        }
+        if self.raw.raft.state != StateRole::PreCandidate {
+            self.search_leader();
+        }
+        self.settle();
+    }
+
+    /// Whether a leader was found to be down during the last election timeout. If that was wrong, it may go on as if it
+    /// led for longer than after other elections.
+    pub const fn was_failover(&self) -> bool {
+        self.failover.ticks.is_some()
+    }
+
+    pub(super) fn tick_failover(&mut self) {
+        let (failover, now) = (&mut self.failover, self.now);
+        failover.down.retain(|_, reported| now < *reported + REPORT_HOLDS);
+        let ticks = failover.ticks.map(|ticks| ticks + 1);
+        failover.ticks = ticks.filter(|ticks| *ticks < self.config.election_ticks);
+        if failover.ticks.is_none() {
+            failover.search = None;
+        }
+        // A request may be lost, or a member of etcd may have ignored it.
+        self.search_leader();
+    }
+
+    /// Called before raft gets a message. Returns false if raft must not get it.
+    pub(super) fn passes_failover(&mut self, message: &Message) -> bool {
+        self.failover.down.remove(&message.from);
+        let is_next = message.term == self.term() + 1;
+        if message.get_msg_type() != MessageType::MsgRequestPreVote || !is_next {
+            return true;
+        }
+        let Some(search) = self.search() else { return true };
+        let (log, state) = (&self.raw.raft.raft_log, self.raw.raft.state);
+        let (own, theirs) =
+            ((log.last_term(), log.last_index()), (message.log_term, message.index));
+        let is_better = match self.is_eager() || state != StateRole::Follower {
+            true => (own, Reverse(self.config.id)) > (theirs, Reverse(message.from)),
+            false => own > theirs,
+        };
+        if !is_better {
+            self.failover.search = Some(Search { supports: message.from, ..search });
+            if state == StateRole::PreCandidate {
+                self.step_down();
+            }
+            return true;
+        }
+        match state {
+            // The sender may have ignored the first request, because it still had a leader.
+            StateRole::PreCandidate => self.ask_for_pre_vote(message.from),
+            StateRole::Follower => self.begin_pre_vote(),
+            StateRole::Candidate | StateRole::Leader => {}
+        }
+        // Raft refuses a shorter log itself, and tells the commit index with that.
+        own > theirs || self.raw.raft.state == StateRole::Follower
+    }
+
+    /// Called after raft has got a vote. After a split vote, the next election begins at once.
+    pub(super) fn follow_vote(&mut self) {
+        if self.raw.raft.state == StateRole::Candidate {
+            self.search_leader();
+        }
+    }
+
+    /// The search, unless it is over.
+    fn search(&mut self) -> Option<Search> {
+        if self.leader() != raft::INVALID_ID {
+            self.failover.search = None;
+        }
+        self.failover.search
+    }
+
+    /// Begins a pre-vote, unless another candidacy may still succeed.
+    fn search_leader(&mut self) {
+        let Some(search) = self.search() else { return };
+        let raft = &self.raw.raft;
+        let supports = if raft.term > search.term { raft.vote } else { search.supports };
+        let is_due = match raft.state {
+            StateRole::Follower => supports == 0 || self.failover.down.contains_key(&supports),
+            StateRole::PreCandidate => true,
+            StateRole::Candidate => !self.is_quorum_without(raft.prs().tally_votes().1),
+            StateRole::Leader => false,
+        };
+        if !is_due || !self.is_eager() {
+            return;
+        }
+        if raft.state != StateRole::PreCandidate {
+            return self.begin_pre_vote();
+        }
+        for voter in self.conf_state().voters {
+            self.ask_for_pre_vote(voter);
+        }
+    }
+
+    /// A member that avoids the leadership leaves the others half an election timeout.
+    fn is_eager(&self) -> bool {
+        !self.config.avoids_leadership
+            || self.failover.ticks.is_some_and(|ticks| 2 * ticks >= self.config.election_ticks)
+    }
+
+    /// Whether the voters that are not down are a quorum, even without `refusing` of them.
+    fn is_quorum_without(&self, refusing: usize) -> bool {
+        let voters = self.raw.raft.prs().conf().voters().ids();
+        let up = voters.iter().filter(|id| !self.failover.down.contains_key(id)).count();
+        up.saturating_sub(refusing) > voters.len() / 2
+    }
+
+    /// With a pre-vote even if `--pre-vote` is off, because the leader may be alive.
+    fn begin_pre_vote(&mut self) {
+        if self.raw.raft.promotable() && self.may_campaign() {
+            self.raw.raft.pre_vote = true;
+            // raft-rs returns no error here.
+            let _ = self.raw.campaign();
+            self.raw.raft.pre_vote = self.config.pre_vote;
+        }
+    }
+
+    /// Repeats the request of this pre-candidate. It keeps the pre-votes that it has.
+    fn ask_for_pre_vote(&mut self, to: u64) {
+        let raft = &mut self.raw.raft;
+        if to == raft.id {
+            return;
+        }
+        let mut request = Message { from: raft.id, to, term: raft.term + 1, ..Message::default() };
+        request.set_msg_type(MessageType::MsgRequestPreVote);
+        (request.log_term, request.index) = (raft.raft_log.last_term(), raft.raft_log.last_index());
+        (request.commit, request.commit_term) = raft.raft_log.commit_info();
+        raft.msgs.push(request);
+    }
+}

@@ -1,0 +1,159 @@
+//! Binds forwarded proposals to one term, so that their sender can tell when they are lost.
+//!
+//! ```text
+//! follower ── MsgProp: term, start of the sender, number ──> leader of this term: appends it, once
+//!                                                        └─> any other member: drops it
+//! ```
+//! Such a proposal can be in the log only with that term, and only once. So it can never be committed if an entry of a
+//! later term is applied before it. The sender may then propose it again.
+//!
+//! A member of etcd passes proposals on to other leaders, and panics if one of them has a term. So a proposal gets a term
+//! only if the leader of that term has said in a heartbeat that it follows these rules.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use super::Node;
+use crate::check::NUMBER_MAX;
+
+/// A leader knows the numbers of so many starts of senders, and forgets the one that was silent for longest.
+const SENDERS_MAX: usize = 256;
+/// A message is dropped if so many later ones of its sender have overtaken it.
+const OVERTAKEN_MAX: usize = 4096;
+
+/// Where a batch of proposals went.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Binding {
+    /// The only term in which the batch can be in the log.
+    pub term: u64,
+    /// The number of its message; 0 if this member has appended it itself.
+    number: u64,
+}
+
+/// What has become of a batch of proposals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Proposed {
+    /// No leader takes proposals now.
+    Refused,
+    /// It went to a leader that may pass it on to a later one.
+    Unbound,
+    /// It can be in the log only in one term.
+    Bound(Binding),
+}
+
+/// Both sides of the forwarding.
+#[derive(Debug, Default)]
+pub(crate) struct Forwarded {
+    /// The last term whose leader binds proposals, and the number of the last message to it.
+    last: (u64, u64),
+    /// The term of `senders`.
+    term: u64,
+    /// The one with the latest message comes first.
+    senders: VecDeque<Sender>,
+}
+
+/// The messages that this leader has taken from one start of a member.
+#[derive(Debug, Default)]
+struct Sender {
+    start: (u64, u64),
+    /// All up to this number count as taken.
+    upto: u64,
+    later: BTreeSet<u64>,
+}
+
+impl Sender {
+    /// Returns false if this number was taken before.
+    fn take(&mut self, number: u64) -> bool {
+        if number <= self.upto || !self.later.insert(number) {
+            return false;
+        }
+        while let Some(first) = self.later.first().copied()
+            && (first == self.upto + 1 || self.later.len() > OVERTAKEN_MAX)
+        {
+            self.later.pop_first();
+            self.upto = first;
+        }
+        true
+    }
+}
+
+impl Node {
+    /// As [`Self::propose`], but binds the batch to the present term if the leader can do that.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub fn propose_bound(
+        &mut self,
+        batch: impl IntoIterator<Item = Bytes>,
+    ) -> Result<Proposed, crate::Error> {
+        let (term, number) = (self.term(), self.forwarded.last.1 + 1);
+        if !self.is_leader() && self.takes_proposals() && self.forwarded.last.0 == term {
+            self.forwarded.last.1 = number;
+            self.forward(Binding { term, number }, batch);
+            return Ok(Proposed::Bound(Binding { term, number }));
+        }
+        Ok(match self.propose(batch)? {
+            false => Proposed::Refused,
+            true if self.is_leader() && self.config.fast_failover => {
+                Proposed::Bound(Binding { term, number: 0 })
+            }
+            true => Proposed::Unbound,
+        })
+    }
+
+    /// Sends proposals of a bound batch, perhaps not for the first time. The leader drops them if it has had the batch.
+    pub fn forward(&mut self, binding: Binding, batch: impl IntoIterator<Item = Bytes>) {
+        let Binding { term, number } = binding;
+        if term != self.term() || self.is_leader() || !self.takes_proposals() {
+            return;
+        }
+        let (from, to) = (self.config.id, self.leader());
+        let mut message = Message { from, to, term, ..Message::default() };
+        message.set_msg_type(MessageType::MsgPropose);
+        (message.index, message.commit) = (number, self.config.boot % NUMBER_MAX);
+        message.entries =
+            batch.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
+        self.raw.raft.msgs.push(message);
+    }
+
+    /// The leader of `term` has said that it binds proposals.
+    pub(super) fn leader_binds(&mut self, term: u64) {
+        if self.config.fast_failover && term > self.forwarded.last.0 {
+            self.forwarded.last = (term, 0);
+        }
+    }
+
+    /// Makes a plain proposal of a bound one. Returns false if it must be dropped.
+    pub(super) fn unbind(&mut self, proposal: &mut Message) -> bool {
+        let term = std::mem::take(&mut proposal.term);
+        if term != self.term() || !self.is_leader() {
+            return false;
+        }
+        let Forwarded { term: known, senders, .. } = &mut self.forwarded;
+        if std::mem::replace(known, term) != term {
+            senders.clear();
+        }
+        let start = (proposal.from, proposal.commit);
+        let at = senders.iter().position(|sender| sender.start == start);
+        let known = at.and_then(|at| senders.remove(at));
+        senders.push_front(known.unwrap_or(Sender { start, ..Sender::default() }));
+        senders.truncate(SENDERS_MAX);
+        senders[0].take(proposal.index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_number_is_taken_once_in_any_order_with_bounded_memory() {
+        let mut sender = Sender::default();
+        let taken = [2, 1, 2, 1, 4, 0].map(|number| sender.take(number));
+        assert_eq!(taken, [true, true, false, false, true, false]);
+        assert!((5..5 + OVERTAKEN_MAX as u64).all(|number| sender.take(number)));
+        assert!(!sender.take(3) && !sender.take(4) && sender.later.is_empty());
+    }
+}

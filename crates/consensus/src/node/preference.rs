@@ -1,0 +1,97 @@
+//! Keeps the leadership away from members that avoid it.
+//!
+//! Such a member campaigns later than the others. It still wins if it has the longest log, or if the others cannot lead.
+//! Then it transfers the leadership as soon as a willing voter has caught up. It says in its answers to heartbeats that it
+//! avoids the leadership, so that a leader chooses another successor.
+
+use std::collections::BTreeSet;
+
+use super::{Node, PeerProgress};
+
+/// Election timeouts before another attempt, after a transfer has failed.
+const RETRY_AFTER: usize = 10;
+/// Election timeouts in which a leader does not return the leadership to the member that has given it away. That member
+/// may be stopping, or its disk may hang.
+const NO_RETURN: usize = 60;
+
+#[derive(Debug, Default)]
+pub(crate) struct Preference {
+    /// The other members that avoid the leadership.
+    avoiding: BTreeSet<u64>,
+    /// Ticks since this member became leader.
+    led: usize,
+    /// Further ticks before the next transfer.
+    pause: usize,
+    /// The commit index at the last tick.
+    commit: u64,
+    /// The member that has transferred the leadership to this one, and the term of that transfer.
+    pub(super) predecessor: (u64, u64),
+}
+
+impl Node {
+    /// Notes what an answer to a heartbeat says.
+    pub(super) fn peer_avoids(&mut self, peer: u64, avoids: bool) {
+        if !avoids {
+            self.preference.avoiding.remove(&peer);
+        } else if self.raw.raft.prs().get(peer).is_some() {
+            self.preference.avoiding.insert(peer);
+        }
+    }
+
+    /// The active voters that could lead, the best one first: willing, and with the most entries.
+    pub(super) fn successors(&self) -> Vec<PeerProgress> {
+        let mut others = self.peers();
+        others.retain(|peer| peer.id != self.config.id && !peer.is_learner && peer.recent_active);
+        others.sort_by_key(|peer| (self.is_willing(peer.id), peer.matched));
+        others.reverse();
+        others
+    }
+
+    /// The member to which this leader should transfer: `chosen`, unless it avoids the leadership and another voter does
+    /// not. `is_connected` tells which members could be reached.
+    pub fn successor(&self, chosen: u64, is_connected: impl Fn(u64) -> bool) -> u64 {
+        let fits = |peer: &PeerProgress| {
+            peer.id != self.config.id
+                && !peer.is_learner
+                && self.is_willing(peer.id)
+                && is_connected(peer.id)
+        };
+        let best = self.peers().into_iter().filter(fits).max_by_key(|peer| peer.matched);
+        best.filter(|_| !self.is_willing(chosen)).map_or(chosen, |peer| peer.id)
+    }
+
+    fn is_willing(&self, peer: u64) -> bool {
+        !self.preference.avoiding.contains(&peer)
+    }
+
+    /// Lets a leader that avoids the leadership hand it over. It leads for one election timeout first, in which it
+    /// learns which members are willing.
+    pub(super) fn tick_preference(&mut self) {
+        if !self.config.avoids_leadership || !self.is_leader() {
+            (self.preference.led, self.preference.pause) = (0, 0);
+            return;
+        }
+        let (ticks, commit, term) = (self.config.election_ticks, self.commit(), self.term());
+        let state = &mut self.preference;
+        (state.led, state.pause) = (state.led + 1, state.pause.saturating_sub(1));
+        let commit = std::mem::replace(&mut state.commit, commit);
+        let (predecessor, gave_in) = state.predecessor;
+        let is_recent = gave_in + 1 == term && state.led < NO_RETURN * ticks;
+        if state.led < ticks || state.pause > 0 || self.is_handing_over() {
+            return;
+        }
+        let fits = |peer: &PeerProgress| {
+            self.is_willing(peer.id)
+                && peer.matched >= commit
+                && !(is_recent && peer.id == predecessor)
+        };
+        if let Some(peer) = self.successors().into_iter().find(fits) {
+            tracing::info!(
+                "transferee-member-id" = %format!("{:x}", peer.id),
+                "this member avoids the leadership, and another one can lead"
+            );
+            self.preference.pause = RETRY_AFTER * ticks;
+            self.raw.transfer_leader(peer.id);
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! What a [`Node`](super::Node) takes and returns.
+
+use etched_proto::raftpb;
+use etched_wal::{Entry, HardState, SnapshotMark};
+
+use super::FlowLimits;
+#[cfg(doc)]
+use super::Node;
+use crate::reads::ReadState;
+use crate::writer::Append;
+
+/// Timing and identity of a member.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Member id; not 0.
+    pub id: u64,
+    /// Ticks without a leader before a campaign (`--election-timeout` / `--heartbeat-interval`).
+    pub election_ticks: usize,
+    /// Whether a pre-vote round comes first (`--pre-vote`).
+    pub pre_vote: bool,
+    /// Whether a leader that is down is replaced at once, and proposals are bound to a term.
+    pub fast_failover: bool,
+    /// Whether this member leads only while no other can.
+    pub avoids_leadership: bool,
+    /// Applied entries that are kept for slow followers (`--snapshot-catchup-entries`), up to 64 MiB. A follower that
+    /// is further behind gets a snapshot. A lone member keeps none.
+    pub catch_up_entries: usize,
+    /// Limits for unanswered messages to a follower.
+    pub flow: FlowLimits,
+    /// A different number after each start of the member. It is part of the ids of reads.
+    pub boot: u64,
+    /// Computes election timeouts from seed, member and term instead of random numbers; for simulations.
+    pub seed: Option<u64>,
+}
+
+impl Config {
+    /// The fewest ticks without a leader before a campaign. A member that avoids the leadership lets all others try first.
+    pub(super) const fn campaigns_after(&self) -> usize {
+        if self.avoids_leadership { 2 * self.election_ticks } else { self.election_ticks }
+    }
+}
+
+/// The state on the disk when the member starts.
+///
+/// A crash may have happened after the log got the mark of a received snapshot, but before the snapshot replaced the
+/// store. Then the caller opens the log at this mark, and replaces the store only after that: opening the log also
+/// syncs it, and without the sync a second crash could take back a part of what was read. If there is no snapshot for a
+/// mark, the mark is older than the entries of the log, and the caller opens the log at the previous one.
+#[derive(Debug, Clone)]
+pub struct InitialState {
+    /// Last hard state of the log.
+    pub hard_state: HardState,
+    /// Index and term of the entry before the first one in `entries`.
+    pub mark: (u64, u64),
+    /// All entries of the log after the mark.
+    pub entries: Vec<Entry>,
+    /// Members at index `applied`; empty for a member that has yet to join.
+    pub conf_state: raftpb::ConfState,
+    /// The store has the entries up to this index. They are not returned again.
+    pub applied: u64,
+}
+
+/// Who leads, as far as this member knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SoftState {
+    /// Leader's id; 0 when there is none.
+    pub leader: u64,
+    /// This member's role.
+    pub role: Role,
+}
+
+/// A member's role in the current term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// Follows a leader, also as a learner.
+    Follower,
+    /// Asks for votes or pre-votes.
+    Candidate,
+    /// Leads.
+    Leader,
+}
+
+/// The results of all input since the last [`Node::advance`]. The caller must handle the fields in this order.
+#[derive(Debug, Default)]
+pub struct Output {
+    /// Set when the leader or this member's role has changed.
+    pub soft_state: Option<SoftState>,
+    /// Messages to send now. Messages that wait for the disk are returned by a later call. A `MsgSnap` has only the
+    /// metadata of its snapshot, and the caller must report its outcome with [`Node::report_snapshot`].
+    pub messages: Vec<raftpb::Message>,
+    /// For the log's [`Writer`](crate::Writer). The caller calls [`Node::persisted`] when it is on disk. A lone member
+    /// never has one.
+    pub append: Option<Append>,
+    /// A received snapshot must replace the store. Its mark is in the log already. The caller calls [`Node::applied`]
+    /// with its index afterwards.
+    pub snapshot: Option<SnapshotMark>,
+    /// Entries to apply, in index order.
+    pub committed: Vec<Entry>,
+    /// Reads that may be answered once their index is applied.
+    pub read_states: Vec<ReadState>,
+    /// Followers that need a snapshot, because the log does not have the entries that they lack. Repeated with each
+    /// heartbeat until the caller calls [`Node::offer_snapshot`].
+    pub snapshots_wanted: Vec<u64>,
+}
+
+/// The progress of a member, as the leader knows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerProgress {
+    /// Its id.
+    pub id: u64,
+    /// Its log matches up to this index.
+    pub matched: u64,
+    /// It has sent a message during the last election timeout.
+    pub recent_active: bool,
+    /// Whether it is a learner.
+    pub is_learner: bool,
+    /// Index of a snapshot that is being sent to it; 0 = none.
+    pub pending_snapshot: u64,
+}

@@ -1,0 +1,83 @@
+//! Finds the endpoints that have no leader, so that calls and streams go to the others.
+//!
+//! A probe is a health check that requires a leader. It needs no login, and etcd refuses it in the same way.
+
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use http::HeaderValue;
+use tokio::time::{sleep, timeout};
+
+use super::link::Link;
+use super::{CallSlot, Received, Upstream, own_headers};
+use crate::grpc::message::frame;
+
+const PATH: &str = "/grpc.health.v1.Health/Check";
+const NO_LEADER: &str = "etcdserver: no leader";
+
+/// The pause between two probes of an endpoint.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// A member that does not answer in this time counts as one without a leader.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// After so many failed probes in a row, the streams of an endpoint move. One may fail because of an election.
+const STREAMS_MOVE_AFTER: u32 = 2;
+
+/// Probes the endpoints until the proxy ends. With a single endpoint there is no choice, and no probe.
+pub(super) async fn watch(upstream: Weak<Upstream>) {
+    loop {
+        sleep(INTERVAL).await;
+        let Some(links) = upstream.upgrade().map(|upstream| upstream.links.borrow().clone()) else {
+            return;
+        };
+        if links.len() < 2 {
+            continue;
+        }
+        let probes: Vec<_> =
+            links.iter().map(|link| tokio::task::spawn_local(probe(Rc::clone(link)))).collect();
+        let mut any_has_leader = false;
+        for probe in probes {
+            any_has_leader |= probe.await.unwrap_or(false);
+        }
+        for link in links.iter().filter(|link| link.failed_probes.get() >= STREAMS_MOVE_AFTER) {
+            if any_has_leader {
+                link.streams_move.send_replace(());
+            }
+        }
+    }
+}
+
+/// Returns whether the endpoint has shown that it has a leader.
+async fn probe(link: Rc<Link>) -> bool {
+    let Some(slot) = CallSlot::of(&link) else { return false };
+    let has_leader = timeout(TIMEOUT, has_leader(slot)).await.unwrap_or(Some(false));
+    let failed = link.failed_probes.get();
+    match has_leader {
+        Some(true) if failed > 0 => {
+            tracing::info!(endpoint = link.address, "an endpoint has a leader again");
+        }
+        Some(false) if failed == 0 => {
+            tracing::warn!(endpoint = link.address, "an endpoint has no leader; using the others");
+        }
+        Some(_) => {}
+        None => return false,
+    }
+    let has_leader = has_leader == Some(true);
+    link.failed_probes.set(if has_leader { 0 } else { failed.saturating_add(1) });
+    has_leader
+}
+
+/// None if the connection is lost.
+async fn has_leader(mut slot: CallSlot) -> Option<bool> {
+    let mut headers = own_headers();
+    headers.insert("hasleader", HeaderValue::from_static("true"));
+    let (response, mut body) = slot.begin(PATH, &headers).await.ok()?;
+    // A server that has refused the call already does not read the message.
+    let _ = body.send_data(frame(&[]), true);
+    let mut received = Received::new(response.await.ok()?, None);
+    if let Some(status) = received.only_status() {
+        return Some(status.message() != NO_LEADER);
+    }
+    // The server would count an answer that is not read as a cancelled call.
+    while let Some(Ok(_)) = std::future::poll_fn(|context| received.poll_data(context)).await {}
+    Some(true)
+}
