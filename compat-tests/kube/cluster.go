@@ -14,6 +14,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"etched.local/compat-tests/harness"
@@ -35,12 +36,15 @@ type Options struct {
 	Flags []string
 	// StoreFlags are those of the store.
 	StoreFlags []string
+	// Members of the store, if there are several. The apiservers know only the first one.
+	Members int
 }
 
 // Cluster is a store with the apiservers on it.
 type Cluster struct {
 	Kind       harness.Kind
 	Store      *harness.Server
+	Members    []*harness.Server
 	Apiservers []*Apiserver
 	Managers   []*process
 	Scheduler  *process
@@ -69,7 +73,12 @@ func start(t testing.TB, kind harness.Kind, options Options) *Cluster {
 	c := &Cluster{Kind: kind, options: options, dir: dir, keys: makeKeys(t)}
 	c.admin = c.keys.kube.SignUser(t, "admin", "system:masters")
 	c.client = c.keys.store.Sign(t, "apiserver-store-client")
-	c.Store = harness.Start(t, kind, c.storeFlags(t)...)
+	if options.Members > 1 {
+		c.Members = harness.StartCluster(t, slices.Repeat([]harness.Kind{kind}, options.Members), c.storeFlags(t)...).Members
+		c.Store = c.Members[0]
+	} else {
+		c.Store = harness.Start(t, kind, c.storeFlags(t)...)
+	}
 	if options.WithoutRangeStream {
 		c.refusing = startRefusing(t, c.Store.Client)
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"syscall"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -97,41 +96,4 @@ func ask(endpoint string) (*clientv3.StatusResponse, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	return conn.Status(ctx, endpoint)
-}
-
-// runFailover kills the leader and writes to the others until one has taken a write.
-func runFailover(ctx context.Context, b *bench) error {
-	if len(b.pids) != len(b.endpoints) || len(b.pids) < 3 {
-		return fmt.Errorf("failover wants the processes and endpoints of three members or more")
-	}
-	var others []*clientv3.Client
-	for _, endpoint := range b.endpoints[1:] {
-		conn, err := dial(endpoint)
-		if err != nil {
-			return err
-		}
-		defer func() { _ = conn.Close() }()
-		// So that no connection has to be made in the time that is measured.
-		if _, err := conn.Put(ctx, b.key(0), "before"); err != nil {
-			return err
-		}
-		others = append(others, conn)
-	}
-	if err := syscall.Kill(b.pids[0], syscall.SIGKILL); err != nil {
-		return err
-	}
-	killed := time.Now()
-	for n := 0; ; n++ {
-		one, cancel := context.WithTimeout(ctx, attempt)
-		_, err := others[n%len(others)].Put(one, b.key(0), "after")
-		cancel()
-		if err == nil {
-			break
-		}
-		if ctx.Err() != nil {
-			return fmt.Errorf("no write was taken: %w", err)
-		}
-	}
-	b.report.Values["seconds from the kill to the first acknowledged write"] = time.Since(killed).Seconds()
-	return nil
 }

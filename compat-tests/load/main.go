@@ -9,7 +9,7 @@
 //	progress               requests for progress, as an apiserver makes them, beside puts
 //	keepalive expire       leases
 //	compact defrag churn   upkeep of the store under a load
-//	failover               how long nobody can write after the leader is killed
+//	kill freeze stop       what clients at the followers see when the leader gets such a signal
 //	stall                  what becomes of writes while the leader's disk stops, or after that
 //	leader                 which of the endpoints is the leader's
 //	arrive                 waits until a member has all keys by itself
@@ -43,6 +43,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -81,7 +82,8 @@ var commands = map[string]func(context.Context, *bench) error{
 	"watch": runWatch, "resume": runResume, "progress": runProgress,
 	"keepalive": runKeepAlive, "expire": runExpire,
 	"compact": runCompact, "defrag": runDefragment, "churn": runChurn,
-	"failover": runFailover, "stall": runStall, "leader": runLeader, "arrive": runArrive,
+	"kill": loseLeader(syscall.SIGKILL), "freeze": loseLeader(syscall.SIGSTOP), "stop": loseLeader(syscall.SIGTERM),
+	"stall": runStall, "leader": runLeader, "arrive": runArrive,
 	"connect": runConnect, "mixed": runMixed, "beside": runBeside,
 	"filters": runFilters, "behind": runBehind, "slow": runSlow, "restart": runRestart,
 	"hold": runHold, "lock": runLock, "election": runElection,

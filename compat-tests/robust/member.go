@@ -87,7 +87,12 @@ func newMember(n *network, dir, name string, k kind, p plan) (*member, error) {
 }
 
 // advertised is the peer URL by which others reach the member.
-func (m *member) advertised() string { return "http://" + m.proxy.Addr().String() }
+func (m *member) advertised() string {
+	if m.plan.direct() {
+		return "http://" + m.peer
+	}
+	return "http://" + m.proxy.Addr().String()
+}
 
 func (m *member) data() string { return filepath.Join(m.dir, "disk", "data") }
 

@@ -173,6 +173,15 @@ func (one planned) run(c *cluster) error {
 	return errors.Join(err, <-beside)
 }
 
+// direct is whether members reach each other without proxies, so that a dead one refuses connections. They do in rounds
+// that leave the network alone.
+func (p plan) direct() bool {
+	ofNetwork := func(one planned) bool {
+		return slices.ContainsFunc(networkFaults(), func(f fault) bool { return f.name == one.Name })
+	}
+	return p.RoundTrip == 0 && p.Progress == nil && !slices.ContainsFunc(p.Faults, ofNetwork)
+}
+
 // disks is whether some fault needs members with disks of their own.
 func (p plan) disks() bool {
 	return p.Progress != nil && p.Progress.disks() || slices.ContainsFunc(p.Faults, func(one planned) bool { return named(one.Name).disks })

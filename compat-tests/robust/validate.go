@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"slices"
+	"strings"
 )
 
 // union is what all watches together saw, by revision. Two that saw different things at one revision are a failure.
@@ -17,7 +18,21 @@ func union(all []*watch) (truth, error) {
 			seen[revision] = events
 		}
 	}
-	return seen, nil
+	return seen, appliedOnce(seen)
+}
+
+// appliedOnce counts the applications of each put. Each has a value of its own, except the last one, which is repeated.
+func appliedOnce(seen truth) error {
+	first := map[string]int64{}
+	for revision, events := range seen {
+		for _, e := range events {
+			if other, known := first[e.KV.Value]; known && other != revision && strings.Contains(e.KV.Value, ".") {
+				return fmt.Errorf("the put of %q was applied twice, at revisions %d and %d", e.KV.Value, other, revision)
+			}
+			first[e.KV.Value] = revision
+		}
+	}
+	return nil
 }
 
 func byRevision(one *watch) truth {

@@ -126,7 +126,7 @@ const LISTS: [(&str, &[Line]); 4] = [
     (
         "failures",
         &[
-            line("leader killed", "until the next write, s", "failover", "kill to the next write"),
+            line("leader killed", "longest wait, s", "failover", "longest wait of a kill"),
             line("a member returns", "until it has all keys, s", "catch-up", "start to all keys"),
             line(
                 "the leader's disk hangs",

@@ -70,11 +70,6 @@ const REASONS: &[(&str, &str, &str)] = &[
         "peak memory of the restore",
         "the restore builds the key index to check the store, and has 48 MiB of buffers",
     ),
-    (
-        "failover",
-        "",
-        "the time depends on the election timeout, which each member chooses at random",
-    ),
 ];
 const FAST_BEFORE: &str =
     "etched's latency before is so low that a few milliseconds are a large ratio";

@@ -18,6 +18,9 @@ const NO_RETURN: usize = 60;
 pub(crate) struct Preference {
     /// The other members that avoid the leadership.
     avoiding: BTreeSet<u64>,
+    /// The willing members that have answered a heartbeat since the last tick. A transfer to a silent one would stop
+    /// proposals for an election timeout.
+    answered: Vec<u64>,
     /// Ticks since this member became leader.
     led: usize,
     /// Further ticks before the next transfer.
@@ -32,7 +35,11 @@ impl Node {
     /// Notes what an answer to a heartbeat says.
     pub(super) fn peer_avoids(&mut self, peer: u64, avoids: bool) {
         if !avoids {
-            self.preference.avoiding.remove(&peer);
+            let Preference { avoiding, answered, .. } = &mut self.preference;
+            avoiding.remove(&peer);
+            if self.config.avoids_leadership && !answered.contains(&peer) {
+                answered.push(peer);
+            }
         } else if self.raw.raft.prs().get(peer).is_some() {
             self.preference.avoiding.insert(peer);
         }
@@ -67,6 +74,7 @@ impl Node {
     /// Lets a leader that avoids the leadership hand it over. It leads for one election timeout first, in which it
     /// learns which members are willing.
     pub(super) fn tick_preference(&mut self) {
+        let answered = std::mem::take(&mut self.preference.answered);
         if !self.config.avoids_leadership || !self.is_leader() {
             (self.preference.led, self.preference.pause) = (0, 0);
             return;
@@ -81,7 +89,7 @@ impl Node {
             return;
         }
         let fits = |peer: &PeerProgress| {
-            self.is_willing(peer.id)
+            answered.contains(&peer.id)
                 && peer.matched >= commit
                 && !(is_recent && peer.id == predecessor)
         };

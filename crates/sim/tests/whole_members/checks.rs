@@ -1,6 +1,6 @@
 //! What must hold in every run, and the simple models: the history of all keys, and how long leases must live.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -106,6 +106,10 @@ pub(crate) struct Checks {
     /// The highest revision that a client has seen.
     pub(crate) seen: i64,
     leases: BTreeMap<i64, Lease>,
+    /// The ids of all applied requests.
+    requests: BTreeSet<u64>,
+    /// Those that were forwarded without a term. The network may double them, which the real transport never does.
+    pub(crate) unbound: BTreeSet<u64>,
     /// Whether whole states are compared at every eighth index. That takes too long with much data.
     pub(crate) compares_states: bool,
     /// Shorter TTLs are raised to this one.
@@ -158,10 +162,18 @@ impl Checks {
 
     /// Updates the models with an entry that no member has applied before.
     fn follow(&mut self, entry: &Entry, error: Option<Error>, now: Duration) {
-        if error.is_some() || entry.kind != EntryKind::Normal {
+        if entry.kind != EntryKind::Normal {
             return;
         }
-        let request = InternalRaftRequest::decode(entry.data.clone()).expect("a request");
+        let request = InternalRaftRequest::decode(entry.data.clone());
+        if let Some(id) = request.as_ref().ok().and_then(|of| of.header.as_ref()).map(|of| of.id) {
+            let is_first = self.requests.insert(id) || self.unbound.contains(&id);
+            assert!(is_first, "a request is applied twice: {id:x}, index {}", entry.index);
+        }
+        if error.is_some() {
+            return;
+        }
+        let request = request.expect("a request");
         if let Some(compaction) = request.compaction {
             self.compacted = compaction.revision;
             self.outcome.compactions += 1;

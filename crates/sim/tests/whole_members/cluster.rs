@@ -89,6 +89,7 @@ impl<'r> Cluster<'r> {
         self.world.draws = 0;
         self.end_removed();
         self.deliver(self.world.step);
+        self.report_down();
         loop {
             let arrives = self.world.step + self.world.distance;
             for host in &mut self.hosts {
@@ -101,6 +102,19 @@ impl<'r> Cluster<'r> {
             }
         }
         self.drop_watches();
+    }
+
+    /// Tells the members whose processes have ended, when their last messages have arrived.
+    fn report_down(&self) {
+        let World { step, distance, network, .. } = &self.world;
+        let is_known = |host: &&Host| host.up.is_none() && host.refuses_from + 2 * distance < *step;
+        for down in self.hosts.iter().filter(is_known) {
+            for host in self.hosts.iter().filter(|host| network.connects(host.id, down.id)) {
+                if let Some(up) = host.awake(*step) {
+                    up.member.shared.inbox.push(Event::Down(down.id));
+                }
+            }
+        }
     }
 
     /// Delivers what arrives up to step `upto`. Returns whether there was anything.
@@ -196,6 +210,7 @@ impl<'r> Cluster<'r> {
                 self.world.network.part(&ids, &mut rng);
                 self.world.checks().outcome.partitions += 1;
             }
+            Kind::KillLeader | Kind::Refuse => self.disturb_leader(action.kind, &mut rng),
             Kind::Heal => world.network.heal(),
             Kind::ChangeMember => self.change_member(at, &mut rng),
             Kind::Watch => self.watch(at, &mut rng),
@@ -213,6 +228,17 @@ impl<'r> Cluster<'r> {
             }
         }
         self.drop_watches();
+    }
+
+    fn disturb_leader(&mut self, kind: Kind, rng: &mut Rng) {
+        let Some(leader) = self.leader().map(|up| up.member.shared.member_id) else { return };
+        if kind == Kind::KillLeader {
+            return self.hosts[leader as usize - 1].crash(0, &self.world);
+        }
+        for up in self.running().filter(|up| up.member.shared.member_id != leader) {
+            let event = if rng.chance(60) { Event::Down } else { Event::Connected };
+            up.member.shared.inbox.push(event(leader));
+        }
     }
 
     fn start_one(&mut self) {

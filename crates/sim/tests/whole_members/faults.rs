@@ -3,9 +3,9 @@
 use etched_fuzz::Rng;
 
 use crate::cluster::{Cluster, with_clock};
-use crate::full_volume;
 use crate::progress::{Fault, serve};
 use crate::world::{Timing, World};
+use crate::{failover, full_volume};
 
 const LOOPBACK: Timing = (100, 10, 0);
 const ROUND_TRIP_150_MS: Timing = (100, 10, 3);
@@ -82,5 +82,17 @@ fn a_follower_gets_a_snapshot_while_the_flusher_of_its_leader_is_behind() {
 fn the_end_of_a_lease_frees_the_volume_that_its_keys_have_filled() {
     for is_revoked in [true, false] {
         run(1, LOOPBACK, 1, |cluster, rng| full_volume::check(cluster, is_revoked, rng.next_u64()));
+    }
+}
+
+#[test]
+fn clients_do_not_notice_that_leaders_are_killed_in_quick_succession() {
+    for seed in 1..=3 {
+        for (members, kills) in [(3, 1), (5, 2)] {
+            // The election timeout is 5 s.
+            for timing in [(100, 50, 0), (100, 50, 3)] {
+                run(members, timing, seed, |cluster, rng| failover::check(cluster, kills, rng));
+            }
+        }
     }
 }

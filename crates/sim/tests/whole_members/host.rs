@@ -43,6 +43,8 @@ const THREADS: [Thread; 5] =
     [Thread::Raft, Thread::Log, Thread::Apply, Thread::Flusher, Thread::Jobs];
 /// A member that needs more turns at one time never sleeps.
 const TURNS_MAX: usize = 10_000;
+/// A step that no run reaches.
+const NEVER: u64 = u64::MAX / 2;
 
 pub(crate) fn cluster_member(id: u64, is_learner: bool) -> ClusterMember {
     ClusterMember {
@@ -79,6 +81,8 @@ pub(crate) struct Host {
     pub(crate) sleeps_until: u64,
     /// When it ends for good, because another member knows of its removal.
     pub(crate) leaves_at: u64,
+    /// The step of its last crash, if the machine still refuses connections.
+    pub(crate) refuses_from: u64,
 }
 
 /// A running member.
@@ -123,6 +127,7 @@ impl Host {
             lives: 0,
             sleeps_until: 0,
             leaves_at: u64::MAX,
+            refuses_from: NEVER,
         }
     }
 
@@ -192,6 +197,7 @@ impl Host {
         outcome.interrupted += u64::from(self.disk.has_crashed());
         outcome.power_losses += u64::from(matches!(loss, Loss::Unsynced));
         outcome.torn += u64::from(matches!(loss, Loss::Torn(_)));
+        self.refuses_from = if matches!(loss, Loss::Process) { world.step } else { NEVER };
         self.disk.restart(loss);
         // From here on it reaches no file.
         self.up = None;

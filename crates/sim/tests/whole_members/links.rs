@@ -8,8 +8,8 @@ use etched_member::peers::ask::{PeerRequest, PeerResponse};
 use etched_member::peers::network::{Network, Response};
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_member::raft::event::Event;
-use etched_proto::etcdserverpb::LeaseKeepAliveRequest;
-use etched_proto::raftpb::Message;
+use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseKeepAliveRequest};
+use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::cluster::Packet;
 use etched_storage::View;
 use http::{HeaderMap, StatusCode};
@@ -82,6 +82,12 @@ impl Running {
 
     fn send(&self, message: Message, world: &mut World) {
         let (to, mut rng) = (message.to(), world.rng(message.from()));
+        if message.r#type() == MessageType::MsgProp && message.term() == 0 {
+            let requests =
+                message.entries.iter().map(|entry| InternalRaftRequest::decode(entry.data()));
+            let headers = requests.filter_map(|request| request.ok()?.header);
+            world.checks().unbound.extend(headers.map(|header| header.id));
+        }
         let (packet, takes) = (Packet { message, state: None }, world.distance.saturating_sub(1));
         if world.network.send(packet, world.step, takes, &mut rng).is_none() {
             world.checks().outcome.lost_messages += 1;

@@ -12,6 +12,7 @@
 mod checks;
 mod clients;
 mod cluster;
+mod failover;
 mod faults;
 mod full_volume;
 mod host;

@@ -46,10 +46,14 @@ pub(crate) enum Kind {
     Heal,
     ChangeMember,
     TransferLeader,
+    /// The leader's process is killed.
+    KillLeader,
+    /// The living leader refuses the connections of some members, or their connections are reset.
+    Refuse,
 }
 
 /// Each kind with its usual share.
-const SHARES: [(Kind, u64); 18] = [
+const SHARES: [(Kind, u64); 20] = [
     (Kind::Propose, 300),
     (Kind::EnableAuth, 3),
     (Kind::Read, 40),
@@ -68,6 +72,8 @@ const SHARES: [(Kind, u64); 18] = [
     (Kind::Heal, 8),
     (Kind::ChangeMember, 8),
     (Kind::TransferLeader, 4),
+    (Kind::KillLeader, 4),
+    (Kind::Refuse, 8),
 ];
 
 /// The actions of a seed, in order.

@@ -1,4 +1,4 @@
-//! Three members on one machine: what replication costs, and how long a change of leader takes. Figures are of all
+//! Three members on one machine: what replication costs, and what a stalled disk does. Figures are of all
 //! members together; connections are spread over them, a lone one goes to the leader.
 
 use std::time::Instant;
@@ -33,12 +33,6 @@ pub(super) const GROUP: Group = Group {
             run: catch_up,
         },
         scenario(
-            "failover",
-            "3 members, the leader killed: until a write is taken",
-            FAILOVER,
-            failover,
-        ),
-        scenario(
             "stall",
             "3 members, the leader's disk stalls for 3 s under writes",
             STALL,
@@ -59,8 +53,6 @@ pub(super) const GROUP: Group = Group {
 const MEMBERS: usize = 3;
 /// So many fill a store while a member is away.
 const TRANSACTIONS: u64 = 20_000;
-/// So many leaders are killed in a round.
-const FAILOVERS: usize = 5;
 const THIRD: f64 = 1.0 / 3.0;
 const PUT: &[Target] = &[
     target("throughput", RatioAtLeast(2.0)),
@@ -69,8 +61,6 @@ const PUT: &[Target] = &[
 ];
 const PUT_ALONE: &[Target] = &[target("server CPU per op", RatioAtMost(THIRD))];
 const GET: &[Target] = &[target("server CPU per op", RatioAtMost(0.5))];
-/// etcd's own varies by its election timeout, one to two seconds.
-const FAILOVER: &[Target] = &[target("kill to the next write", RatioAtMost(1.0))];
 /// Followers have no reason to elect while heartbeats come, and those need no disk.
 const STALL: &[Target] = &[target("changes of the leader", AtMost(0.0))];
 const HANG: &[Target] =
@@ -102,22 +92,6 @@ fn catch_up(run: &mut Run) -> Result<(), String> {
     run.store.server_mut()?.start_member(away)?;
     run.load_at(of_away, &format!("arrive -prefix=many -keys={keys} -clients=1 -conns=1"))?;
     run.add("start to all keys", "s", began.elapsed().as_secs_f64());
-    Ok(())
-}
-
-/// Several times, since how long a member waits before it stands for election is drawn by lot.
-fn failover(run: &mut Run) -> Result<(), String> {
-    for _ in 0..FAILOVERS {
-        let leader = run.load("leader")?.value("place")? as usize;
-        let report = run.load("failover")?;
-        let seconds = report.value("seconds from the kill to the first acknowledged write")?;
-        run.add("kill to the next write", "s", seconds);
-        let server = run.store.server_mut()?;
-        server.kill_member(leader)?;
-        server.start_member(leader)?;
-        let endpoint = server.endpoint.split(',').nth(leader).unwrap_or_default().to_owned();
-        run.load_at(&endpoint, &command(run, "arrive -clients=1 -conns=1"))?;
-    }
     Ok(())
 }
 

@@ -14,6 +14,7 @@ mod clients;
 mod cluster;
 mod durability;
 mod each;
+mod failover;
 mod history;
 mod kubernetes;
 mod large;
@@ -75,7 +76,7 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 17] = [
+pub(super) const GROUPS: [Group; 18] = [
     kubernetes::GROUP,
     start::GROUP,
     durability::GROUP,
@@ -86,6 +87,7 @@ pub(super) const GROUPS: [Group; 17] = [
     history::GROUP,
     churn::GROUP,
     cluster::GROUP,
+    failover::GROUP,
     moving::GROUP,
     proxy::GROUP,
     clients::ALONE,

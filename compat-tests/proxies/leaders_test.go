@@ -1,0 +1,73 @@
+package proxies
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	. "etched.local/compat-tests/harness"
+)
+
+func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
+	NeedsEtched(t)
+	each(t, func(t *testing.T, kind Kind) {
+		cluster := PrepareCluster(t, []Kind{kind, kind, kind})
+		relays := cluster.Relay(t)
+		cluster.Begin(t)
+		var endpoints []string
+		for _, s := range cluster.Members {
+			endpoints = append(endpoints, s.Client)
+		}
+		proxy := StartProxy(t, Etched, "grpc-proxy", "--endpoints="+strings.Join(endpoints, ","))
+		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+		defer cancel()
+		client := connect(t, proxy.Address)
+		put(t, client, "before", "v")
+		// A watch from a revision is not shared, so each client has a stream to the next member.
+		var watches []clientv3.WatchChan
+		for range 6 {
+			watch := connect(t, proxy.Address).Watch(ctx, "news", clientv3.WithRev(1), clientv3.WithCreatedNotify())
+			require.True(t, (<-watch).Created)
+			watches = append(watches, watch)
+		}
+
+		cut := cluster.Members[0]
+		status, err := connect(t, cut.Client).Status(ctx, cut.Client)
+		require.NoError(t, err)
+		relays[cut].Stop()
+		for _, s := range cluster.Members[1:] {
+			relays[s].Refuse(status.Header.MemberId)
+		}
+		Within(t, 30*time.Second, "the proxy notices", func() bool {
+			lines := strings.Split(proxy.Log(), "\n")
+			for _, line := range lines {
+				if strings.Contains(line, "an endpoint has no leader") && strings.Contains(line, cut.Client) {
+					return true
+				}
+			}
+			return false
+		})
+		for _, s := range cluster.Members[1:] {
+			direct := connect(t, s.Client)
+			Within(t, 30*time.Second, "a leader of the others", func() bool {
+				one, cancel := context.WithTimeout(ctx, 2*time.Second)
+				defer cancel()
+				_, err := direct.Put(one, "between", "v")
+				return err == nil
+			})
+		}
+		for n := range 12 {
+			_, err := client.Put(ctx, fmt.Sprint("key", n), "v")
+			require.NoError(t, err)
+		}
+		put(t, client, "news", "v")
+		for _, watch := range watches {
+			require.Len(t, (<-watch).Events, 1)
+		}
+	})
+}

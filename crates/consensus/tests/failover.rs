@@ -1,0 +1,166 @@
+//! A leader that is down is replaced without a tick, and a bound proposal is appended at most once.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
+
+mod support;
+
+use bytes::Bytes;
+use etched_consensus::{Binding, Config, Proposed};
+use etched_proto::raftpb::{Message, MessageType};
+use support::{ELECTION_TICKS, Group, Member, config};
+
+/// A group that member 1 leads, with these changes to the settings.
+fn group(voters: &[u64], change: impl Fn(Config) -> Config) -> Group {
+    let member = |id: &u64| (*id, Member::of(&change(config(*id)), voters, &[]));
+    let mut group = Group { members: voters.iter().map(member).collect(), ..Group::default() };
+    group.at(1).node.campaign().unwrap();
+    group.run();
+    group.tick(1);
+    group.run();
+    group
+}
+
+fn avoiding(ids: &'static [u64]) -> impl Fn(Config) -> Config {
+    |config| Config { avoids_leadership: ids.contains(&config.id), ..config }
+}
+
+fn leaders(group: &Group) -> Vec<(u64, u64)> {
+    let running = group.members.iter().filter(|(id, _)| !group.cut.contains(id));
+    let leading = running.filter(|(_, member)| member.node.is_leader());
+    leading.map(|(id, member)| (*id, member.node.term())).collect()
+}
+
+/// These members notice the end of `dead`, all at once or one after the other.
+fn notice(group: &mut Group, dead: u64, ids: &[u64], at_once: bool) {
+    group.cut.insert(dead);
+    for id in ids {
+        group.at(*id).node.report_down(dead);
+        if !at_once {
+            group.run();
+        }
+    }
+    group.run();
+}
+
+fn tick_all(group: &mut Group, ticks: usize) {
+    for _ in 0..ticks {
+        let ids: Vec<u64> = group.members.keys().copied().collect();
+        ids.into_iter().for_each(|id| group.tick(id));
+        group.run();
+    }
+}
+
+/// Proposes at member 2, and returns the message instead of sending it.
+fn forwarded(group: &mut Group) -> (Binding, Message) {
+    let proposed = group.at(2).node.propose_bound([Bytes::from("once")]).unwrap();
+    let Proposed::Bound(binding) = proposed else { panic!("{proposed:?}") };
+    group.run_holding(|message| message.r#type() == MessageType::MsgProp);
+    (binding, group.held.pop().unwrap())
+}
+
+#[test]
+fn one_election_replaces_a_dead_leader_in_whatever_order_the_others_notice() {
+    for order in [&[2, 3][..], &[3, 2], &[2, 3, 4, 5], &[5, 4, 3, 2], &[4, 2, 5, 3]] {
+        for (at_once, pre_vote) in [(true, true), (false, true), (true, false)] {
+            let voters: Vec<u64> = (1..=order.len() as u64 + 1).collect();
+            let mut group = group(&voters, |config| Config { pre_vote, ..config });
+            notice(&mut group, 1, order, at_once);
+            assert!(matches!(leaders(&group)[..], [(_, 2)]), "{order:?}: {:?}", leaders(&group));
+        }
+    }
+}
+
+#[test]
+fn the_member_with_the_longest_log_takes_over_even_if_it_avoids_the_leadership() {
+    for avoids in [&[][..], &[3]] {
+        let mut group = group(&[1, 2, 3], avoiding(avoids));
+        group.propose(1, "acknowledged");
+        group.run_holding(|message| message.to() == 2);
+        notice(&mut group, 1, &[3, 2], false);
+        assert_eq!(leaders(&group), [(3, 2)]);
+        assert_eq!(group.at(2).texts(), ["acknowledged"]);
+    }
+}
+
+#[test]
+fn a_wrong_belief_of_a_minority_changes_no_term() {
+    for (voters, wrong) in [(&[1, 2, 3][..], &[2][..]), (&[1, 2, 3, 4, 5], &[2, 3])] {
+        let mut group = group(voters, |config| Config { pre_vote: false, ..config });
+        for _ in 0..3 * ELECTION_TICKS {
+            wrong.iter().for_each(|id| group.at(*id).node.report_down(1));
+            group.run();
+            tick_all(&mut group, 1);
+        }
+        assert!(group.members.values().all(|member| member.node.term() == 1));
+        assert_eq!(leaders(&group), [(1, 1)]);
+    }
+}
+
+#[test]
+fn a_member_that_finds_all_others_down_keeps_its_leader() {
+    let mut group = group(&[1, 2, 3], |config| config);
+    group.at(2).node.report_down(3);
+    group.at(2).node.report_down(1);
+    assert_eq!(group.at(2).node.leader(), 1);
+}
+
+#[test]
+fn without_fast_failover_nothing_is_noticed_or_bound() {
+    let mut group = group(&[1, 2, 3], |config| Config { fast_failover: config.id != 1, ..config });
+    assert_eq!(group.at(2).node.propose_bound([Bytes::new()]).unwrap(), Proposed::Unbound);
+    let mut group = self::group(&[1, 2, 3], |config| Config { fast_failover: false, ..config });
+    notice(&mut group, 1, &[2, 3], true);
+    assert_eq!(group.at(2).node.leader(), 1);
+}
+
+#[test]
+fn a_bound_proposal_that_arrives_three_times_is_appended_once() {
+    let mut group = group(&[1, 2, 3], |config| config);
+    let (binding, message) = forwarded(&mut group);
+    group.wire.extend([message.clone(), message]);
+    group.at(2).node.forward(binding, [Bytes::from("once")]);
+    group.run();
+    assert_eq!(group.at(3).texts(), ["once"]);
+}
+
+#[test]
+fn a_bound_proposal_is_neither_passed_on_nor_taken_in_a_later_term() {
+    let mut group = group(&[1, 2, 3], |config| config);
+    let (_, message) = forwarded(&mut group);
+    for (from, to) in [(1, 3), (3, 1)] {
+        group.at(from).node.transfer_leader(to);
+        group.run();
+        assert!(group.at(to).node.is_leader());
+        group.wire.push_back(message.clone());
+        group.run();
+    }
+    assert!(group.at(1).texts().is_empty());
+}
+
+#[test]
+fn a_member_that_avoids_the_leadership_wins_no_election_that_another_can_win() {
+    for is_noticed in [true, false] {
+        let mut group = group(&[1, 2, 3], avoiding(&[2]));
+        notice(&mut group, 1, if is_noticed { &[2, 3] } else { &[] }, false);
+        assert_eq!(group.elect(&[2, 3]), 3);
+    }
+}
+
+#[test]
+fn a_leader_that_avoids_the_leadership_hands_it_to_a_willing_member_only() {
+    let mut group = group(&[1, 2, 3], avoiding(&[1, 3]));
+    group.cut.insert(2);
+    tick_all(&mut group, 4 * ELECTION_TICKS);
+    assert_eq!(leaders(&group), [(1, 1)]);
+    group.cut.clear();
+    tick_all(&mut group, 4 * ELECTION_TICKS);
+    assert_eq!(leaders(&group), [(2, 2)]);
+    assert_eq!(group.at(2).node.successor(1, |_| true), 1, "no other member is willing");
+}
+
+#[test]
+fn a_leader_that_leaves_chooses_a_willing_successor() {
+    let mut group = group(&[1, 2, 3], avoiding(&[2]));
+    assert_eq!(group.at(1).node.successor(2, |_| true), 3);
+    assert_eq!(group.at(1).node.successor(2, |id| id != 3), 2);
+}

@@ -1,0 +1,69 @@
+//! Checks that clients do not notice the end of a leader's process, and that no write is applied twice meanwhile.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_apply::raft_request::Field;
+use etched_authentication::NoCredentials;
+use etched_fuzz::Rng;
+use etched_member::member_state::MemberState;
+use etched_proto::etcdserverpb as pb;
+use prost::Message as _;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::progress::{has_ended, spawn};
+
+/// Kills `kills` leaders, each as soon as it leads, while the other members have clients.
+pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
+    let (world, config) = (&cluster.world, &cluster.world.config);
+    // The report, pre-vote, vote and first entry of each election, and then the request itself.
+    let election = 4 * world.round_trip() + 3 * world.step_time();
+    let bound = election * kills as u32 + 4 * world.round_trip() + config.heartbeat_interval;
+    let limit = 2 * config.request_timeout();
+    let until = Instant::now() + 2 * bound + config.election_timeout;
+    let mut clients = Vec::new();
+    for up in cluster.running() {
+        for pause in [world.step_time(), config.heartbeat_interval] {
+            clients.push(spawn(up, |shared| write_and_read(shared, pause, bound, until)));
+        }
+    }
+    (0..4 + rng.below(8)).for_each(|_| cluster.step());
+    for _ in 0..kills {
+        cluster.run_until(limit, "nobody leads", |cluster| cluster.leader().is_some());
+        // A leader that no follower has heard of is not missed.
+        (0..=cluster.world.distance + rng.below_u64(3)).for_each(|_| cluster.step());
+        let at =
+            cluster.leader().expect("it was just elected").member.shared.member_id as usize - 1;
+        clients.retain_mut(|client| !has_ended(client));
+        cluster.hosts[at].crash(0, &cluster.world);
+    }
+    cluster.run_until(limit + 2 * bound, "a client hangs", |_| {
+        clients.retain_mut(|client| !has_ended(client));
+        clients.is_empty()
+    });
+}
+
+async fn write_and_read(
+    shared: Arc<MemberState>,
+    pause: Duration,
+    bound: Duration,
+    until: Instant,
+) -> Result<(), String> {
+    let put = pb::PutRequest { key: "failover".into(), ..Default::default() }.encode_to_vec();
+    while Instant::now() < until {
+        let began = Instant::now();
+        let (written, read) = tokio::join!(
+            shared.propose(NoCredentials, Field::Put, &put),
+            shared.wait_for_linearizable_read()
+        );
+        let (error, took) = (written.err().or(read.err()), began.elapsed());
+        if error.is_some() || took > bound {
+            return Err(format!(
+                "a client notices the failover: {took:?} for {bound:?}, {error:?}"
+            ));
+        }
+        sleep(pause).await;
+    }
+    Ok(())
+}

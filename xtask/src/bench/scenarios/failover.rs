@@ -1,0 +1,56 @@
+//! The loss of the leader, as eight clients at the followers see it. Each writes in a loop, without a retry.
+
+use super::super::target::Target;
+use super::super::target::Want::AtMost;
+use super::{Group, Run, scenario, target};
+
+pub(super) const GROUP: Group = Group {
+    name: "leader-loss",
+    many_clients: false,
+    prepare: |run| run.store.start_cluster(3),
+    scenarios: &[
+        scenario(
+            "failover",
+            "3 members, election timeout 1 s: the leader is lost",
+            TARGETS,
+            |run| lose_leaders(run, 3, 1000),
+        ),
+        scenario("failover-slow", "the same, election timeout 5 s", TARGETS, |run| {
+            lose_leaders(run, 3, 5000)
+        }),
+        scenario("failover-5", "5 members, election timeout 1 s", TARGETS, |run| {
+            lose_leaders(run, 5, 1000)
+        }),
+        scenario("failover-5-slow", "5 members, election timeout 5 s", TARGETS, |run| {
+            lose_leaders(run, 5, 5000)
+        }),
+    ],
+};
+
+const TARGETS: &[Target] = &[
+    target("errors", AtMost(0.0)),
+    target("longest wait of a kill", AtMost(0.1)),
+    target("longest wait of a stop", AtMost(0.1)),
+    target("answers after the election", AtMost(0.1)),
+];
+
+/// One leader is killed, one freezes, and one gets SIGTERM.
+fn lose_leaders(run: &mut Run, members: usize, election_ms: u32) -> Result<(), String> {
+    let timeout = ["env".to_owned(), format!("ETCD_ELECTION_TIMEOUT={election_ms}")];
+    run.store.start_anew(&timeout, members)?;
+    for how in ["kill", "freeze", "stop"] {
+        let leader = run.load("leader")?.value("place")? as usize;
+        let report = run.load(&format!("{how} -clients=8"))?;
+        run.add(&format!("errors of a {how}"), "", report.value("errors")?);
+        run.add(&format!("longest wait of a {how}"), "s", report.value("longest seconds")?);
+        if how == "freeze" {
+            run.add("answers after the election", "s", report.value("seconds after the election")?);
+        }
+        let server = run.store.server_mut()?;
+        server.kill_member(leader)?;
+        server.start_member(leader)?;
+        let endpoint = server.endpoint.split(',').nth(leader).unwrap_or_default().to_owned();
+        run.load_at(&endpoint, "arrive -keys=1 -clients=1 -conns=1")?;
+    }
+    Ok(())
+}
