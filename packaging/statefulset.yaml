@@ -1,4 +1,4 @@
-# A cluster of three members in Kubernetes. docs/CLUSTERS.md says how to start it, and what to do when a volume is lost.
+# A cluster of three members in Kubernetes. docs/CLUSTERS.md says how to start it, and how to change its size.
 # The target `nonroot` of packaging/Containerfile builds the image. This manifest has no TLS: add the flags for it before
 # other people can reach these pods.
 apiVersion: v1
@@ -65,6 +65,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # A pod with an empty or damaged volume joins the cluster by itself.
+            - {name: ETCHED_FEATURE_GATES, value: AutoJoin=true}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}

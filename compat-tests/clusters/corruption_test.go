@@ -115,6 +115,8 @@ func TestChecksOfMembersNeverAccuseASoundOne(t *testing.T) {
 			if raised := alarms(t, s); len(raised) != 0 {
 				t.Errorf("alarms of a sound cluster at %s: %v", s.Kind, raised)
 			}
+			require.NotContains(t, s.Log(), "different data")
+			require.Empty(t, setAside(t, s))
 		}
 		sameHash(t, members)
 	})
@@ -167,6 +169,8 @@ func altered(t *testing.T, sound, victim Kind, flags ...string) []*Server {
 	sameHash(t, members)
 	last.Stop(t)
 	last.Kind = victim
+	// It would repair itself before an alarm.
+	last.SetEnv("ETCHED_FEATURE_GATES=SelfRepair=false")
 	corrupt(t, last)
 	return members
 }

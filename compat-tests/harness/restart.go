@@ -29,6 +29,9 @@ func (s *Server) RestartWith(t testing.TB, flags ...string) {
 	s.flags = before
 }
 
+// SetEnv adds variables, `NAME=value` each, for the next starts.
+func (s *Server) SetEnv(variables ...string) { s.way.Env = append(s.way.Env, variables...) }
+
 // RestartAll runs servers again, all at a time: of most of a cluster none serves before the others do.
 func RestartAll(t testing.TB, servers []*Server) {
 	t.Helper()

@@ -29,7 +29,7 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 		c.expectCluster(3, "existing")
 
 		c.setMembers(true, true, true)
-		c.helmRefuses("The next number is 4", "upgrade", "replicaCount=5")
+		c.helmRefuses("The next number is 4", "upgrade", "replicaCount=5", "autoJoin=false")
 		c.helmRefuses("store-etcd-2 is still a member", "upgrade", "replicaCount=2")
 		c.helmRefuses("URLs of members cannot change", "upgrade", peerTLS)
 		c.helmRefuses("URLs of members cannot change", "upgrade", "nameOverride=config")

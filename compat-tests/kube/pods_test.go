@@ -31,17 +31,11 @@ func TestAStoreOfTheChartGrowsFromOneMemberToThree(t *testing.T) {
 		client := p.client("root", "secret")
 		p.put(client, "alone")
 		backup, folder := p.backUp()
-		for number := 1; number < podsMax; number++ {
-			learner := p.add(client.MemberAddAsLearner, "https", number)
-			p.apply(append(secure, "initialClusterState=existing", fmt.Sprint("replicaCount=", number+1))...)
-			p.start(number)
-			harness.Within(t, Deadline, "the learner is promoted", func() bool {
-				_, err := client.MemberPromote(p.context(), learner)
-				return err == nil
-			})
-			p.awaitReady(number)
-			p.put(client, "with "+podName(number))
-		}
+		p.apply(append(secure, "replicaCount=3")...)
+		p.start(1, 2)
+		p.awaitReady(1, 2)
+		p.put(client, "with "+podName(2))
+		require.Len(t, need(client.MemberList(p.context())).Members, 3)
 		harness.Within(t, Deadline, "the last key is in the backup", func() bool {
 			require.True(t, backup.alive(), "the backup has ended")
 			said, _ := exec.Command(harness.Binary("etchedutl"), "backup", "history", "with "+podName(2), "--from", filepath.Join(folder, "store")).Output()
@@ -58,7 +52,13 @@ func TestAStoreOfTheChartSurvivesAnUpgradeAndALostVolume(t *testing.T) {
 		client := p.client("root", "secret")
 		p.put(client, "before the upgrade")
 
-		p.apply(patient, "auth.rbac.rootPassword=secret", "initialClusterState=existing")
+		p.running[0].Kill()
+		require.NoError(t, os.RemoveAll(p.volume(0)))
+		p.start(0)
+		p.awaitReady(0)
+		p.put(client, "with a member that has replaced itself")
+
+		p.apply(patient, "auth.rbac.rootPassword=secret", "initialClusterState=existing", "autoJoin=false")
 		for _, number := range []int{2, 1, 0} {
 			p.running[number].Stop(t)
 			p.put(client, "without "+podName(number))
@@ -93,7 +93,7 @@ func TestMembersThatAreAddedByTheirNumberAloneMakeNoSecondStore(t *testing.T) {
 		p.apply(patient, "auth.rbac.create=false", "replicaCount=1")
 		p.start(0)
 		p.awaitReady(0)
-		p.apply(patient, "auth.rbac.create=false", "replicaCount=3")
+		p.apply(patient, "auth.rbac.create=false", "replicaCount=3", "autoJoin=false")
 		p.start(1, 2)
 		for _, number := range []int{1, 2} {
 			select {

@@ -43,7 +43,7 @@ var scopes = []scope{
 
 // faults that there are, all of them.
 func faults() []fault {
-	return slices.Concat(processFaults(), upkeepFaults(), networkFaults(), memberFaults(), kindFaults(), diskFaults(), clockFaults())
+	return slices.Concat(processFaults(), upkeepFaults(), networkFaults(), memberFaults(), kindFaults(), diskFaults(), clockFaults(), damageFaults())
 }
 
 func processFaults() []fault {

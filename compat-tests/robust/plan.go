@@ -65,6 +65,9 @@ func (p plan) election() time.Duration {
 func (p plan) allFlags() []string {
 	election := p.election().Milliseconds()
 	all := append([]string{fmt.Sprint("--heartbeat-interval=", election/10), fmt.Sprint("--election-timeout=", election)}, p.Flags...)
+	if p.damages() {
+		all = append(all, "--feature-gates=AutoJoin=true")
+	}
 	if p.Progress != nil && !p.disks() {
 		// No bound holds for the machine's own disk.
 		all = append(all, "--unsafe-no-fsync")
@@ -84,7 +87,9 @@ func newPlan(seed int64, only string) plan {
 	p := plan{Seed: seed, Kinds: kinds(rng), Flags: flags(rng), Users: rng.Intn(4) == 0}
 	var fit []fault
 	for _, f := range faults() {
-		if f.members <= len(p.Kinds) && f.name != migration && (only == "" || f.name == only) {
+		// Only members of etched repair each other.
+		cannot := strings.HasPrefix(f.name, damage) && slices.Contains(p.Kinds, etcd)
+		if f.members <= len(p.Kinds) && f.name != migration && !cannot && (only == "" || f.name == only) {
 			fit = append(fit, f)
 		}
 	}
@@ -97,6 +102,11 @@ func newPlan(seed int64, only string) plan {
 			Span: time.Duration(200+rng.Intn(2200)) * time.Millisecond, Rest: time.Duration(100+rng.Intn(900)) * time.Millisecond}
 		if beside := besides(len(p.Kinds)); only == "" && rng.Intn(3) == 0 && !strings.HasPrefix(one.Name, replacement) {
 			one.Beside = beside[rng.Intn(len(beside))].name
+		}
+		if strings.HasPrefix(one.Name, damage) {
+			one.Beside = ""
+			p.Faults = []planned{one}
+			break
 		}
 		p.Faults = append(p.Faults, one)
 		p.Users = p.Users || one.Name == userChanges || one.Beside == userChanges

@@ -159,6 +159,9 @@ func (r *round) settle(ctx context.Context, running *sync.WaitGroup) error {
 	if _, err := r.cluster.sameHash(last); err != nil {
 		return err
 	}
+	if err := r.cluster.unexpectedRepair(); err != nil {
+		return err
+	}
 	if err := r.cluster.sameUsers(); err != nil {
 		return err
 	}

@@ -253,6 +253,21 @@ tests:
         eval_time: 25h20m
         exp_samples: [{labels: '{alertname="EtcdBackupBehind", job="ended"}', value: 1}]
 
+  - name: one member is under repair, and one was repaired
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x90}
+      - {series: 'etched_repair_in_progress{job="etcd", instance="a"}', values: 1x10 0x80}
+      - {series: 'etched_last_repair_timestamp_seconds{job="etcd", instance="a"}', values: 0x90}
+      - {series: 'etched_last_repair_timestamp_seconds{job="etcd", instance="b"}', values: 60x90}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EtcdMemberRepaired"}', value: 2}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples: []
+
   - name: Prometheus does not know the cluster
     interval: 1m
     input_series:

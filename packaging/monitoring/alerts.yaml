@@ -174,6 +174,14 @@ groups:
           description: The members do not have the same data, or a disk returns wrong bytes. Stop the writers first.
           runbook: docs/OPERATIONS.md#corrupt
 
+      - alert: EtcdMemberRepaired
+        expr: etched_repair_in_progress == 1 or time() - (etched_last_repair_timestamp_seconds > 0) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} was damaged, and repairs itself or has done so.
+          description: Its log names the damage. Check its disk and its memory.
+          runbook: docs/REPAIR.md#after-a-repair
+
       # etcd does not tell this itself: a probe of the blackbox exporter does, in a job with the name of the cluster.
       - alert: EtcdCertificateExpires
         expr: >-

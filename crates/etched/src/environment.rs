@@ -13,6 +13,7 @@ use std::fmt;
 use etched_server::RootPassword;
 use tracing::{info, warn};
 
+use crate::feature_gates::FeatureGates;
 use crate::flags::{self, Flag};
 use crate::go_values::{self, ValueError, quote};
 use crate::values::{ValueOrigin, Values};
@@ -23,6 +24,10 @@ const ROOT_PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
 
 /// How a variable with a default begins, where etcd's variable begins with `ETCD_`.
 const DEFAULT: &str = "ETCHED_DEFAULT_";
+
+/// Gates in addition to those of `--feature-gates`. A manifest sets it, and leaves the flag to its users. etcd and older
+/// releases ignore it, but would refuse an unknown gate in the flag.
+const BASE_GATES: &str = "ETCHED_FEATURE_GATES";
 
 /// The environment, sorted by name.
 pub type Environment = BTreeMap<String, String>;
@@ -127,11 +132,27 @@ pub fn apply(environment: &Environment, values: &mut Values) -> Result<(), Envir
             }
         }
     }
+    if let Err(error) = use_base_gates(&environment, values) {
+        failure = Some(error);
+    }
     environment.retain(|name, _| name != ROOT_PASSWORD && name != ROOT_PASSWORD_FILE);
     for name in environment.keys().filter(|name| name.starts_with("ETCD_")) {
         warn!("environment-variable" = name, "unrecognized environment variable");
     }
     failure.map_or(Ok(()), Err)
+}
+
+/// Switches the gates of [`BASE_GATES`] that `--feature-gates` does not name.
+fn use_base_gates(environment: &Environment, values: &mut Values) -> Result<(), EnvironmentError> {
+    let Some(list) = environment.get(BASE_GATES) else { return Ok(()) };
+    let invalid = |reason| EnvironmentError::InvalidValue {
+        variable: BASE_GATES.to_owned(),
+        value: list.clone(),
+        reason,
+    };
+    let missing = values.gates().missing_of(&FeatureGates::default().with(list).map_err(invalid)?);
+    let flag = flags::find("feature-gates").expect("a flag of the table");
+    use_variable(flag, BASE_GATES.to_owned(), missing, values)
 }
 
 /// Sets a flag that neither an argument nor `variable` sets, if there is a default for it.

@@ -99,19 +99,35 @@ pub const GATES: &[Gate] = &[
     },
     Gate::own("FastFailover", true, "replace a dead leader at once, and repeat the writes it lost"),
     Gate::own("AvoidLeadership", false, "lead only while no other member can"),
+    Gate::own(
+        "SelfRepair",
+        true,
+        "compare data with the other members, and replace a damaged store by theirs",
+    ),
+    Gate::own(
+        "AutoJoin",
+        false,
+        "join as a learner without a command, also after the loss of the log or the volume",
+    ),
 ];
 
 /// Which gates are on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FeatureGates {
     on: [bool; GATES.len()],
+    /// Whether a list has named each gate.
+    named: [bool; GATES.len()],
     /// Whether `AllAlpha` and `AllBeta` are set.
     stages: [bool; 2],
 }
 
 impl Default for FeatureGates {
     fn default() -> Self {
-        Self { on: std::array::from_fn(|at| GATES[at].default), stages: [false; 2] }
+        Self {
+            on: std::array::from_fn(|at| GATES[at].default),
+            named: [false; GATES.len()],
+            stages: [false; 2],
+        }
     }
 }
 
@@ -150,9 +166,18 @@ impl FeatureGates {
             }
         }
         for (at, on) in single {
-            self.on[at] = on;
+            (self.on[at], self.named[at]) = (on, true);
         }
         Ok(self)
+    }
+
+    /// The list of the gates that `base` names and this one does not.
+    pub fn missing_of(&self, base: &Self) -> String {
+        let missing = (0..GATES.len()).filter(|at| base.named[*at] && !self.named[*at]);
+        missing
+            .map(|at| format!("{}={}", GATES[at].name, base.on[at]))
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Gates away from their default.

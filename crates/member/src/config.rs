@@ -104,6 +104,8 @@ const FEATURES: &[Feature] = &[
     Feature { name: "TxnModeWriteWithSharedBuffer", beta: true, enabled: true },
     Feature { name: "FastFailover", beta: true, enabled: true },
     Feature { name: "AvoidLeadership", beta: false, enabled: false },
+    Feature { name: "SelfRepair", beta: true, enabled: true },
+    Feature { name: "AutoJoin", beta: false, enabled: false },
 ];
 
 /// Distributed tracing: where spans go, and what they say about this member.

@@ -23,6 +23,7 @@ pub mod network_thread;
 pub mod peers;
 pub mod publish;
 pub mod raft;
+pub mod repair;
 mod report;
 pub mod request_id;
 pub mod root_user;

@@ -91,6 +91,7 @@ pub struct MemberState {
     pub network: OnceLock<Box<dyn Network>>,
     /// Limits the messages of other members that wait for the raft thread.
     pub incoming: MessageBudget,
+    pub repair: crate::repair::RepairState,
     /// Received snapshots that raft may install.
     pub received: ReceivedSnapshots,
     /// Whether the cluster knows this member's name and URLs. After that the server accepts clients.

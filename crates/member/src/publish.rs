@@ -25,6 +25,12 @@ pub fn attributes(shared: &MemberState) -> ClusterMemberAttrSetRequest {
     }
 }
 
+/// Whether a member that is not published yet may answer from its own data. Not while it is still joining, or while
+/// clients would need no password.
+pub fn may_serve_alone(shared: &MemberState) -> bool {
+    shared.cluster.read().members.contains_key(&shared.member_id) && !root_user::is_missing(shared)
+}
+
 /// Proposes the attributes until that succeeds or the server stops. If the user root is missing, it is created too.
 pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
     let request = attributes(&shared).encode_to_vec();

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 
 use etched_member::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
 use etched_member::config::Config;
+use etched_member::member_state::MemberState;
 use etched_member::peers::ask::{PeerClient, PeerRequest, PeerResponse};
 use etched_member::peers::versions::{downgrade_enabled, versions_of};
 
@@ -48,6 +49,27 @@ pub(crate) async fn refuse_running_cluster(
         }
     }
     Ok(())
+}
+
+/// Warns if the flags have other peer URLs than the cluster. A member with data ignores these flags.
+pub(crate) fn warn_of_other_peer_urls(shared: &MemberState) {
+    let (id, given) = (shared.member_id, &shared.config.advertise_peer_urls);
+    let cluster = shared.cluster.read();
+    let Some(stored) = cluster.members.get(&id).map(|own| &own.peer_urls) else { return };
+    let is_same = given.len() == stored.len() && given.iter().all(|url| stored.contains(url));
+    if is_same || *given == Config::default().advertise_peer_urls {
+        return;
+    }
+    let given = given.join(",");
+    tracing::warn!(
+        "initial-advertise-peer-urls" = given,
+        "stored-peer-urls" = stored.join(","),
+        "what-to-do" = format!(
+            "while the cluster has a quorum, run etcdctl member update {id:x} --peer-urls {given}. If the addresses of \
+             most members have changed, make a new cluster from their data with etchedutl recover"
+        ),
+        "the peer URLs in the flags are ignored; other members use the stored ones"
+    );
 }
 
 /// Chooses the cluster of a member without data: a new one, or an existing one that it joins.
@@ -110,7 +132,8 @@ fn refuse_bootstrapped(own: u64, there: &[Member]) -> Result<(), StartError> {
         let text = format!(
             "member {own:x} has already been bootstrapped: its cluster knows it, but its data are not here. Either give \
              this member its data directory again, or remove it from the cluster (etcdctl member remove {own:x}), add it \
-             anew (etcdctl member add) and start it with --initial-cluster-state=existing"
+             anew (etcdctl member add) and start it with --initial-cluster-state=existing. With \
+             --feature-gates=AutoJoin=true on all members, that needs no command"
         );
         return Err(StartError::Bootstrap(text));
     }

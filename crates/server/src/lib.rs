@@ -36,6 +36,7 @@ mod listen;
 mod member_error;
 #[cfg(target_os = "linux")]
 mod memory_lock;
+mod repair;
 mod reverse_dns;
 mod run;
 mod service;

@@ -22,6 +22,11 @@ use etched_member::config::Config;
 use etched_member::member_state::MemberState;
 use etched_member::peers::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::event::Event;
+use etched_member::repair::compare;
+use etched_member::repair::damage::Damage;
+use etched_member::repair::files::RepairFiles;
+use etched_member::repair::join::promote_self;
+use etched_member::repair::protocol::Caller;
 use etched_member::{corruption, network_thread, publish, root_user, version_monitor};
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
@@ -34,14 +39,18 @@ use crate::bind::ListenSocket;
 use crate::listen::{
     self, AcceptedStream, ConnectionLimits, Connections, ListenEndpoint, Listener, Ports,
 };
+use crate::repair::{Briefing, Repairs};
 use crate::service::Service;
 use crate::tls_accept::TlsSettings;
 use crate::{chosen_ports, join_cluster, limits, systemd};
 
 mod embed;
+mod restart;
 mod span_exporter;
 
 pub use embed::{Handle, start};
+use restart::Restart;
+pub use restart::report_damage_on_panic;
 use span_exporter::SpanSender;
 
 /// Threads that answer large reads, per network thread.
@@ -50,6 +59,9 @@ const READ_THREADS: usize = 4;
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// How long a removed member still serves, as in etcd.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
+/// For so long after its start, a member waits for a quorum before it accepts clients. Scripts take an open port for a
+/// ready server.
+const QUORUM_WAIT: Duration = Duration::from_millis(1500);
 /// At a stop, how long a thread waits for large reads, and for connections that are late.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -84,12 +96,13 @@ pub fn run(mut config: Config) -> Result<(), String> {
         Signals::new()
     };
     let mut signals = signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
-    let mut old: Option<Running> = None;
+    restart::allow_after_panic(&config);
+    let mut restart = Restart::First;
     loop {
-        let (before, config_now, ports_now) = (old.take(), config.clone(), Arc::clone(&ports));
+        let (config_now, ports_now) = (config.clone(), Arc::clone(&ports));
+        let repairs = Repairs { config: &config, ports: &ports, gives_up: &|| false };
         let begin = move || {
-            let received = before.map(Running::stop_for_another).unwrap_or_default();
-            start_on(config_now, RealDisk, &ports_now, &received)
+            restart.start(&Repairs { config: &config_now, ports: &ports_now, gives_up: &|| false })
         };
         let handle = match runtime.block_on(unless_ended(begin, signals.next()))? {
             Ok(Ok(started)) => started,
@@ -97,16 +110,22 @@ pub fn run(mut config: Config) -> Result<(), String> {
                 report_removal();
                 return Ok(());
             }
-            Ok(Err(error)) => return Err(error.to_string()),
+            Ok(Err(error)) => {
+                let damage = Damage::of_start(&error, &RealDisk, &config.paths());
+                return Err(
+                    damage.map_or_else(|| error.to_string(), |damage| repairs.advice(&damage))
+                );
+            }
             Err(signal) => {
                 // The start may be interrupted at any step, as by a power failure.
                 tracing::info!(signal = signal_name(signal), "received signal; not starting");
                 return end_by(signal, exit_by_signal);
             }
         };
-        match runtime.block_on(end_of(&handle, signals.next(), systemd::ready)) {
+        restart = match runtime.block_on(end_of(&handle, signals.next(), systemd::ready)) {
             End::SnapshotReceived => {
-                tracing::info!("a leader sent a snapshot; starting anew on it")
+                tracing::info!("a leader sent a snapshot; starting anew on it");
+                Restart::OnSnapshot(handle)
             }
             End::Stop(signal) => {
                 tracing::info!(signal = signal_name(signal), "received signal; shutting down");
@@ -119,9 +138,18 @@ pub fn run(mut config: Config) -> Result<(), String> {
                 ports.release();
                 return leave(handle);
             }
-            End::Failure(failure) => return Err(failure),
-        }
-        old = Some(handle);
+            End::Failure(failure) => {
+                match Damage::of_failure(&handle.shared, &RealDisk, &failure) {
+                    Some(damage) if repairs.is_possible(&damage) => {
+                        Restart::Damaged(handle, damage)
+                    }
+                    Some(damage) => {
+                        return Err(repairs.advice(&Damage { reason: failure, ..damage }));
+                    }
+                    None => return Err(failure),
+                }
+            }
+        };
         // A restart must not remove members that were added in the meantime.
         config.force_new_cluster = false;
     }
@@ -205,20 +233,6 @@ async fn end_of<S>(handle: &Running, stop: impl Future<Output = S>, ready: impl 
     }
 }
 
-/// If a damaged store's file causes a panic, prints one line about it and ends with exit code 1.
-///
-/// The release build aborts on a panic. Without this, the operator would only see a place in a library.
-pub fn report_damage_on_panic() {
-    let default = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| match etched_storage::panic_line(panic) {
-        Some(line) => {
-            tracing::error!(level = "fatal", error = line, "the server cannot go on");
-            std::process::exit(1);
-        }
-        None => default(panic),
-    }));
-}
-
 struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
@@ -255,6 +269,7 @@ pub(crate) fn start_on<D: Disk>(
     disk: D,
     ports: &Ports,
     received: &ReceivedSnapshots,
+    briefing: Briefing,
 ) -> Result<Running, StartError> {
     let io = |action: &str| {
         let action = action.to_owned();
@@ -276,7 +291,8 @@ pub(crate) fn start_on<D: Disk>(
     let peer_client = sides.dialing(&config)?.within(limits::descriptors());
     // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
     // which start together do not wait for each other's answers.
-    if !has_log && config.initial_cluster_state == ClusterState::New {
+    let Briefing { joined, survey } = briefing;
+    if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
         let asked = first.block_on(join_cluster::refuse_running_cluster(&config, &peer_client));
         asked.map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
     }
@@ -292,6 +308,7 @@ pub(crate) fn start_on<D: Disk>(
     let initialized = etched_wal::exists(&disk, &config.paths().wal)?;
     let begins = match initialized {
         true => InitialCluster::for_restart(&config),
+        false if joined.is_some() => joined,
         false => Some(first.block_on(join_cluster::choose_cluster(&config, &peer_client))?),
     };
     if initialized && config.discovery.is_some() {
@@ -301,11 +318,15 @@ pub(crate) fn start_on<D: Disk>(
     }
     // There is one more mailbox than network threads, because other members have a thread of their own.
     let process = bootstrap::Process::new(peer_client, threads + 1);
+    let files = RepairFiles::new(disk.clone(), &config);
     let mut booted = bootstrap::boot(config, begins.as_ref(), process, disk, storage, tokens)?;
     // The log is locked now.
     drop(etcds);
     let (failed_sender, failed) = watch::channel(None);
     let shared = Arc::clone(&booted.shared);
+    let own = Caller { cluster_id: shared.cluster_id, member_id: shared.member_id };
+    booted.raft_thread.check_log_reaches(survey.applied_by(own))?;
+    shared.repair.history.get_or_init(|| files.history());
     let spans = shared.config.tracing.as_ref().and_then(SpanSender::start);
     if let Some(spans) = &spans {
         // The tracer is set only once.
@@ -318,7 +339,10 @@ pub(crate) fn start_on<D: Disk>(
     let remotes = begins.map(|begins| begins.remotes).unwrap_or_default();
     etched_member::peers::connect(&shared, &remotes, peers.handle().clone())?;
     let flusher = spawn_flusher(&mut booted, &failed_sender);
-    booted.raft_thread.start()?;
+    if let Err(failure) = booted.raft_thread.start() {
+        return Err(restart::after_failed_replay(booted, flusher, failure));
+    }
+    join_cluster::warn_of_other_peer_urls(&shared);
     let MemberParts { raft_thread, catch_up, .. } = booted;
     let catch_up = spawn_catch_up(catch_up, Arc::clone(&shared), failed_sender.clone());
     let raft_thread = spawn_raft_thread(raft_thread, failed_sender);
@@ -330,7 +354,7 @@ pub(crate) fn start_on<D: Disk>(
     let api = Api::new(Arc::clone(&shared)).with_certificates(move || sides.expiries());
     let api = Arc::new(api);
     let peers = spawn_peers(&api, peers, for_peers, threads, peers_stopped);
-    let network = spawn_network(&api, first, bound, threads, &stopped)
+    let network = spawn_network(&api, first, bound, threads, &stopped, (files, initialized))
         .map_err(io("start the network threads"))?;
     Ok(Running {
         shared,
@@ -398,7 +422,7 @@ impl Running {
     }
 
     /// Tells all threads to end, but waits for none, because a thread that the others need may have ended.
-    fn abandon(self) {
+    fn abandon(&self) {
         let _ = self.stop.send(true);
         self.shared.hub.close();
         // A last checkpoint is not needed: the next start applies the log again.
@@ -449,7 +473,7 @@ fn network_threads(config: &Config) -> usize {
     config.network_threads.unwrap_or(most.min(cores / 2)).max(1)
 }
 
-fn runtime() -> std::io::Result<Runtime> {
+pub(crate) fn runtime() -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(READ_THREADS)
@@ -519,7 +543,7 @@ fn address(bound: &Listener) -> String {
     }
 }
 
-fn announce(shared: &MemberState, bound: &[Listener]) {
+fn announce(shared: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
     tracing::info!(
         "local-member-id" = %format!("{:x}", shared.member_id),
         "cluster-id" = %format!("{:x}", shared.cluster_id),
@@ -527,9 +551,8 @@ fn announce(shared: &MemberState, bound: &[Listener]) {
     );
     root_user::report(shared);
     tracing::info!("ready to serve client requests");
-    for bound in bound {
-        let address = address(bound);
-        let traffic = match bound.endpoint.service {
+    for (address, endpoint) in served {
+        let traffic = match endpoint.service {
             Service::Everything => "grpc+http",
             Service::Grpc => "grpc",
             Service::Http(PortKind::Client) => "http",
@@ -538,14 +561,14 @@ fn announce(shared: &MemberState, bound: &[Listener]) {
                 continue;
             }
         };
-        if bound.endpoint.plain {
+        if endpoint.plain {
             tracing::info!(
                 traffic,
                 address,
                 "serving client traffic insecurely; this is strongly discouraged!"
             );
         }
-        if bound.endpoint.tls.is_some() {
+        if endpoint.tls.is_some() {
             tracing::info!(traffic, address, "serving client traffic securely");
         }
     }
@@ -578,12 +601,13 @@ fn spawn_peers(
 }
 
 /// Starts the network threads. One of them also accepts connections, and distributes them to all threads in turn.
-fn spawn_network(
+fn spawn_network<D: Disk>(
     api: &Arc<Api>,
     first: Runtime,
     bound: Vec<Listener>,
     threads: usize,
     stopped: &watch::Receiver<bool>,
+    (files, is_restart): (RepairFiles<D>, bool),
 ) -> std::io::Result<Vec<JoinHandle<()>>> {
     let mut runtimes = vec![first];
     for _ in 1..threads {
@@ -591,7 +615,7 @@ fn spawn_network(
     }
     let (senders, receivers): (Vec<_>, Vec<_>) =
         (0..threads).map(|_| mpsc::unbounded_channel()).unzip();
-    let mut bound = Some((bound, senders));
+    let mut bound = Some((bound, senders, files));
     let mut handles = Vec::new();
     for (number, (runtime, receiver)) in runtimes.into_iter().zip(receivers).enumerate() {
         let (api, stopped) = (Arc::clone(api), stopped.clone());
@@ -600,11 +624,13 @@ fn spawn_network(
             let (local, shared) = (LocalSet::new(), api.member());
             network_thread::enter::enter(&local, shared, number);
             local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
-            if let Some((bound, senders)) = accepting {
+            if let Some((bound, senders, files)) = accepting {
                 let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
                 local.spawn_local(async move {
-                    accept_published(&published, bound, &senders, stopped_too).await;
+                    accept_clients(&published, bound, &senders, stopped_too, is_restart).await;
                 });
+                local.spawn_local(compare::run(Arc::clone(shared), files, stopped.clone()));
+                local.spawn_local(promote_self(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(auto::run(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(corruption::watch_store(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(corruption::watch_compactions(
@@ -633,21 +659,38 @@ fn spawn_network(
 
 type AcceptedConnection = (Arc<ListenEndpoint>, AcceptedStream, OwnedSemaphorePermit);
 
-/// Accepts clients as soon as the cluster knows this member.
-async fn accept_published(
+/// Accepts clients as soon as the cluster knows this member. Without a quorum, a member with data accepts them a moment
+/// later, for what needs none. The ports for metrics are open at once.
+async fn accept_clients(
     shared: &MemberState,
     bound: Vec<Listener>,
     senders: &[mpsc::UnboundedSender<AcceptedConnection>],
     mut stopped: watch::Receiver<bool>,
+    is_restart: bool,
 ) {
-    let mut published = shared.published.subscribe();
-    tokio::select! {
-        _ = published.wait_for(|published| *published) => {}
-        _ = stopped.wait_for(|stop| *stop) => return,
-    }
-    announce(shared, &bound);
-    let local = LocalSet::new();
-    spawn_accept(&local, bound, senders, &stopped);
+    let served: Vec<_> = bound.iter().map(|of| (address(of), Arc::clone(&of.endpoint))).collect();
+    let is_metrics = |bound: &Listener| bound.endpoint.service == Service::Http(PortKind::Metrics);
+    let ((metrics, clients), local) = (bound.into_iter().partition(is_metrics), LocalSet::new());
+    spawn_accept(&local, metrics, senders, &stopped);
+    let open = async {
+        let mut published = shared.published.subscribe();
+        let is_published = tokio::select! {
+            _ = published.wait_for(|published| *published) => true,
+            () = tokio::time::sleep(QUORUM_WAIT), if is_restart && publish::may_serve_alone(shared) => false,
+            _ = stopped.wait_for(|stop| *stop) => return,
+        };
+        spawn_accept(&local, clients, senders, &stopped);
+        if !is_published {
+            tracing::warn!(
+                "there is no quorum yet; serving serializable reads, status and snapshots"
+            );
+        }
+        tokio::select! {
+            _ = published.wait_for(|published| *published) => announce(shared, &served),
+            _ = stopped.wait_for(|stop| *stop) => {}
+        }
+    };
+    local.run_until(open).await;
     local.await;
 }
 

@@ -203,8 +203,14 @@ impl Cluster {
                 let disk = Arc::<Gate>::default();
                 let stalling = StallingDisk(Arc::clone(&disk));
                 Member {
-                    handle: start_on(config, stalling, &ports, &ReceivedSnapshots::default())
-                        .unwrap(),
+                    handle: start_on(
+                        config,
+                        stalling,
+                        &ports,
+                        &ReceivedSnapshots::default(),
+                        Default::default(),
+                    )
+                    .unwrap(),
                     disk,
                 }
             })

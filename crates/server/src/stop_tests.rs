@@ -20,7 +20,13 @@ fn with_a_slow_client(folder: &tempfile::TempDir) -> (Running, TcpStream) {
         network_threads: Some(1),
         ..Config::default()
     };
-    let handle = start_on(config, RealDisk, &Ports::default(), &ReceivedSnapshots::default());
+    let handle = start_on(
+        config,
+        RealDisk,
+        &Ports::default(),
+        &ReceivedSnapshots::default(),
+        Default::default(),
+    );
     let handle = handle.expect("a member");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(handle.ready());

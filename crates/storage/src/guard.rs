@@ -43,11 +43,13 @@ fn panicked(file: &str, payload: &(dyn Any + Send)) -> Error {
 pub(crate) struct Guard {
     file: Arc<str>,
     first: OnceLock<String>,
+    /// The first failure that shows wrong or unreadable bytes.
+    pub(crate) damage: OnceLock<String>,
 }
 
 impl Guard {
     pub(crate) fn new(file: &str) -> Self {
-        Self { file: file.into(), first: OnceLock::new() }
+        Self { file: file.into(), first: OnceLock::new(), damage: OnceLock::new() }
     }
 
     pub(crate) fn file(&self) -> String {
@@ -109,6 +111,17 @@ impl Guard {
 
     fn noted(&self, error: Error) -> Error {
         self.first.get_or_init(|| error.to_string());
+        /// What the system returns for a bad sector.
+        const EIO: i32 = 5;
+        let is_damage = match &error {
+            Error::Io { action, source, .. } => {
+                *action == "read" && source.raw_os_error() == Some(EIO)
+            }
+            other => matches!(other, Error::Damaged { .. }),
+        };
+        if is_damage {
+            self.damage.get_or_init(|| error.to_string());
+        }
         error
     }
 }

@@ -203,6 +203,11 @@ impl Storage {
         self.view().guard().check()
     }
 
+    /// The first damage that any read or write has found in the file.
+    pub fn damage(&self) -> Option<String> {
+        self.view().guard().damage.get().cloned()
+    }
+
     /// The index of the last commit.
     pub fn applied(&self) -> Applied {
         self.view().applied()

@@ -21,6 +21,7 @@
 mod client_tls;
 mod codec;
 mod connect;
+mod download;
 mod error;
 #[cfg(test)]
 mod fuzz_tests;
@@ -49,6 +50,7 @@ mod wire;
 pub use client_tls::ClientTls;
 pub use codec::{DecodeError, ENTRIES_MAX, MESSAGE_BYTES_MAX};
 pub use connect::{ANSWER_BYTES_MAX, Dialer};
+pub use download::Download;
 pub use error::Error;
 pub use handler::{Body, POSTED_BYTES_MAX, RaftStream};
 pub use idle::{IO_TIMEOUT, Idle};

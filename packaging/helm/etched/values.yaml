@@ -26,15 +26,17 @@ image:
   # Names of secrets with a login for the registry.
   pullSecrets: []
 
-# Members of the cluster: 1, 3 or 5. Other numbers are for the steps in between. Before you change the number, read
-# "Scale" in README.md.
+# Members of the cluster: 1, 3 or 5. A higher number is enough to grow. Before you lower it, read "Scale" in README.md.
 replicaCount: 3
-# What a member with an empty volume does: `new` makes a cluster with the others, `existing` joins the cluster that is
-# there. By default, the first `helm upgrade` after a member was ready changes `new` to `existing`. A change restarts no
-# member.
+# A pod with an empty or damaged volume joins the cluster by itself, and replaces the member that it was. This changes the
+# members without a login, for everybody who can reach the peer port: use `auth.peer` or `networkPolicy`. A new cluster
+# forms only when all its pods run.
+autoJoin: true
+# Whether pods with empty volumes may make a cluster (`new`), or only join one (`existing`). By default, the first
+# `helm upgrade` after a member was ready changes `new` to `existing`. A change restarts no member.
 #
-# `helm template` and Argo CD do not ask Kubernetes. With them, set `existing` yourself as soon as the members are
-# ready. Members that you add do not start with `new`.
+# `helm template` and Argo CD do not ask Kubernetes. With them and `autoJoin: false`, set `existing` yourself as soon as the
+# members are ready.
 initialClusterState: ""
 # The number of one revision of the release that `helm upgrade` may make although a member is not ready. Helm names the
 # number when it refuses. "A member does not start" in README.md says when you need this.

@@ -99,6 +99,14 @@ pub(super) async fn check(shared: &Arc<Api>, path: &str, query: Option<&str>) ->
     text(StatusCode::OK, lines + "ok\n")
 }
 
+/// The port for metrics is open before a new member accepts clients.
+async fn published(shared: &Api) -> Result<(), String> {
+    let mut published = shared.published.subscribe();
+    let waited = published.wait_for(|published| *published);
+    let waited = tokio::time::timeout(shared.config.request_timeout(), waited).await;
+    waited.map(drop).map_err(|_| "the member is not published yet".to_owned())
+}
+
 fn record(shared: &Api, endpoint: &str, name: &str, ok: bool) {
     let status = if ok { "success" } else { "error" };
     shared.metrics.healthcheck.with_label_values(&[endpoint, name]).set(f64::from(ok));
@@ -111,7 +119,8 @@ async fn run(shared: &Arc<Api>, name: &str) -> Result<(), String> {
             Err("alarm activated: CORRUPT".to_owned())
         }
         "linearizable_read" => {
-            shared.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())
+            shared.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())?;
+            published(shared).await
         }
         "non_learner" if shared.is_learner() => Err("not supported for learner".to_owned()),
         // A serializable read needs only this member, so an answer is proof enough.

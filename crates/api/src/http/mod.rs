@@ -9,6 +9,7 @@ mod own_metrics;
 mod peer;
 pub mod pprof;
 pub mod process;
+mod repair;
 pub mod request_body;
 mod websocket;
 

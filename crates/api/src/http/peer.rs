@@ -12,6 +12,7 @@ use etched_member::corruption::{self, CLUSTER_ID, HASH_KV, HashResponse, OTHER_C
 use etched_member::leases::forward::{self, NOT_APPLIED};
 use etched_member::member_changes;
 use etched_member::peers::leader::{self, LEASES, LEASES_INTERNAL, PROMOTE};
+use etched_member::repair::protocol;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use etched_transport::Transport;
@@ -55,6 +56,13 @@ pub(super) async fn serve(
             None => hash_kv(shared, request).await,
         },
         LEASES | LEASES_INTERNAL => lease(shared, request).await,
+        path if path.starts_with(protocol::PREFIX) && request.method() == Method::POST => {
+            let path = path.to_owned();
+            match body(request).await {
+                Ok(body) => super::repair::serve(shared.member(), &path, &body).await,
+                Err(refused) => refused,
+            }
+        }
         path if path.starts_with(PROMOTE) => promote(shared, request).await,
         path if path == PROMOTE.trim_end_matches('/') => to_folder(&request, PROMOTE),
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),

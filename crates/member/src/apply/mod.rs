@@ -33,6 +33,7 @@ use etched_storage::Applied;
 
 use crate::member_state::MemberState;
 use crate::raft::waiters::{Answers, Waiters};
+use crate::repair::rolling::Hasher;
 use crate::{clock, report};
 use compactions::PendingCompactions;
 
@@ -46,6 +47,7 @@ pub(crate) struct Apply {
     waiters: Arc<Waiters>,
     answers: Answers,
     compactions: PendingCompactions,
+    hasher: Hasher,
     /// Whether this member's quota was used up when the last batch was applied.
     quota_is_used_up: bool,
     applied: Applied,
@@ -78,6 +80,7 @@ impl Apply {
         Self {
             applier,
             answers: Answers::new(&shared.mailboxes),
+            hasher: Hasher::new(&shared, applied.index),
             shared,
             waiters,
             compactions: PendingCompactions::default(),
@@ -172,6 +175,7 @@ impl Apply {
     fn finish_batch(&mut self) -> Result<(), Fatal> {
         let batch = self.applier.finish_batch(self.applied)?;
         let (shared, status) = (&self.shared, &self.shared.raft_status);
+        self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
             journal.records.extend(batch.commit.records.iter().cloned());
@@ -214,6 +218,7 @@ impl Apply {
             return Ok(started);
         };
         let (operation, put_bytes) = (Operation::of(&request), put_bytes(&request));
+        let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
         let exceeds_quota = self.quota_is_used_up && quota::adds_data(&request);
         let now = started.saturating_duration_since(self.shared.started);
         let ApplyResult { answer, notice } =
@@ -230,6 +235,7 @@ impl Apply {
             self.follow_notice(&notice, now);
         }
         self.count(operation, put_bytes, &answer, took);
+        self.hasher.answered(&self.shared, &answer, revoked);
         self.note(entry, answer.as_ref().err());
         let revision = self.applier.revision();
         self.report(&slow::AppliedEntry { entry, took, result: &answer, revision });
@@ -243,15 +249,19 @@ impl Apply {
         Ok(started + took)
     }
 
-    #[cfg(any(test, feature = "testing"))]
+    /// Called after each entry.
+    #[cfg_attr(
+        not(any(test, feature = "testing")),
+        expect(unused_variables, reason = "for the journal")
+    )]
     fn note(&mut self, entry: &Entry, error: Option<&Error>) {
+        let revision = self.applier.revision();
+        self.hasher.applied(revision);
+        #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
-            journal.entries.push((entry.clone(), error.copied(), self.applier.revision()));
+            journal.entries.push((entry.clone(), error.copied(), revision));
         }
     }
-
-    #[cfg(not(any(test, feature = "testing")))]
-    const fn note(&self, _: &Entry, _: Option<&Error>) {}
 
     /// Called for the first entry of a leader's term. If this member leads in that term, leases expire here from now
     /// on. All earlier entries are applied, and some of them may have the remaining time of leases.

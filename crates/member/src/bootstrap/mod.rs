@@ -157,6 +157,7 @@ pub fn boot<D: Disk>(
         peers_runtime: OnceLock::new(),
         network: OnceLock::new(),
         incoming: MessageBudget::default(),
+        repair: crate::repair::RepairState::default(),
         received: crate::peers::received_snapshots::ReceivedSnapshots::default(),
         published: tokio::sync::watch::Sender::new(false),
         removed: tokio::sync::watch::Sender::new(false),
@@ -416,7 +417,7 @@ fn open_wal<D: Disk>(
     Ok((wal, contents))
 }
 
-fn wal_options(config: &Config) -> etched_wal::Options {
+pub(crate) fn wal_options(config: &Config) -> etched_wal::Options {
     etched_wal::Options {
         segment_bytes: config.log_segment_bytes,
         sync: !config.unsafe_no_fsync,

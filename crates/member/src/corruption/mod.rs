@@ -25,6 +25,7 @@ use crate::raft::event::Event;
 mod peer_hashes;
 mod verdict;
 
+pub(crate) use peer_hashes::in_turn;
 pub use peer_hashes::{
     CLUSTER_ID, HASH_KV, HashResponse, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
 };

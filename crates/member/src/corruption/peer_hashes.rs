@@ -223,7 +223,7 @@ pub async fn hash_in_turn(
 /// Runs `work` on a thread of its own as soon as there is a turn. `work` gets a function that returns whether the
 /// caller still waits. The turn is free again when the thread is done, even if the caller has stopped waiting before.
 /// None if the thread panicked.
-async fn in_turn<T: Send + 'static>(
+pub(crate) async fn in_turn<T: Send + 'static>(
     shared: &MemberState,
     turns: &Arc<Semaphore>,
     work: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,

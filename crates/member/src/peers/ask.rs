@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_transport::{Dialer, Error};
+use etched_transport::{Dialer, Download, Error};
 use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{HeaderMap, Method, Request, StatusCode};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -58,6 +58,17 @@ impl PeerRequest {
     pub fn post(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
         Self { method: Method::POST, body: body.into(), ..Self::get(path) }
     }
+
+    fn to_http(&self) -> Result<Request<Bytes>, Error> {
+        let mut request = Request::new(self.body.clone());
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = self.path.parse().map_err(std::io::Error::other)?;
+        *request.headers_mut() = self.headers.clone();
+        if let Some(content_type) = self.content_type {
+            request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        }
+        Ok(request)
+    }
 }
 
 /// The response of another member.
@@ -90,13 +101,7 @@ impl PeerClient {
         question: PeerRequest,
         wait: Duration,
     ) -> Result<PeerResponse, Error> {
-        let mut request = Request::new(question.body);
-        *request.method_mut() = question.method;
-        *request.uri_mut() = question.path.try_into().map_err(std::io::Error::other)?;
-        *request.headers_mut() = question.headers;
-        if let Some(content_type) = question.content_type {
-            request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-        }
+        let request = question.to_http()?;
         let until = Instant::now() + wait;
         let _turn =
             timeout_at(until, self.turns.acquire()).await.map_err(|_| Error::Timeout("a turn"))?;
@@ -107,6 +112,26 @@ impl PeerClient {
         };
         let (head, body) = answer.into_parts();
         Ok(PeerResponse { status: head.status, headers: head.headers, body })
+    }
+
+    /// Sends a request to each of `urls` until one of them begins a response, which may be large.
+    ///
+    /// # Errors
+    /// Why the last one has not.
+    pub async fn download(
+        &self,
+        urls: &[String],
+        request: &PeerRequest,
+        idle: Duration,
+    ) -> Result<Response<Download>, Error> {
+        let mut response = Err(Error::Url("no valid URLs given".to_owned()));
+        for url in urls {
+            response = self.dialer.download(url, request.to_http()?, idle).await;
+            if response.is_ok() {
+                break;
+            }
+        }
+        response
     }
 
     /// Sends a request to each of `urls` until one of them responds. None if none does.

@@ -77,6 +77,6 @@ impl ReceivedSnapshots {
     }
 }
 
-pub(super) fn file_of(folder: &Path, index: u64) -> PathBuf {
+pub(crate) fn file_of(folder: &Path, index: u64) -> PathBuf {
     folder.join(format!("{index:016x}{SUFFIX}"))
 }

@@ -73,7 +73,8 @@ impl SnapshotSender {
     }
 }
 
-fn mark(view: &View) -> SnapshotMark {
+/// The position of a view.
+pub fn mark(view: &View) -> SnapshotMark {
     let (at, conf_state) = (view.applied(), view.conf_state().cloned());
     SnapshotMark { index: at.index, term: at.term, conf_state }
 }

@@ -1,7 +1,7 @@
 //! Ends a member whose log lacks entries that it has acknowledged, and keeps it from starting again.
 //!
-//! Such a member could vote for a candidate that lacks acknowledged writes. Only the leader that got its
-//! acknowledgements notices the loss. So a file in the folder of the log records it for later starts.
+//! Such a member could vote for a candidate that lacks acknowledged writes. Only the other members notice the
+//! loss, and only until they restart. So a file in the folder of the log records it for later starts.
 
 use std::io;
 use std::path::Path;
@@ -11,12 +11,12 @@ use etched_datadir::error::StartError;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
 /// The name of this file.
-const MARKER: &str = "lost-entries";
+pub(crate) const MARKER: &str = "lost-entries";
 
 /// Records the loss in the log's folder `dir`, and returns the error with which the member ends.
 pub(super) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> Fatal {
     let found = format!(
-        "the leader knows that this member has acknowledged commit index {commit}, but its raft log ends at {last}"
+        "another member knows that this member has acknowledged commit index {commit}, but its raft log ends at {last}"
     );
     let write = || -> io::Result<()> {
         let file = disk.open(&dir.join(MARKER), OpenMode::Create)?;
@@ -28,6 +28,11 @@ pub(super) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, las
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
     }
     Fatal::LostEntries(format!("{found}. {}", advice(member)))
+}
+
+/// Whether the log in `dir` has lost entries.
+pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
+    disk.open(&dir.join(MARKER), OpenMode::Read).is_ok()
 }
 
 /// Refuses to start a member whose log in `dir` has lost entries. `is_forced` is for `--force-new-cluster`: the member
@@ -42,7 +47,7 @@ pub(crate) fn check(
     is_forced: bool,
 ) -> Result<(), StartError> {
     let path = dir.join(MARKER);
-    if disk.open(&path, OpenMode::Read).is_err() {
+    if !is_recorded(disk, dir) {
         return Ok(());
     }
     if is_forced {

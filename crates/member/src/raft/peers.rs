@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use etched_cluster::conf_change::Change;
 use etched_consensus::InvalidMessage;
+use etched_datadir::error::StartError;
 use etched_failpoints::{Failpoint, hit};
 use etched_proto::raftpb::{self, MessageType};
 use etched_wal::disk::Disk;
@@ -49,6 +50,19 @@ impl<D: Disk> RaftThread<D> {
             _ => self.step_node(message)?,
         }
         Ok(())
+    }
+
+    /// Called before the start. `applied` is an index that another member knows this one to have applied.
+    ///
+    /// # Errors
+    /// The log ends before it, so it is an older copy.
+    pub fn check_log_reaches(&self, applied: u64) -> Result<(), StartError> {
+        let (dir, last) = (self.shared.config.paths().wal, self.node.last_index());
+        if applied <= last {
+            return Ok(());
+        }
+        let lost = lost_entries::record(&self.disk, &dir, self.shared.member_id, applied, last);
+        Err(StartError::Bootstrap(lost.to_string()))
     }
 
     fn step_node(&mut self, message: raftpb::Message) -> Result<(), Fatal> {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! start ──> thread "member": start_on ──> end_of ─┬─ a snapshot came ───────> stop, start_on again
+//!                                                 ├─ damage ────────────────> stop, repair, start_on again
 //!                                                 ├─ removed ───────────────> stop
 //!                                                 └─ Handle::stop, or drop ─> stop
 //! ```
@@ -9,10 +10,11 @@
 
 use std::sync::mpsc;
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Listen, ListenAddress};
-use etched_member::peers::received_snapshots::ReceivedSnapshots;
+use etched_member::repair::damage::Damage;
 use etched_wal::disk::RealDisk;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -20,7 +22,11 @@ use tokio::sync::watch;
 use crate::chosen_ports;
 use crate::listen::Ports;
 use crate::member_error::MemberError;
-use crate::run::{self, End, Running};
+use crate::repair::Repairs;
+use crate::run::{self, End, Restart, Running};
+
+/// [`start`] waits for so long for other members that have to repair this one.
+const FIRST_START_WAIT: Duration = Duration::from_secs(30);
 
 /// A running member. It stops when this value is dropped.
 pub struct Handle {
@@ -145,11 +151,15 @@ struct Member {
 
 impl Member {
     fn live(mut self) {
-        let mut received = ReceivedSnapshots::default();
+        let mut restart = Restart::First;
         let mut is_first = true;
         let end = loop {
-            let running = match run::start_on(self.config.clone(), RealDisk, &self.ports, &received)
-            {
+            // The caller of the first start has no handle yet with which it could end the wait.
+            let deadline = is_first.then(|| Instant::now() + FIRST_START_WAIT);
+            let gives_up =
+                || *self.stopped.borrow() || deadline.is_some_and(|at| at < Instant::now());
+            let repairs = Repairs { config: &self.config, ports: &self.ports, gives_up: &gives_up };
+            let running = match restart.start(&repairs) {
                 Ok(running) => running,
                 Err(error) if is_first => {
                     self.ports.release();
@@ -170,18 +180,25 @@ impl Member {
                 // New clients are refused while the old ones' requests drain.
                 self.ports.release();
             }
-            match end {
+            restart = match end {
                 End::Stop(()) => return running.stop(),
                 End::Removed => {
                     running.stop();
                     break Ok(());
                 }
-                End::SnapshotReceived => received = running.stop_for_another(),
+                End::SnapshotReceived => Restart::OnSnapshot(running),
                 End::Failure(failure) => {
-                    running.abandon();
-                    break Err(MemberError(failure));
+                    match Damage::of_failure(&running.shared, &RealDisk, &failure) {
+                        Some(damage) if repairs.is_possible(&damage) => {
+                            Restart::Damaged(running, damage)
+                        }
+                        _ => {
+                            running.abandon();
+                            break Err(MemberError(failure));
+                        }
+                    }
                 }
-            }
+            };
             // Done: members that have come since are not to be forced out again.
             self.config.force_new_cluster = false;
         };

@@ -53,6 +53,8 @@ pub(crate) struct Outcome {
     /// Snapshots that replaced the store of a member.
     pub(crate) snapshots: u64,
     pub(crate) defragmentations: u64,
+    /// Damaged stores that were replaced.
+    pub(crate) repairs: u64,
     /// Membership changes.
     pub(crate) changes: u64,
     /// Disks that got slow, hung or were full.
@@ -86,6 +88,7 @@ impl Outcome {
         self.snapshots_ahead += other.snapshots_ahead;
         self.snapshots += other.snapshots;
         self.defragmentations += other.defragmentations;
+        self.repairs += other.repairs;
         self.changes += other.changes;
         self.disk_faults += other.disk_faults;
         self.timed += other.timed;

@@ -18,7 +18,7 @@ use crate::links::Call;
 use crate::plan::{Action, Kind};
 use crate::watches::Watch;
 use crate::world::World;
-use crate::{progress, requests, state};
+use crate::{progress, repair, requests, state};
 
 /// Most members, with those that have left.
 const HOSTS_MAX: usize = 6;
@@ -211,6 +211,7 @@ impl<'r> Cluster<'r> {
                 self.world.checks().outcome.partitions += 1;
             }
             Kind::KillLeader | Kind::Refuse => self.disturb_leader(action.kind, &mut rng),
+            Kind::Repair => repair::replace_store(self, at, &mut rng),
             Kind::Heal => world.network.heal(),
             Kind::ChangeMember => self.change_member(at, &mut rng),
             Kind::Watch => self.watch(at, &mut rng),

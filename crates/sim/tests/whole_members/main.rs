@@ -19,6 +19,7 @@ mod host;
 mod links;
 mod plan;
 mod progress;
+mod repair;
 mod requests;
 mod shrink;
 mod snapshots;
@@ -113,6 +114,7 @@ fn check_enough_happens(all: &Outcome) {
         (all.snapshots, 5),
         (all.snapshots_ahead, 1),
         (all.defragmentations, 5),
+        (all.repairs, 5),
         (all.changes, 10),
         (all.disk_faults, 10),
         (all.timed, 500),

@@ -50,10 +50,12 @@ pub(crate) enum Kind {
     KillLeader,
     /// The living leader refuses the connections of some members, or their connections are reset.
     Refuse,
+    /// A store is damaged, and replaced by that of another member.
+    Repair,
 }
 
 /// Each kind with its usual share.
-const SHARES: [(Kind, u64); 20] = [
+const SHARES: [(Kind, u64); 21] = [
     (Kind::Propose, 300),
     (Kind::EnableAuth, 3),
     (Kind::Read, 40),
@@ -74,6 +76,7 @@ const SHARES: [(Kind, u64); 20] = [
     (Kind::TransferLeader, 4),
     (Kind::KillLeader, 4),
     (Kind::Refuse, 8),
+    (Kind::Repair, 10),
 ];
 
 /// The actions of a seed, in order.

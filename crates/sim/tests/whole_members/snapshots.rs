@@ -38,6 +38,14 @@ impl Body {
         }
         Ok(Self { index: view.applied().index, are_rows, bytes: bytes.into() })
     }
+
+    pub(crate) fn incoming(&self) -> IncomingSnapshot {
+        let (sender, pieces) = mpsc::channel(2);
+        for piece in [Some(self.bytes.clone()), None] {
+            sender.try_send(piece).expect("space for two");
+        }
+        IncomingSnapshot { are_rows: self.are_rows, pieces }
+    }
 }
 
 /// Opens a store's file. All writes come from this thread, so that a crash can be repeated.
@@ -56,12 +64,7 @@ pub(crate) fn take(
     mark: &SnapshotMark,
     body: &Body,
 ) -> Result<(), Failed> {
-    let (sender, pieces) = mpsc::channel(2);
-    for piece in [Some(body.bytes.clone()), None] {
-        sender.try_send(piece)?;
-    }
     let open = |path: &Path, options| open_store(disk, path, options);
     let builder = StoreBuilder { disk, open: &open, goes_on: &|| true };
-    let incoming = IncomingSnapshot { are_rows: body.are_rows, pieces };
-    Ok(builder.build(received, Path::new(FOLDER), mark, incoming)?)
+    Ok(builder.build(received, Path::new(FOLDER), mark, body.incoming())?)
 }

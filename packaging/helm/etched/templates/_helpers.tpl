@@ -173,6 +173,10 @@ resources:
 {{- end }}
 - name: ETCD_INITIAL_CLUSTER_TOKEN
   value: {{ include "etched.token" . }}
+{{- if ne (toString .Values.autoJoin) "false" }}
+- name: ETCHED_FEATURE_GATES
+  value: AutoJoin=true
+{{- end }}
 - name: ETCD_AUTO_COMPACTION_MODE
   value: {{ .Values.autoCompactionMode }}
 - name: ETCD_AUTO_COMPACTION_RETENTION

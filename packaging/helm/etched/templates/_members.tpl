@@ -75,7 +75,7 @@ All is empty if Helm cannot ask Kubernetes.
 {{- if and (ne $old $new) (not $found.serves) -}}
 {{- printf "replicaCount: the volumes are those of a store with replicaCount=%d, and none of its members is ready. Use this number until all are ready. To begin with an empty store, run `helm uninstall`, and delete the volumes as \"Uninstall\" in the README of the chart says." $old | fail -}}
 {{- end -}}
-{{- if gt $new (add1 $old) -}}
+{{- if and (gt $new (add1 $old)) (eq (toString .Values.autoJoin) "false") -}}
 {{- printf "replicaCount: add one member after the other. The next number is %d. \"Scale\" in the README of the chart has the commands." (add1 $old) | fail -}}
 {{- end -}}
 {{/* Kubernetes before 1.37 restarts the pod with the highest number first, even if another one is not ready. */}}

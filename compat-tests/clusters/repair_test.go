@@ -1,0 +1,404 @@
+package clusters
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	. "etched.local/compat-tests/harness"
+)
+
+const autoJoin = "--feature-gates=AutoJoin=true"
+
+var threeEtched = []Kind{Etched, Etched, Etched}
+
+func storeOf(s *Server) string { return filepath.Join(s.DataDir, "member", "snap", "db") }
+
+func logOf(s *Server) string { return filepath.Join(s.DataDir, "member", "wal") }
+
+func firstSegment(t *testing.T, s *Server) string {
+	t.Helper()
+	segments, err := filepath.Glob(filepath.Join(logOf(s), "*.wal"))
+	require.NoError(t, err)
+	return segments[0]
+}
+
+func setAside(t *testing.T, s *Server) []string {
+	t.Helper()
+	files, err := filepath.Glob(filepath.Join(s.DataDir, "member", "*", "*.damaged-*"))
+	require.NoError(t, err)
+	return files
+}
+
+// flip changes a bit in each place of a file that has this text, without another change to the file.
+func flip(t *testing.T, path, text string) {
+	t.Helper()
+	all, err := os.ReadFile(path)
+	require.NoError(t, err)
+	require.Contains(t, string(all), text)
+	file, err := os.OpenFile(path, os.O_WRONLY, 0)
+	require.NoError(t, err)
+	defer file.Close()
+	for at := 0; bytes.Contains(all[at:], []byte(text)); at++ {
+		at += bytes.Index(all[at:], []byte(text))
+		_, err = file.WriteAt([]byte{all[at] ^ 1}, int64(at))
+		require.NoError(t, err)
+	}
+}
+
+func page(s *Server, path string) string {
+	answer, err := (&http.Client{Timeout: 5 * time.Second}).Get(s.URL() + path)
+	if err != nil {
+		return err.Error()
+	}
+	defer answer.Body.Close()
+	text, _ := io.ReadAll(answer.Body)
+	return string(text)
+}
+
+// awaitVoter waits until a member serves as a voter after so many repairs of this kind.
+func awaitVoter(t *testing.T, s *Server, kind string, repairs int) {
+	t.Helper()
+	Within(t, 90*time.Second, "a repaired voter", func() bool {
+		require.True(t, s.Alive(), "it has ended")
+		return strings.Contains(page(s, "/metrics"), fmt.Sprintf("etched_repairs_total{kind=%q} %d\n", kind, repairs)) &&
+			page(s, "/readyz") == "ok\n"
+	})
+}
+
+func awaitLine(t *testing.T, s *Server, text string) {
+	t.Helper()
+	Within(t, time.Minute, text, func() bool { return strings.Contains(s.Log(), text) })
+}
+
+func TestAMemberWithADamagedStoreRepairsItselfFiveTimesAndThenStops(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, "--peer-auto-tls").Members
+	victim := members[0]
+	own, older := id(t, victim), filepath.Join(t.TempDir(), "db")
+	put(t, client(t, victim), "marked", "a-value-to-find")
+	w := startWriters(t, members[1:], "during")
+	for number, damage := range []func(){
+		func() { flip(t, storeOf(victim), "a-value-to-find") },
+		func() { require.NoError(t, os.Truncate(storeOf(victim), 5000)) },
+		func() { require.NoError(t, os.WriteFile(storeOf(victim), bytes.Repeat([]byte("x"), 1<<16), 0o600)) },
+		func() { require.NoError(t, os.Rename(storeOf(victim), older)) },
+		func() { require.NoError(t, os.Truncate(storeOf(victim), 0)) },
+	} {
+		victim.Stop(t)
+		damage()
+		victim.Restart(t)
+		awaitVoter(t, victim, "store", number+1)
+		require.Equal(t, own, id(t, victim))
+		get(t, client(t, victim), "marked", "a-value-to-find")
+	}
+	w.expectOnce(t, victim, "during")
+	require.Empty(t, w.errors)
+	sameHash(t, members)
+	require.Len(t, setAside(t, victim), 2)
+
+	victim.Stop(t)
+	require.NoError(t, os.Truncate(storeOf(victim), 5000))
+	require.Contains(t, victim.Refused(t), "was repaired 5 times within a day")
+}
+
+func TestALeaderWhoseReadMeetsDamageRepairsItselfWithoutARestart(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	victim := members[0]
+	// More than the cache holds.
+	value, c := make([]byte, 1<<20), client(t, victim)
+	_, _ = rand.Read(value)
+	copy(value, "a-value-to-find")
+	const keys = 40
+	for key := range keys {
+		_, err := c.Put(soon(t), fmt.Sprint(key), string(value))
+		require.NoError(t, err)
+	}
+	victim.Stop(t)
+	victim.Restart(t)
+	lead(t, members, victim)
+	w := startWriters(t, members[1:], "during")
+	flip(t, storeOf(victim), "a-value-to-find")
+	key := 0
+	Within(t, time.Minute, "a read of the damage", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		key++
+		if answer, err := c.Get(ctx, fmt.Sprint(key%keys)); err == nil {
+			require.True(t, bytes.Equal(value, answer.Kvs[0].Value))
+		}
+		return strings.Contains(victim.Log(), "repairs itself")
+	})
+	awaitVoter(t, victim, "store", 1)
+	w.expectOnce(t, victim, "during")
+	require.Empty(t, w.errors)
+}
+
+func TestAMemberThatHasForgottenPromisesJoinsWithANewID(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, autoJoin).Members
+	victim, older := members[0], t.TempDir()
+	w := startWriters(t, members[1:], "during")
+	for _, one := range []struct {
+		damage  func()
+		repairs int
+	}{
+		{func() { require.NoError(t, os.RemoveAll(logOf(victim))) }, 1},
+		{func() {
+			victim.Restart(t)
+			put(t, client(t, victim), "a-key-to-find", "v")
+			w.await(t)
+			awaitKnown(t, victim, members[1])
+			victim.Stop(t)
+			flip(t, firstSegment(t, victim), "a-key-to-find")
+		}, 2},
+		{func() { require.NoError(t, os.RemoveAll(victim.DataDir)) }, 1},
+		{func() {
+			require.NoError(t, os.CopyFS(older, os.DirFS(victim.DataDir)))
+			victim.Restart(t)
+			awaitKnown(t, victim, members[1])
+			victim.Stop(t)
+			// No leader is left that has its acknowledgements.
+			lead(t, members[1:], members[1])
+			lead(t, members[1:], members[2])
+			require.NoError(t, os.RemoveAll(victim.DataDir))
+			require.NoError(t, os.CopyFS(victim.DataDir, os.DirFS(older)))
+		}, 2},
+	} {
+		before := id(t, victim)
+		victim.Stop(t)
+		one.damage()
+		victim.Launch(t)
+		awaitVoter(t, victim, "member", one.repairs)
+		require.NotEqual(t, before, id(t, victim))
+	}
+	w.expectOnce(t, victim, "during")
+	require.Empty(t, w.errors)
+	list, err := client(t, victim).MemberList(soon(t))
+	require.NoError(t, err)
+	require.Len(t, list.Members, 3)
+	sameHash(t, members)
+}
+
+// awaitKnown waits until another member knows that this one has applied a new entry.
+func awaitKnown(t *testing.T, s, other *Server) {
+	t.Helper()
+	put(t, client(t, s), "known", "v")
+	status, err := client(t, s).Status(soon(t), s.Client)
+	require.NoError(t, err)
+	Within(t, time.Minute, "a comparison", func() bool {
+		var told struct {
+			Running struct{ Applied map[uint64]uint64 }
+		}
+		answer, err := http.Post(other.PeerURL()+"/etched/status", "", strings.NewReader(`{"confirm":false}`))
+		require.NoError(t, err)
+		defer answer.Body.Close()
+		require.NoError(t, json.NewDecoder(answer.Body).Decode(&told))
+		return told.Running.Applied[status.Header.MemberId] >= status.RaftAppliedIndex
+	})
+}
+
+func TestWithoutTheSettingADamagedLogEndsTheMemberWithTheCommands(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	victim := members[0]
+	own := id(t, victim)
+	Eventually(t, "the file with the members", func() bool {
+		_, err := os.Stat(filepath.Join(victim.DataDir, "member", "peers"))
+		return err == nil
+	})
+	put(t, client(t, victim), "a-key-to-find", "v")
+	put(t, client(t, victim), "later", "v")
+	victim.Stop(t)
+	flip(t, firstSegment(t, victim), "a-key-to-find")
+	log := victim.Refused(t)
+	require.Contains(t, log, fmt.Sprintf("etcdctl member remove %x, etcdctl member add m0 --peer-urls %s", own, victim.PeerURL()))
+	require.Contains(t, log, "AutoJoin=true")
+	require.Contains(t, victim.Refused(t, autoJoin), "No other member can repair this one")
+	require.Empty(t, setAside(t, victim))
+}
+
+func TestAmongMembersOfEtcdADamagedMemberEndsWithAdvice(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	victim := StartCluster(t, []Kind{Etched, Etcd, Etcd}).Members[0]
+	victim.Stop(t)
+	require.NoError(t, os.Truncate(storeOf(victim), 5000))
+	log := victim.Refused(t)
+	require.Contains(t, log, "they run etcd")
+	require.Contains(t, log, "etcdctl member remove")
+}
+
+func TestASingleServerNamesItsDamagedFileAndTheCommandsThatRestore(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	s := Start(t, Etched)
+	put(t, client(t, s), "key", "v")
+	s.Stop(t)
+	require.NoError(t, os.Truncate(storeOf(s), 5000))
+	log := s.Refused(t)
+	for _, text := range []string{storeOf(s), "etchedutl snapshot restore", "etchedutl backup restore"} {
+		require.Contains(t, log, text)
+	}
+}
+
+func TestWhenTwoOfThreeAreDamagedNobodyChangesAFile(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, autoJoin).Members
+	put(t, client(t, members[0]), "key", "v")
+	for _, s := range members[:2] {
+		s.Stop(t)
+	}
+	sound, err := os.ReadFile(storeOf(members[0]))
+	require.NoError(t, err)
+	require.NoError(t, os.Truncate(storeOf(members[0]), 5000))
+	require.NoError(t, os.RemoveAll(members[1].DataDir))
+	for _, s := range members[:2] {
+		s.Launch(t)
+	}
+	for _, s := range members[:2] {
+		awaitLine(t, s, "etchedutl recover")
+		require.Empty(t, setAside(t, s))
+	}
+	require.Contains(t, members[0].Log(), "a whole log of term")
+	require.NoDirExists(t, logOf(members[1]))
+
+	// With one more sound member there is a quorum.
+	members[0].Kill()
+	require.NoError(t, os.WriteFile(storeOf(members[0]), sound, 0o600))
+	members[0].Restart(t)
+	awaitVoter(t, members[1], "member", 1)
+	get(t, client(t, members[1]), "key", "v")
+}
+
+func TestASecondProcessAndAMemberOfAnotherClusterReplaceNobody(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := StartCluster(t, threeEtched, autoJoin)
+	members := cluster.Members
+	before := id(t, members[0])
+	pretend := func(flags ...string) *Server {
+		s := cluster.Prepare(t, Etched)
+		s.Launch(t, append(flags, "--initial-cluster="+cluster.Initial()+",m3="+s.PeerURL())...)
+		return s
+	}
+	twin := cluster.Prepare(t, Etched)
+	twin.Launch(t, "--name=m0", "--initial-advertise-peer-urls="+members[0].PeerURL(), "--initial-cluster="+cluster.Initial())
+	foreign := pretend("--initial-cluster-token=other")
+	awaitLine(t, foreign, "--initial-cluster-token differs")
+	foreign.Kill()
+	awaitLine(t, twin, "another process answers at")
+	list, err := client(t, members[1]).MemberList(soon(t))
+	require.NoError(t, err)
+	require.Len(t, list.Members, 3)
+	require.Equal(t, before, id(t, members[0]))
+}
+
+func TestThreeMembersGrowToFiveWithoutACommand(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := StartCluster(t, threeEtched, autoJoin)
+	w := startWriters(t, cluster.Members, "during")
+	for range 2 {
+		cluster.Members = append(cluster.Members, cluster.Prepare(t, Etched))
+	}
+	for _, s := range cluster.Members[3:] {
+		s.Launch(t, "--initial-cluster="+cluster.Initial())
+	}
+	for _, s := range cluster.Members[3:] {
+		awaitVoter(t, s, "member", 0)
+	}
+	w.expectOnce(t, cluster.Members[4], "during")
+	require.Empty(t, w.errors)
+	sameHash(t, cluster.Members)
+}
+
+// restoredFrom makes a cluster whose members are restored from snapshots of stores with these keys.
+func restoredFrom(t *testing.T, keys ...[]string) *Cluster {
+	t.Helper()
+	cluster := PrepareCluster(t, threeEtched)
+	for number, s := range cluster.Members {
+		source, file := Start(t, Etched), filepath.Join(t.TempDir(), "snapshot.db")
+		c := client(t, source)
+		for _, key := range keys[number] {
+			put(t, c, key, "v")
+		}
+		require.NoError(t, os.WriteFile(file, Database(t, source), 0o600))
+		source.Kill()
+		said, err := exec.Command(Binary("etchedutl"), "snapshot", "restore", file, "--skip-hash-check", "--name", s.Name(), "--data-dir", s.DataDir,
+			"--initial-cluster", cluster.Initial(), "--initial-advertise-peer-urls", s.PeerURL()).CombinedOutput()
+		require.NoError(t, err, "%s", said)
+	}
+	return cluster
+}
+
+func TestAMemberWithDifferentDataRepairsItselfAndTheOthersGoOn(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	both := []string{"a", "b"}
+	// The first has another revision. The second has the same one, so only the hash of the whole store shows it.
+	for name, keys := range map[string][]string{"older": {"a"}, "other": {"a", "c"}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cluster := restoredFrom(t, both, both, keys)
+			odd := cluster.Members[2]
+			cluster.BeginWithout(t, odd)
+			odd.Launch(t, "--initial-cluster="+cluster.Initial())
+			awaitVoter(t, odd, "divergence", 1)
+			get(t, client(t, odd), "b", "v")
+			sameHash(t, cluster.Members)
+			require.Empty(t, alarms(t, odd))
+		})
+	}
+}
+
+func TestDifferentDataWithoutAMajorityRaisesCorrupt(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := restoredFrom(t, []string{"a"}, []string{"a", "b"}, []string{"a", "b", "c"})
+	cluster.Begin(t)
+	accused(t, cluster.Members, 0)
+	for _, s := range cluster.Members {
+		require.NotContains(t, s.Log(), "repairs itself")
+	}
+}
+
+func TestAMemberThatStartsWithoutAQuorumAnswersWhatNeedsNoneAndNamesIgnoredURLs(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	alone := members[0]
+	put(t, client(t, alone), "key", "v")
+	for _, s := range members {
+		s.Stop(t)
+	}
+	moved := "http://" + FreePort(t)
+	alone.Launch(t, "--initial-advertise-peer-urls="+moved)
+	Eventually(t, "/livez", func() bool { return page(alone, "/livez") == "ok\n" })
+	answer, err := client(t, alone).Get(soon(t), "key", clientv3.WithSerializable())
+	require.NoError(t, err)
+	require.Len(t, answer.Kvs, 1)
+	require.NotEmpty(t, Database(t, alone))
+	require.Contains(t, page(alone, "/metrics"), "etcd_server_has_leader 0")
+	require.Contains(t, alone.Log(), fmt.Sprintf("etcdctl member update %x --peer-urls %s", id(t, alone), moved))
+	require.NotContains(t, alone.Log(), "ready to serve client requests")
+}

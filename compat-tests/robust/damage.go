@@ -1,0 +1,101 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"math/rand"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+)
+
+// Damage goes alone, because a member repairs itself only while the others are a quorum.
+const damage = "damage: "
+
+// damageFaults change the files of one member, which then has to repair itself without a command.
+func damageFaults() []fault {
+	store := func(m *member) string { return filepath.Join(m.data(), "member", "snap", "db") }
+	ways := map[string]func(m *member, older string, rng *rand.Rand) error{
+		"bits of the store": func(m *member, _ string, rng *rand.Rand) error { return flipBits(store(m), rng) },
+		"a cut store":       func(m *member, _ string, rng *rand.Rand) error { return os.Truncate(store(m), rng.Int63n(8000)) },
+		"an empty volume":   func(m *member, _ string, _ *rand.Rand) error { return os.RemoveAll(m.data()) },
+		"a lost log": func(m *member, _ string, _ *rand.Rand) error {
+			return os.RemoveAll(filepath.Join(m.data(), "member", "wal"))
+		},
+		olderCopy: func(m *member, older string, _ *rand.Rand) error {
+			return errors.Join(os.RemoveAll(m.data()), os.Rename(older, m.data()))
+		},
+	}
+	var all []fault
+	for name, way := range ways {
+		all = append(all, fault{name: damage + name, members: 3, run: func(c *cluster, rng *rand.Rand, span time.Duration) error {
+			return damageOne(c, name, way, rng, span)
+		}})
+	}
+	slices.SortFunc(all, func(a, b fault) int { return strings.Compare(a.name, b.name) })
+	return all
+}
+
+const olderCopy = "an older copy"
+
+func damageOne(c *cluster, name string, way func(*member, string, *rand.Rand) error, rng *rand.Rand, span time.Duration) error {
+	// The leader's damage causes an election during the repair.
+	m := scopes[rng.Intn(2)].chosen(c, rng)[0]
+	older := filepath.Join(m.dir, "older")
+	if name == olderCopy {
+		m.kill()
+		if err := errors.Join(os.CopyFS(older, os.DirFS(m.data())), m.start(c.programs), m.ready()); err != nil {
+			return err
+		}
+		time.Sleep(span)
+		// Only a leader is sure to know of the last acknowledgements, so it must be another member.
+		if c.leader() == m {
+			return os.RemoveAll(older)
+		}
+	}
+	m.kill()
+	if err := errors.Join(way(m, older, rng), m.start(c.programs)); err != nil {
+		return err
+	}
+	if rng.Intn(2) == 0 {
+		time.Sleep(time.Duration(rng.Intn(300)) * time.Millisecond)
+		m.kill()
+		if err := m.start(c.programs); err != nil {
+			return err
+		}
+	}
+	return m.ready()
+}
+
+// flipBits changes a bit in each tenth page. Some of these pages are not in use.
+func flipBits(path string, rng *rand.Rand) error {
+	all, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	for at := rng.Intn(200); at < len(all); at += 10 * 4096 {
+		all[at] ^= 1
+	}
+	return os.WriteFile(path, all, 0o600)
+}
+
+// damages is whether the plan changes the files of a member.
+func (p plan) damages() bool {
+	return slices.ContainsFunc(p.Faults, func(one planned) bool { return strings.HasPrefix(one.Name, damage) })
+}
+
+// unexpectedRepair finds a repair that would hide a bug: one for different data, or one without damage.
+func (c *cluster) unexpectedRepair() error {
+	for _, m := range append(c.list(), c.gone...) {
+		log, _ := os.ReadFile(filepath.Join(m.dir, "log"))
+		for line := range strings.Lines(string(log)) {
+			isRepair := strings.Contains(line, "repairs itself") && !c.plan.damages() && !c.plan.disks()
+			if isRepair || strings.Contains(line, `"kind":"divergence"`) || strings.Contains(line, "have different data") {
+				return fmt.Errorf("%s: %s", m.name, line)
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,121 @@
+//! Answers at the ports for peers and metrics while the member does not run, because it waits for a repair or for its
+//! cluster. The ports for clients are closed, so that clients go to another member at once.
+
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_api::grpc::Body;
+use etched_api::http::PortKind;
+use etched_datadir::error::StartError;
+use etched_member::config::Config;
+use etched_member::repair::protocol::{STATUS, Status};
+use http::{Response, StatusCode};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::limits;
+use crate::listen::{self, AcceptedStream, ConnectionLimits, ListenEndpoint, Ports};
+use crate::service::Service;
+use crate::tls_accept::TlsSettings;
+
+/// A connection has one request, and is closed after this time.
+const CONNECTION_TIME: Duration = Duration::from_secs(10);
+
+/// What is answered.
+pub(super) struct Pages {
+    pub(super) status: Status,
+    pub(super) metrics: String,
+}
+
+/// Listens as long as `tasks` run. Must be called inside a runtime.
+pub(super) fn listen(
+    tasks: &LocalSet,
+    config: &Config,
+    sides: &TlsSettings,
+    ports: &Ports,
+    pages: Pages,
+) -> Result<(), StartError> {
+    let config = Config { client: Vec::new(), client_http: Vec::new(), ..config.clone() };
+    let (limits, pages) = (ConnectionLimits::of(limits::descriptors()), Rc::new(pages));
+    for listener in listen::bind_all(&config, sides, &limits, ports)? {
+        let pages = Rc::clone(&pages);
+        let hand_over = move |endpoint, stream, permit| {
+            let serving =
+                tokio::time::timeout(CONNECTION_TIME, serve(endpoint, stream, Rc::clone(&pages)));
+            spawn_local(async move { (serving.await, permit) });
+        };
+        tasks.spawn_local(async move {
+            let (_goes_on, stop) = watch::channel(false);
+            listen::accept(listener, stop, hand_over).await
+        });
+    }
+    Ok(())
+}
+
+async fn serve(
+    endpoint: Arc<ListenEndpoint>,
+    stream: AcceptedStream,
+    pages: Rc<Pages>,
+) -> Option<()> {
+    match stream {
+        AcceptedStream::Unix(stream) => {
+            answer(UnixStream::from_std(stream).ok()?, &endpoint, &pages).await
+        }
+        AcceptedStream::Tcp(stream) => {
+            let stream = TcpStream::from_std(stream).ok()?;
+            let remote = stream.peer_addr().ok().map(crate::bind::canonical);
+            match &endpoint.tls {
+                Some(tls) if !endpoint.plain || tls.begins_secure(&stream).await.ok()?? => {
+                    answer(tls.accept(stream, remote).await?.stream, &endpoint, &pages).await
+                }
+                _ => answer(stream, &endpoint, &pages).await,
+            }
+        }
+    }
+}
+
+async fn answer(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    endpoint: &ListenEndpoint,
+    pages: &Pages,
+) -> Option<()> {
+    let is_peer = endpoint.service == Service::Http(PortKind::Peer);
+    let service = service_fn(|request| {
+        let (status, text) = match request.uri().path() {
+            STATUS if is_peer => {
+                (StatusCode::OK, serde_json::to_string(&pages.status).unwrap_or_default())
+            }
+            "/metrics" if !is_peer => (StatusCode::OK, pages.metrics.clone()),
+            // A restart would only begin the repair again.
+            "/livez" if !is_peer => (StatusCode::OK, "ok\n".to_owned()),
+            _ => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this member waits for a repair or for its cluster\n".to_owned(),
+            ),
+        };
+        let response =
+            Response::builder().status(status).header("content-type", "text/plain; charset=utf-8");
+        async move {
+            // A connection that is closed with unread bytes is reset, and its answer may be lost.
+            let mut body: hyper::body::Incoming = request.into_body();
+            while let Some(Ok(_)) = std::future::poll_fn(|cx| {
+                hyper::body::Body::poll_frame(std::pin::Pin::new(&mut body), cx)
+            })
+            .await
+            {}
+            Ok::<_, Infallible>(response.body(Body::text(text)).expect("a valid status and header"))
+        }
+    });
+    http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service)
+        .await
+        .ok()
+}

@@ -1,0 +1,53 @@
+//! An answer of another member that is read piece by piece, because it may be as large as the store.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::HOST;
+use http::{Request, Response};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+
+use crate::connect::send;
+use crate::request_body::RequestBody;
+use crate::url::PeerUrl;
+use crate::{Dialer, Error};
+
+/// The body of such an answer. Its connection ends when it is dropped.
+#[derive(Debug)]
+pub struct Download(Incoming);
+
+impl Download {
+    /// The next piece; None at the end.
+    ///
+    /// # Errors
+    /// The connection broke, or was silent for too long.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
+        while let Some(frame) = self.0.frame().await {
+            if let Ok(bytes) = frame?.into_data() {
+                return Ok(Some(bytes));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Dialer {
+    /// Sends a request on a connection of its own, which fails when no byte moves for `idle`.
+    ///
+    /// # Errors
+    /// No answer has begun.
+    pub async fn download(
+        &self,
+        url: &str,
+        request: Request<Bytes>,
+        idle: Duration,
+    ) -> Result<Response<Download>, Error> {
+        let url = PeerUrl::parse(url)?;
+        let mut request = request.map(|body| RequestBody::Full(Some(body)));
+        request.headers_mut().insert(HOST, url.authority.clone());
+        let (mut sender, connection) = self.dial(&url, idle).await?;
+        tokio::spawn(connection);
+        Ok(send(&mut sender, request).await?.map(Download))
+    }
+}
