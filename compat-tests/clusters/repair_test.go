@@ -101,7 +101,7 @@ func TestAMemberWithADamagedStoreRepairsItselfFiveTimesAndThenStops(t *testing.T
 	} {
 		victim.Stop(t)
 		damage()
-		victim.Restart(t)
+		victim.Launch(t)
 		awaitVoter(t, victim, "store", number+1)
 		require.Equal(t, own, id(t, victim))
 		get(t, client(t, victim), "marked", "a-value-to-find")

@@ -203,11 +203,17 @@ func (l loss) happens(t *testing.T, members []*Server) []map[string]string {
 func (e ending) has(call string) bool { return slices.Contains(strings.Split(e.calls, ", "), call) }
 
 func TestCallsUnderWayWhenMembersGoEndAsOnEtcd(t *testing.T) {
+	const slow = "without FastFailover"
 	for _, l := range losses {
-		for _, kind := range []Kind{Etcd, Etched} {
-			t.Run(l.what+"/"+string(kind), func(t *testing.T) {
+		for name, kind := range map[string]Kind{"etcd": Etcd, "etched": Etched, slow: Etched} {
+			t.Run(l.what+"/"+name, func(t *testing.T) {
 				t.Parallel()
-				members := StartCluster(t, []Kind{kind, kind, kind}).Members
+				var flags []string
+				if name == slow {
+					NeedsEtched(t)
+					flags = []string{"--feature-gates=FastFailover=false"}
+				}
+				members := StartCluster(t, []Kind{kind, kind, kind}, flags...).Members
 				first := leader(t, members)
 				members = append([]*Server{first}, without(members, first)...)
 				for place, said := range l.happens(t, members) {
@@ -222,6 +228,13 @@ func TestCallsUnderWayWhenMembersGoEndAsOnEtcd(t *testing.T) {
 						allowed := l.endings[at].etcd
 						if own := l.endings[at].etched; own != nil && !member.Real() {
 							allowed = own
+						}
+						// The next leader gets the writes again, unless the restart of a quorum takes longer than their timeout.
+						if l.endings[at].calls == writes && now != "alone" && name != slow && !member.Real() {
+							if !l.back {
+								allowed = nil
+							}
+							allowed = slices.Concat(allowed, either(answered))
 						}
 						if !slices.Contains(allowed, end) {
 							t.Errorf("%s at a member that %s: %s, expected one of %q", call, now, end, allowed)
