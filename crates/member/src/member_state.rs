@@ -91,7 +91,7 @@ pub struct MemberState {
     pub network: OnceLock<Box<dyn Network>>,
     /// Limits the messages of other members that wait for the raft thread.
     pub incoming: MessageBudget,
-    pub repair: crate::repair::RepairState,
+    pub repair: crate::repair::state::RepairState,
     /// Received snapshots that raft may install.
     pub received: ReceivedSnapshots,
     /// Whether the cluster knows this member's name and URLs. After that the server accepts clients.
@@ -116,6 +116,15 @@ pub struct MemberState {
 }
 
 impl MemberState {
+    /// The damage that has ended this member with `failure`, if that was the cause.
+    pub fn damage(
+        &self,
+        disk: &impl etched_wal::disk::Disk,
+        failure: &str,
+    ) -> Option<crate::repair::damage::Damage> {
+        self.repair.damage(&self.config, &self.storage, disk, failure)
+    }
+
     /// Time since the start. This is the clock of the lessor.
     pub fn now(&self) -> Duration {
         clock::since(self.started)

@@ -138,17 +138,13 @@ pub fn run(mut config: Config) -> Result<(), String> {
                 ports.release();
                 return leave(handle);
             }
-            End::Failure(failure) => {
-                match Damage::of_failure(&handle.shared, &RealDisk, &failure) {
-                    Some(damage) if repairs.is_possible(&damage) => {
-                        Restart::Damaged(handle, damage)
-                    }
-                    Some(damage) => {
-                        return Err(repairs.advice(&Damage { reason: failure, ..damage }));
-                    }
-                    None => return Err(failure),
+            End::Failure(failure) => match handle.shared.damage(&RealDisk, &failure) {
+                Some(damage) if repairs.is_possible(&damage) => Restart::Damaged(handle, damage),
+                Some(damage) => {
+                    return Err(repairs.advice(&Damage { reason: failure, ..damage }));
                 }
-            }
+                None => return Err(failure),
+            },
         };
         // A restart must not remove members that were added in the meantime.
         config.force_new_cluster = false;

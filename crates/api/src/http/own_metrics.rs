@@ -6,7 +6,7 @@ use crate::state::Api;
 
 pub(super) fn render(text: &mut String, shared: &Api) {
     let repairs = shared.repair.history.get().map_or(&[][..], Vec::as_slice);
-    text.push_str(&etched_member::repair::metrics(repairs, false));
+    text.push_str(&etched_member::repair::state::metrics(repairs, false));
     let free = shared.disk_available_bytes();
     // A volume that reports no size has no line.
     let free = (free != u64::MAX).then(|| (String::new(), free));

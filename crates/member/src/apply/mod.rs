@@ -33,7 +33,7 @@ use etched_storage::Applied;
 
 use crate::member_state::MemberState;
 use crate::raft::waiters::{Answers, Waiters};
-use crate::repair::rolling::Hasher;
+use crate::repair::hasher::Hasher;
 use crate::{clock, report};
 use compactions::PendingCompactions;
 

@@ -157,7 +157,7 @@ pub fn boot<D: Disk>(
         peers_runtime: OnceLock::new(),
         network: OnceLock::new(),
         incoming: MessageBudget::default(),
-        repair: crate::repair::RepairState::default(),
+        repair: crate::repair::state::RepairState::default(),
         received: crate::peers::received_snapshots::ReceivedSnapshots::default(),
         published: tokio::sync::watch::Sender::new(false),
         removed: tokio::sync::watch::Sender::new(false),

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{AUTO_JOIN, SELF_REPAIR};
 use crate::config::Config;
-use crate::member_state::MemberState;
 use crate::raft::lost_entries;
 
 /// What has to be repaired.
@@ -78,15 +77,6 @@ impl Damage {
         // A store that is lost together with its log leaves nothing to keep.
         let kind = if etched_wal::exists(disk, &paths.wal).ok()? { kind } else { Kind::Member };
         Some(Self { kind, reason: error.to_string() })
-    }
-
-    /// The damage that has ended a running member with this failure.
-    pub fn of_failure(shared: &MemberState, disk: &impl Disk, failure: &str) -> Option<Self> {
-        if lost_entries::is_recorded(disk, &shared.config.paths().wal) {
-            return Some(Self { kind: Kind::Member, reason: failure.to_owned() });
-        }
-        let of_store = shared.storage.damage().map(|reason| Self { kind: Kind::Store, reason });
-        of_store.or_else(|| shared.repair.divergence.get().cloned())
     }
 
     /// The line with which a member ends that is not repaired. `member` is its id, if that is known.

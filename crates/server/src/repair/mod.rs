@@ -121,7 +121,8 @@ impl Repairs<'_> {
         if others.is_empty() || !waits && !checks {
             return Ok(Briefing::default());
         }
-        let runtime = crate::run::runtime().map_err(io("start a runtime"))?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(io("start a runtime"))?;
         let _inside = runtime.enter();
         let sides = TlsSettings::new(config)?;
         let client = sides.dialing(config)?;
@@ -142,7 +143,7 @@ impl Repairs<'_> {
         }
         let (tasks, nonce) = (LocalSet::new(), RandomState::new().hash_one(Instant::now()));
         let status = Status::Standby { damage: damage.map(|damage| damage.reason.clone()), nonce };
-        let metrics = repair::metrics(&self.files().history(), damage.is_some());
+        let metrics = repair::state::metrics(&self.files().history(), damage.is_some());
         self.ports.release();
         standby::listen(&tasks, config, &sides, self.ports, standby::Pages { status, metrics })?;
         let mut standby = Standby {

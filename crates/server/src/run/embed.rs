@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Listen, ListenAddress};
-use etched_member::repair::damage::Damage;
 use etched_wal::disk::RealDisk;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -187,17 +186,15 @@ impl Member {
                     break Ok(());
                 }
                 End::SnapshotReceived => Restart::OnSnapshot(running),
-                End::Failure(failure) => {
-                    match Damage::of_failure(&running.shared, &RealDisk, &failure) {
-                        Some(damage) if repairs.is_possible(&damage) => {
-                            Restart::Damaged(running, damage)
-                        }
-                        _ => {
-                            running.abandon();
-                            break Err(MemberError(failure));
-                        }
+                End::Failure(failure) => match running.shared.damage(&RealDisk, &failure) {
+                    Some(damage) if repairs.is_possible(&damage) => {
+                        Restart::Damaged(running, damage)
                     }
-                }
+                    _ => {
+                        running.abandon();
+                        break Err(MemberError(failure));
+                    }
+                },
             };
             // Done: members that have come since are not to be forced out again.
             self.config.force_new_cluster = false;

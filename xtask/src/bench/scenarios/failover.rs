@@ -41,8 +41,8 @@ fn lose_leaders(run: &mut Run, members: usize, election_ms: u32) -> Result<(), S
     for how in ["kill", "freeze", "stop"] {
         let leader = run.load("leader")?.value("place")? as usize;
         let report = run.load(&format!("{how} -clients=8"))?;
-        run.add(&format!("errors of a {how}"), "", report.value("errors")?);
-        run.add(&format!("longest wait of a {how}"), "s", report.value("longest seconds")?);
+        run.add(format!("errors of a {how}"), "", report.value("errors")?);
+        run.add(format!("longest wait of a {how}"), "s", report.value("longest seconds")?);
         if how == "freeze" {
             run.add("answers after the election", "s", report.value("seconds after the election")?);
         }

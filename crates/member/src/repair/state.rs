@@ -1,0 +1,84 @@
+//! What a running member keeps about repairs, and the metrics that show it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use etched_storage::Storage;
+use etched_wal::disk::Disk;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::damage::{Damage, Kind};
+use super::files::PastRepair;
+use super::rolling::RollingHashes;
+use crate::config::Config;
+use crate::raft::lost_entries;
+
+/// What a running member keeps for its own repair and for that of others.
+#[derive(Debug)]
+pub struct RepairState {
+    /// Set when the others have outvoted this member's data.
+    pub(crate) divergence: OnceLock<Damage>,
+    /// The earlier repairs of this member.
+    pub history: OnceLock<Vec<PastRepair>>,
+    pub(crate) hashes: Mutex<RollingHashes>,
+    /// The highest index that each other member is known to have applied. Its log must never end before that.
+    pub(crate) applied: Mutex<BTreeMap<u64, u64>>,
+    /// The peer URLs of the members that were replaced through this one, and when. Locked during a change of the members.
+    pub(crate) replaced: tokio::sync::Mutex<Vec<(Vec<String>, Instant)>>,
+    /// One member at a time gets the store.
+    pub(crate) sending: Arc<Semaphore>,
+    /// One hash of the whole store at a time.
+    pub(crate) hashing: Arc<Semaphore>,
+}
+
+impl Default for RepairState {
+    fn default() -> Self {
+        Self {
+            divergence: OnceLock::new(),
+            history: OnceLock::new(),
+            hashes: Mutex::default(),
+            applied: Mutex::default(),
+            replaced: tokio::sync::Mutex::default(),
+            sending: Arc::new(Semaphore::new(1)),
+            hashing: Arc::new(Semaphore::new(1)),
+        }
+    }
+}
+
+impl RepairState {
+    /// The damage that has ended a running member with this failure.
+    pub(crate) fn damage(
+        &self,
+        config: &Config,
+        storage: &Storage,
+        disk: &impl Disk,
+        failure: &str,
+    ) -> Option<Damage> {
+        if lost_entries::is_recorded(disk, &config.paths().wal) {
+            return Some(Damage { kind: Kind::Member, reason: failure.to_owned() });
+        }
+        let of_store = storage.damage().map(|reason| Damage { kind: Kind::Store, reason });
+        of_store.or_else(|| self.divergence.get().cloned())
+    }
+}
+
+/// The metrics of repairs, in the text format of Prometheus.
+pub fn metrics(history: &[PastRepair], is_in_progress: bool) -> String {
+    let mut text = format!(
+        "# HELP etched_repair_in_progress Whether this member is being repaired, or waits for that.\n\
+         # TYPE etched_repair_in_progress gauge\netched_repair_in_progress {}\n\
+         # HELP etched_last_repair_timestamp_seconds When this member was last repaired, in seconds since 1970; 0 is never.\n\
+         # TYPE etched_last_repair_timestamp_seconds gauge\netched_last_repair_timestamp_seconds {}\n\
+         # HELP etched_repairs_total The repairs in the history of this data directory.\n\
+         # TYPE etched_repairs_total counter\n",
+        u8::from(is_in_progress),
+        history.last().map_or(0, |repair| repair.time)
+    );
+    for kind in Kind::ALL {
+        let count = history.iter().filter(|repair| repair.kind == kind).count();
+        text += &format!("etched_repairs_total{{kind=\"{}\"}} {count}\n", kind.name());
+    }
+    text
+}
