@@ -6,6 +6,7 @@ import (
 	"math/rand"
 	"os"
 	"slices"
+	"strconv"
 	"sync"
 	"syscall"
 	"testing"
@@ -114,7 +115,9 @@ func TestClientsOfTheFollowersDoNotNoticeThatTheLeaderIsKilled(t *testing.T) {
 	NeedsEtched(t)
 	const election = 8 * time.Second
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}, fmt.Sprint("--election-timeout=", election.Milliseconds())).Members
-	for range 3 {
+	kills, _ := strconv.Atoi(os.Getenv("ETCHED_KILLS"))
+	var waits []time.Duration
+	for range max(kills, 3) {
 		old := leader(t, members)
 		others, prefix := without(members, old), fmt.Sprint("term-", term(t, old))
 		follower := client(t, others[0])
@@ -133,8 +136,12 @@ func TestClientsOfTheFollowersDoNotNoticeThatTheLeaderIsKilled(t *testing.T) {
 		w.await(t)
 		w.expectOnce(t, others[0], prefix)
 		require.Empty(t, w.errors)
+		waits = append(waits, w.longest)
 		old.Restart(t)
 	}
+	slices.Sort(waits)
+	t.Logf("the longest wait at each of %d kills: median %v, p95 %v, maximum %v",
+		len(waits), waits[len(waits)/2], waits[(len(waits)*95+99)/100-1], waits[len(waits)-1])
 }
 
 func TestWritesThatAFrozenLeaderHasLostAreAppliedOnce(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -29,11 +30,11 @@ func storeOf(s *Server) string { return filepath.Join(s.DataDir, "member", "snap
 
 func logOf(s *Server) string { return filepath.Join(s.DataDir, "member", "wal") }
 
-func firstSegment(t *testing.T, s *Server) string {
+func lastSegment(t *testing.T, s *Server) string {
 	t.Helper()
 	segments, err := filepath.Glob(filepath.Join(logOf(s), "*.wal"))
 	require.NoError(t, err)
-	return segments[0]
+	return segments[len(segments)-1]
 }
 
 func setAside(t *testing.T, s *Server) []string {
@@ -72,11 +73,28 @@ func page(s *Server, path string) string {
 // awaitVoter waits until a member serves as a voter after so many repairs of this kind.
 func awaitVoter(t *testing.T, s *Server, kind string, repairs int) {
 	t.Helper()
+	defer func(began time.Time) { t.Logf("%s %d: it votes after %v", kind, repairs, time.Since(began)) }(time.Now())
 	Within(t, 90*time.Second, "a repaired voter", func() bool {
 		require.True(t, s.Alive(), "it has ended")
 		return strings.Contains(page(s, "/metrics"), fmt.Sprintf("etched_repairs_total{kind=%q} %d\n", kind, repairs)) &&
 			page(s, "/readyz") == "ok\n"
 	})
+}
+
+// fillStore writes as many MiB of random values as ETCHED_REPAIR_MB says, to measure the repair of a large store.
+func fillStore(t *testing.T, s *Server) {
+	t.Helper()
+	megabytes, _ := strconv.Atoi(os.Getenv("ETCHED_REPAIR_MB"))
+	c, value := client(t, s), make([]byte, 8<<10)
+	for batch := range megabytes {
+		var puts []clientv3.Op
+		for key := range 128 {
+			_, _ = rand.Read(value)
+			puts = append(puts, clientv3.OpPut(fmt.Sprint("large/", batch, "/", key), string(value)))
+		}
+		_, err := c.Txn(soon(t)).Then(puts...).Commit()
+		require.NoError(t, err)
+	}
 }
 
 func awaitLine(t *testing.T, s *Server, text string) {
@@ -90,6 +108,7 @@ func TestAMemberWithADamagedStoreRepairsItselfFiveTimesAndThenStops(t *testing.T
 	members := StartCluster(t, threeEtched, "--peer-auto-tls").Members
 	victim := members[0]
 	own, older := id(t, victim), filepath.Join(t.TempDir(), "db")
+	fillStore(t, victim)
 	put(t, client(t, victim), "marked", "a-value-to-find")
 	w := startWriters(t, members[1:], "during")
 	for number, damage := range []func(){
@@ -155,6 +174,7 @@ func TestAMemberThatHasForgottenPromisesJoinsWithANewID(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, autoJoin).Members
 	victim, older := members[0], t.TempDir()
+	fillStore(t, victim)
 	w := startWriters(t, members[1:], "during")
 	for _, one := range []struct {
 		damage  func()
@@ -167,7 +187,7 @@ func TestAMemberThatHasForgottenPromisesJoinsWithANewID(t *testing.T) {
 			w.await(t)
 			awaitKnown(t, victim, members[1])
 			victim.Stop(t)
-			flip(t, firstSegment(t, victim), "a-key-to-find")
+			flip(t, lastSegment(t, victim), "a-key-to-find")
 		}, 2},
 		{func() { require.NoError(t, os.RemoveAll(victim.DataDir)) }, 1},
 		{func() {
@@ -228,7 +248,7 @@ func TestWithoutTheSettingADamagedLogEndsTheMemberWithTheCommands(t *testing.T) 
 	put(t, client(t, victim), "a-key-to-find", "v")
 	put(t, client(t, victim), "later", "v")
 	victim.Stop(t)
-	flip(t, firstSegment(t, victim), "a-key-to-find")
+	flip(t, lastSegment(t, victim), "a-key-to-find")
 	log := victim.Refused(t)
 	require.Contains(t, log, fmt.Sprintf("etcdctl member remove %x, etcdctl member add m0 --peer-urls %s", own, victim.PeerURL()))
 	require.Contains(t, log, "AutoJoin=true")
