@@ -68,6 +68,12 @@ pub enum Notice {
         before: Option<String>,
         now: String,
     },
+    /// A lease was revoked by an entry of `user`, and these keys were deleted.
+    LeaseRevoked {
+        id: i64,
+        user: String,
+        keys: Vec<Bytes>,
+    },
     /// An auth request was applied. `changed` says whether users or roles changed.
     Auth {
         request: Box<AuthRequest>,
@@ -172,7 +178,7 @@ impl Applier {
             Request::Txn(request) => Answer::Txn(store.txn(&request, &mut leases, mode)?),
             Request::Compaction(request) => self.compact(&request)?,
             Request::LeaseGrant(request) => self.grant_lease(&request, now)?,
-            Request::LeaseRevoke(request) => self.revoke_lease(request.id)?,
+            Request::LeaseRevoke(request) => self.revoke_lease(request.id, caller)?,
             Request::LeaseCheckpoint(request) => self.checkpoint_leases(&request, now),
             Request::Alarm(request) => self.alarm(&request),
             Request::Auth(request) => self.change_users(request, index)?,
@@ -256,11 +262,12 @@ impl Applier {
         Ok(Answer::LeaseGranted { id: request.id, ttl: granted.ttl })
     }
 
-    fn revoke_lease(&mut self, id: i64) -> Result<Answer, Failure> {
+    fn revoke_lease(&mut self, id: i64, caller: &Caller) -> Result<Answer, Failure> {
         let revoked = self.state.lessor.lock().revoke(id)?;
         self.store.delete_keys(&revoked.keys, &mut LessorLeases(&self.state.lessor));
         self.commit.rows.push((Table::Lease, revoked.row.key, revoked.row.value));
         self.revoked_leases = true;
+        self.notify(Notice::LeaseRevoked { id, user: caller.username.clone(), keys: revoked.keys });
         Ok(Answer::LeaseRevoked)
     }
 

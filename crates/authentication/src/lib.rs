@@ -134,6 +134,18 @@ impl Auth {
         })
     }
 
+    /// The name of a caller for a log: the user of its token, or the common name of its certificate. The latter counts
+    /// while authentication is disabled too. Empty for a token that is not valid.
+    pub fn name_of(&self, who: &Credentials, now: impl FnOnce() -> Duration) -> String {
+        let Some(said) = &who.0 else { return String::new() };
+        let Some(token) = said.token.as_ref().filter(|_| self.is_enabled()) else {
+            return said.common_name.clone().unwrap_or_default();
+        };
+        let text = std::str::from_utf8(token.as_bytes()).ok().map(without_scheme);
+        let caller = text.and_then(|text| self.caller_of_token(text, self.revision(), now));
+        caller.unwrap_or_default().username
+    }
+
     fn caller_of_token(
         &self,
         token: &str,

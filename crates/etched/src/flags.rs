@@ -27,7 +27,7 @@ pub struct Flag {
     pub scope: FlagSupport,
 }
 
-/// A group of flags in help; etcd's.
+/// A group of flags in help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Group {
     /// Not about the server.
@@ -44,6 +44,8 @@ pub enum Group {
     Monitoring,
     /// The log.
     Logging,
+    /// The audit log. etcd does not have these flags.
+    Audit,
     /// Spans.
     Tracing,
     /// Periods, limits and warnings.
@@ -97,7 +99,7 @@ pub enum FlagSupport {
 }
 
 /// Groups with their flags, in the order of help.
-pub const GROUPS: [(Group, &[Flag]); 11] = [
+pub const GROUPS: [(Group, &[Flag]); 12] = [
     (Group::General, member::GENERAL),
     (Group::Member, member::MEMBER),
     (Group::Clustering, clustering::CLUSTERING),
@@ -105,6 +107,7 @@ pub const GROUPS: [(Group, &[Flag]); 11] = [
     (Group::Auth, operation::AUTH),
     (Group::Monitoring, operation::MONITORING),
     (Group::Logging, operation::LOGGING),
+    (Group::Audit, operation::AUDIT),
     (Group::Tracing, operation::TRACING),
     (Group::Features, operation::FEATURES),
     (Group::Unsafe, operation::UNSAFE),

@@ -86,6 +86,7 @@ pub(crate) fn title(group: Group) -> Option<&'static str> {
         Group::Auth => "Auth",
         Group::Monitoring => "Profiling and Monitoring",
         Group::Logging => "Logging",
+        Group::Audit => "Audit log (etcd does not have these flags)",
         Group::Tracing => "Distributed tracing",
         Group::Features => "Features",
         Group::Unsafe => "Unsafe feature",

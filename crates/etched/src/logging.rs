@@ -15,6 +15,7 @@
 //! Events of other crates are written from warn on only. Spans are not used. Unlike etcd, errors
 //! carry no stack trace.
 
+mod audit;
 mod encode;
 mod journal;
 mod output;
@@ -23,6 +24,7 @@ mod sample;
 mod subscriber;
 mod writer;
 
+pub use audit::AuditOptions;
 pub use output::{Output, OutputError};
 pub use rotate::Rotation;
 pub use subscriber::{LogSubscriber, Options};

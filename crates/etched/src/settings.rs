@@ -296,6 +296,8 @@ pub struct Logging {
     pub format: Option<Format>,
     /// Rotation of the one file among the outputs.
     pub rotation: Option<Rotation>,
+    /// The audit log. Default none.
+    pub audit: Option<crate::logging::AuditOptions>,
 }
 
 /// Flags of etcd's group "Profiling and Monitoring".

@@ -8,12 +8,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use etched_server::{
-    AuthConfig, AutoCompaction, ClusterState, Config, Discovery, Feature, InitialMember,
+    AuthConfig, AutoCompaction, Builder, ClusterState, Config, Discovery, Feature, InitialMember,
     JwtOptions, Listen, ListenAddress, Tls, TlsInfo, TlsVersion, TokenKind, TracingConfig,
 };
 use tracing::error;
 
 use crate::bootstrap::{InitialCluster, find_by_dns};
+use crate::logging::AuditOptions;
 use crate::settings::{self, Security, Settings};
 use crate::signals;
 use crate::urls::Url;
@@ -29,9 +30,16 @@ pub fn start(mut settings: Settings) -> ExitCode {
         error!(level = "fatal", error = %reason, "discovery failed");
         return ExitCode::FAILURE;
     }
+    let audit = match settings.logging.audit.as_ref().map(AuditOptions::open).transpose() {
+        Ok(audit) => audit,
+        Err(error) => {
+            error!(level = "fatal", error = %error, "cannot open the audit log");
+            return ExitCode::FAILURE;
+        }
+    };
     etched_server::report_damage_on_panic();
     signals::ignore();
-    match etched_server::run(config(settings)) {
+    match audit.into_iter().fold(Builder::new(config(settings)), Builder::audit).run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
             error!(level = "fatal", error = reason, "the server cannot go on");

@@ -53,11 +53,12 @@ fn kind_of(flag: &Flag) -> String {
 }
 
 #[test]
-fn the_table_has_exactly_the_flags_of_etcd() {
-    let ours: BTreeSet<_> = flags::all().map(|flag| flag.name).collect();
+fn the_table_has_exactly_the_flags_of_etcd_and_those_of_the_audit_log() {
+    let of_etcd = || flags::all().filter(|flag| flag.group != Group::Audit);
+    let ours: BTreeSet<_> = of_etcd().map(|flag| flag.name).collect();
     let theirs: BTreeSet<_> = facts().iter().map(|fact| fact.name).collect();
     assert_eq!(ours, theirs);
-    assert_eq!(flags::all().count(), ours.len(), "each once");
+    assert_eq!(of_etcd().count(), ours.len(), "each once");
 }
 
 #[test]

@@ -76,6 +76,8 @@ pub struct MemberState {
     pub raft_status: RaftStatus,
     pub metrics: Metrics,
     pub ids: IdGenerator,
+    /// None unless there is an audit log.
+    pub audit: OnceLock<etched_audit::Audit>,
     /// None unless requests are traced.
     pub tracer: OnceLock<spans::Tracer>,
     pub(crate) timings: Arc<spans::Timings>,

@@ -9,6 +9,7 @@
 
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
+use etched_audit::{Origin, Outcome};
 use etched_authentication::{NoCredentials, Passwords};
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
@@ -101,5 +102,15 @@ async fn enable(shared: &MemberState, password: String) -> Result<(), Error> {
 
 async fn propose(shared: &MemberState, field: Field, request: &impl Message) -> Result<(), Error> {
     let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await?;
-    outcome.result.map(|_| ())
+    outcome.result?;
+    if let Some(audit) = shared.audit.get() {
+        let method = match field {
+            Field::AuthUserAdd => "etcdserverpb.Auth/UserAdd",
+            Field::AuthUserGrantRole => "etcdserverpb.Auth/UserGrantRole",
+            _ => "etcdserverpb.Auth/AuthEnable",
+        };
+        let (request, answer) = (request.encode_to_vec().into(), bytes::Bytes::new());
+        audit.end(&Origin::default(), method, Some(&request), Outcome::Done(&answer));
+    }
+    Ok(())
 }

@@ -24,6 +24,7 @@
 //! [`start_cluster`] starts several members that form a cluster.
 
 mod bind;
+mod builder;
 mod chosen_ports;
 mod embed_cluster;
 mod former_names;
@@ -85,6 +86,7 @@ pub mod parts {
     pub use crate::tls_accept::TlsAcceptor;
 }
 
+pub use builder::{AuditLog, Builder};
 pub use embed_cluster::start_cluster;
 pub use former_names::*;
 pub use member_error::MemberError;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use etched_api::http::PortKind;
 use etched_api::state::Api;
+use etched_audit::Audit;
 use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
@@ -48,6 +49,7 @@ mod embed;
 mod restart;
 mod span_exporter;
 
+pub(crate) use embed::start_with;
 pub use embed::{Handle, start};
 use restart::Restart;
 pub use restart::report_damage_on_panic;
@@ -86,7 +88,11 @@ pub(crate) struct Running {
 ///
 /// # Errors
 /// Why the server could not start or had to stop, in one line.
-pub fn run(mut config: Config) -> Result<(), String> {
+pub fn run(config: Config) -> Result<(), String> {
+    run_with(config, None)
+}
+
+pub(crate) fn run_with(mut config: Config, audit: Option<Audit>) -> Result<(), String> {
     let exit_by_signal = config.exit_by_signal;
     let runtime = runtime().map_err(|error| error.to_string())?;
     let ports = Arc::new(Ports::default());
@@ -101,8 +107,10 @@ pub fn run(mut config: Config) -> Result<(), String> {
     loop {
         let (config_now, ports_now) = (config.clone(), Arc::clone(&ports));
         let repairs = Repairs { config: &config, ports: &ports, gives_up: &|| false };
+        let audit = audit.clone();
         let begin = move || {
-            restart.start(&Repairs { config: &config_now, ports: &ports_now, gives_up: &|| false })
+            let repairs = Repairs { config: &config_now, ports: &ports_now, gives_up: &|| false };
+            restart.start(&repairs, audit.as_ref())
         };
         let handle = match runtime.block_on(unless_ended(begin, signals.next()))? {
             Ok(Ok(started)) => started,
@@ -266,6 +274,7 @@ pub(crate) fn start_on<D: Disk>(
     ports: &Ports,
     received: &ReceivedSnapshots,
     briefing: Briefing,
+    audit: Option<Audit>,
 ) -> Result<Running, StartError> {
     let io = |action: &str| {
         let action = action.to_owned();
@@ -323,6 +332,7 @@ pub(crate) fn start_on<D: Disk>(
     let own = Caller { cluster_id: shared.cluster_id, member_id: shared.member_id };
     booted.raft_thread.check_log_reaches(survey.applied_by(own))?;
     shared.repair.history.get_or_init(|| files.history());
+    audit.map(|audit| shared.audit.set(audit));
     let spans = shared.config.tracing.as_ref().and_then(SpanSender::start);
     if let Some(spans) = &spans {
         // The tracer is set only once.
@@ -403,6 +413,7 @@ impl Running {
         let _ = self.stop_peers.send(true);
         join(self.peers);
         self.shared.threads.join();
+        self.shared.audit.get().inspect(|audit| audit.flush());
         if let Some(spans) = self.spans {
             spans.stop();
         }

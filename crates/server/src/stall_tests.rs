@@ -209,6 +209,7 @@ impl Cluster {
                         &ports,
                         &ReceivedSnapshots::default(),
                         Default::default(),
+                        None,
                     )
                     .unwrap(),
                     disk,

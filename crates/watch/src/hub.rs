@@ -22,7 +22,7 @@ use super::watcher::{Cursor, Ready, State, Watcher};
 
 use catch_up::NewRecords;
 pub use catch_up::{Budget, CatchUp, Round};
-pub use stream::{Stream, WatchCreateError};
+pub use stream::{Backlog, Stream, WatchCreateError};
 
 /// All watch streams of a server. Clones of this handle share one hub.
 #[derive(Debug, Clone)]

@@ -37,5 +37,5 @@ mod tests;
 mod watcher;
 
 pub use history::History;
-pub use hub::{Budget, CatchUp, Counters, Hub, Round, Stream, WatchCreateError};
+pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, Round, Stream, WatchCreateError};
 pub use outbox::{Limits, Wakes};

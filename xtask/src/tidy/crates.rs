@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 33] = [
+const ROOMS: [Room; 34] = [
     Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
@@ -66,6 +66,7 @@ const ROOMS: [Room; 33] = [
         ],
         must_not_reach: &NET,
     },
+    Room { name: "etched-audit", may_use: &["etched-proto", "etched-apply"], must_not_reach: &NET },
     Room {
         name: "etched-authentication",
         may_use: &["etched-auth-store", "etched-tls", "etched-apply"],
@@ -146,6 +147,7 @@ const ROOMS: [Room; 33] = [
     Room {
         name: "etched-member",
         may_use: &[
+            "etched-audit",
             "etched-failpoints",
             "etched-bolt",
             "etched-proto",
@@ -169,6 +171,7 @@ const ROOMS: [Room; 33] = [
     Room {
         name: "etched-api",
         may_use: &[
+            "etched-audit",
             "etched-failpoints",
             "etched-proto",
             "etched-mvcc",
@@ -189,6 +192,7 @@ const ROOMS: [Room; 33] = [
     Room {
         name: "etched-server",
         may_use: &[
+            "etched-audit",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",

@@ -18,10 +18,43 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     let help =
         "When the certificate for clients or for other members expires, in seconds since 1970.";
     family(text, "certificate_expiry_timestamp_seconds", "gauge", help, expiries);
-    let clients = shared.clients.counts().into_iter();
-    let clients = clients.map(|(client, count)| (format!("{{client=\"{client}\"}}"), count));
+    clients(text, shared);
+    let counts = shared.audit.get().map(etched_audit::Audit::counts);
+    let help = "The total number of lines that were written to the audit log.";
+    family(
+        text,
+        "audit_lines_total",
+        "counter",
+        help,
+        counts.map(|of| (String::new(), of.written)),
+    );
+    let help = "The total number of lines that the audit log has dropped.";
+    let dropped = counts.map(|counts| (String::new(), counts.dropped));
+    family(text, "audit_dropped_lines_total", "counter", help, dropped);
+}
+
+fn clients(text: &mut String, shared: &Api) {
+    let loads = shared.clients.loads();
+    let all = || loads.iter().map(|load| (format!("{{client=\"{}\"}}", load.client), load));
     let help = "The total number of gRPC requests from each client, by its address.";
-    family(text, "client_requests_total", "counter", help, clients);
+    family(text, "client_requests_total", "counter", help, all().map(|(at, of)| (at, of.requests)));
+    let help =
+        "The total number of bytes in the requests of each client, without watches and renewals.";
+    let received = all().map(|(labels, load)| (labels, load.received_bytes));
+    family(text, "client_received_bytes_total", "counter", help, received);
+    let help = "The total number of bytes in the answers and events for each client.";
+    let sent = all().map(|(labels, load)| (labels, load.sent_bytes));
+    family(text, "client_sent_bytes_total", "counter", help, sent);
+    let backlogs = || all().filter_map(|(labels, load)| Some((labels, load.backlog?)));
+    let help = "The number of watchers of each client that are behind.";
+    let slow = backlogs().map(|(labels, backlog)| (labels, backlog.slow_watchers));
+    family(text, "client_slow_watchers", "gauge", help, slow);
+    let help = "The number of revisions that the slowest watcher of each client is behind.";
+    let behind = backlogs().map(|(labels, backlog)| (labels, backlog.revisions));
+    family(text, "client_watch_lag_revisions", "gauge", help, behind);
+    let help = "The number of events that wait for each client to read them.";
+    let pending = backlogs().map(|(labels, backlog)| (labels, backlog.pending_events));
+    family(text, "client_pending_events", "gauge", help, pending);
 }
 
 /// Lines with their labels and values. Without any, the metric is left out.

@@ -1,27 +1,80 @@
-//! Counts the requests of each client, so that an operator finds the one that causes the load.
+//! Counts the requests, bytes and slow watchers of each client, so that an operator finds the one that causes the load.
 //!
-//! A client is an address. Each of its connections holds its counter, so a request costs one addition. There are at most
+//! A client is an address. Each of its connections holds its counter, so a request costs a few additions. There are at most
 //! [`CLIENTS_MAX`] counters, because clients in containers get new addresses all the time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
+use etched_watch::{Backlog, Stream};
 use parking_lot::Mutex;
 
 /// Clients that are counted at a time. When there are more, those without a connection are forgotten. If all have one, a
 /// new client counts as `other`.
 const CLIENTS_MAX: usize = 200;
 
-/// The number of requests from one client.
+/// The counters of one client.
 #[derive(Debug, Clone, Default)]
-pub struct RequestCount(Arc<AtomicU64>);
+pub struct RequestCount(Arc<Counters>);
+
+#[derive(Debug, Default)]
+struct Counters {
+    requests: AtomicU64,
+    received_bytes: AtomicU64,
+    sent_bytes: AtomicU64,
+    /// Its watch streams. Closed ones are removed before the list grows.
+    streams: Mutex<Vec<Weak<Stream>>>,
+}
+
+/// What one client has caused.
+#[derive(Debug)]
+pub(crate) struct Load {
+    pub(crate) client: String,
+    pub(crate) requests: u64,
+    pub(crate) received_bytes: u64,
+    pub(crate) sent_bytes: u64,
+    /// Of all its watch streams together. None if it has no stream.
+    pub(crate) backlog: Option<Backlog>,
+}
 
 impl RequestCount {
     /// The client sent a request.
     pub(crate) fn add(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.0.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_received(&self, bytes: usize) {
+        self.0.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_sent(&self, bytes: usize) {
+        self.0.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_stream(&self, stream: &Arc<Stream>) {
+        let mut streams = self.0.streams.lock();
+        if streams.len() == streams.capacity() {
+            streams.retain(|stream| stream.strong_count() > 0);
+        }
+        streams.push(Arc::downgrade(stream));
+    }
+
+    fn load(&self, client: String) -> Load {
+        let streams = self.0.streams.lock().clone();
+        let backlogs = streams.iter().filter_map(|stream| Some(stream.upgrade()?.backlog()));
+        Load {
+            client,
+            requests: self.0.requests.load(Ordering::Relaxed),
+            received_bytes: self.0.received_bytes.load(Ordering::Relaxed),
+            sent_bytes: self.0.sent_bytes.load(Ordering::Relaxed),
+            backlog: backlogs.reduce(|sum, one| Backlog {
+                slow_watchers: sum.slow_watchers + one.slow_watchers,
+                revisions: sum.revisions.max(one.revisions),
+                pending_events: sum.pending_events + one.pending_events,
+            }),
+        }
     }
 
     fn has_connections(&self) -> bool {
@@ -51,14 +104,14 @@ impl Clients {
         counts.entry(address).or_default().clone()
     }
 
-    /// The clients that have sent requests, and how many.
-    pub(crate) fn counts(&self) -> Vec<(String, u64)> {
-        let by_address = self.by_address.lock();
+    /// The clients that have sent requests.
+    pub(crate) fn loads(&self) -> Vec<Load> {
+        let by_address = self.by_address.lock().clone();
         let named = by_address.iter().map(|(address, count)| (address.to_string(), count));
         named
             .chain([("other".to_owned(), &self.other)])
-            .map(|(client, count)| (client, count.0.load(Ordering::Relaxed)))
-            .filter(|(_, requests)| *requests > 0)
+            .map(|(client, count)| count.load(client))
+            .filter(|load| load.requests > 0)
             .collect()
     }
 }
@@ -66,6 +119,12 @@ impl Clients {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Clients {
+        fn counts(&self) -> Vec<(String, u64)> {
+            self.loads().into_iter().map(|load| (load.client, load.requests)).collect()
+        }
+    }
 
     fn address(number: usize) -> Option<IpAddr> {
         Some(IpAddr::from([10, 0, (number >> 8) as u8, number as u8]))

@@ -186,7 +186,7 @@ impl Call {
         Err(status)
     }
 
-    /// Logs a slow request. The values are passed by value, because the future would otherwise reserve room for them.
+    /// Logs a slow or audited request. The values are passed by value, because the future would otherwise reserve room for them.
     fn timed(
         &self,
         request: PendingRequest,
@@ -196,6 +196,7 @@ impl Call {
             let (shared, method, remote) = (&*self.shared, self.method, self.connection.remote);
             SlowRequest { shared, method, remote, asked, took, result: &result }.report();
         }
+        self.ending.answered(&result);
         result
     }
 
@@ -215,7 +216,7 @@ impl Call {
     ) -> Result<M, Status> {
         let mut reader = self.reader(request);
         let body = reader.next().await?.ok_or_else(|| Status::internal("unexpected EOF"))?;
-        self.shared.received(self.method, body.len());
+        self.ending.received(&body);
         let message = decode_streamed(self.method, body)?;
         if reader.next().await?.is_some() {
             return Err(Status::internal(
@@ -237,7 +238,7 @@ impl Call {
             Err(_) if reader.is_cut_short() => return Err(Status::unknown("unexpected EOF")),
             Err(status) => return Err(status),
         };
-        self.shared.received(self.method, body.len());
+        self.ending.received(&body);
         Ok((body, reader.into_permit()))
     }
 
@@ -255,7 +256,7 @@ impl Call {
                 grpc::unary(message, self.encoding, self.deadline)
             }
             Err(status) => {
-                self.ending.with(status.code());
+                self.ending.fail(&status);
                 grpc::error(&status)
             }
         }

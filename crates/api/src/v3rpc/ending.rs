@@ -1,34 +1,112 @@
-//! The status code with which a call ended, for the metrics. It is the code that the client gets.
+//! Tells the metrics and the audit log what a call received, what it sent, and how it ended.
 
+mod audited;
+
+use std::cell::RefCell;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_audit::Outcome;
+use etched_authentication::Credentials;
+use etched_proto::etcdserverpb as pb;
+use etched_watch::Stream;
 use http::Response;
+use prost::Message as _;
 use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::require_leader;
-use crate::grpc::{self, Body, ChunkSource, Encoding, Method};
-use crate::state::Api;
+use crate::grpc::{self, Body, ChunkSource, Encoding, Framed, Method, PREFIX};
+use crate::state::{Api, RequestCount};
+
+use audited::AuditedCall;
 
 /// Counts the end of a call once. If the call is dropped before its end, the client has cancelled it.
 pub(super) struct Ending {
     shared: Arc<Api>,
     method: Method,
     code: Code,
-    /// None if handling times are not measured.
-    began: Option<Instant>,
+    client: RequestCount,
+    /// None with the default settings. Boxed, because the future of a call should be small.
+    details: Option<Box<Details>>,
     /// Whether a stream of the call ends when there has been no leader for too long.
     wants_leader: bool,
 }
 
+struct Details {
+    /// None if handling times are not measured.
+    began: Option<Instant>,
+    /// None without an audit log.
+    audited: Option<RefCell<AuditedCall>>,
+}
+
 impl Ending {
-    pub(super) fn new(shared: &Arc<Api>, method: Method, wants_leader: bool) -> Self {
-        let (shared, began) = (Arc::clone(shared), shared.stopwatch());
-        Self { shared, method, code: Code::Cancelled, began, wants_leader }
+    /// `sender` is called only if there is an audit log.
+    pub(super) fn new(
+        shared: &Arc<Api>,
+        method: Method,
+        wants_leader: bool,
+        client: &RequestCount,
+        sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
+    ) -> Self {
+        let (shared, began, client) = (Arc::clone(shared), shared.stopwatch(), client.clone());
+        let audited = shared.audit.get().map(|_| {
+            let (credentials, address) = sender();
+            RefCell::new(AuditedCall::new(method, credentials, address))
+        });
+        let details =
+            (began.is_some() || audited.is_some()).then(|| Box::new(Details { began, audited }));
+        Self { shared, method, code: Code::Cancelled, client, details, wants_leader }
+    }
+
+    fn audited(&self) -> Option<&RefCell<AuditedCall>> {
+        self.details.as_ref()?.audited.as_ref()
+    }
+
+    /// Without a result, the client has cancelled the call. Only the first end is logged.
+    fn audit(&self, result: Option<Result<&Bytes, &Status>>) {
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit.get()) {
+            call.borrow_mut().end(&self.shared, audit, result);
+        }
+    }
+
+    /// Called with the only request of the call.
+    pub(super) fn received(&self, request: &Bytes) {
+        self.shared.received(self.method, request.len());
+        self.client.add_received(request.len());
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit.get()) {
+            call.borrow_mut().received(&self.shared, audit, request);
+        }
+    }
+
+    /// Called with the only answer of the call, before it is compressed.
+    pub(super) fn answered(&self, result: &Result<Framed, Status>) {
+        let Ok(answer) = result else { return };
+        self.client.add_sent(answer.len());
+        if self.audited().is_some() {
+            let message = match answer {
+                Framed::Whole(bytes) => bytes.slice(PREFIX..),
+                Framed::Large(_) => Bytes::new(),
+            };
+            self.audit(Some(Ok(&message)));
+        }
+    }
+
+    /// Called at the end of a call that fails.
+    pub(super) fn fail(self, status: &Status) {
+        self.audit(Some(Err(status)));
+        self.with(status.code());
+    }
+
+    /// Called when a watch stream begins.
+    pub(super) fn watching(&self, stream: &Arc<Stream>) -> Watching {
+        self.client.add_stream(stream);
+        Watching { address: self.audited().and_then(|call| call.borrow().address()) }
     }
 
     /// Called at the end of the call.
@@ -43,6 +121,10 @@ impl Ending {
         encoding: Encoding,
         deadline: Option<Deadline>,
     ) -> Response<Body> {
+        if self.method == Method::Snapshot {
+            // The client gets the data from now on, even if it does not wait for the end.
+            self.audit(Some(Ok(&Bytes::new())));
+        }
         let mut response = grpc::stream(source, encoding, deadline);
         if self.wants_leader {
             response = require_leader::bind(&self.shared, response);
@@ -56,7 +138,35 @@ impl Ending {
 
 impl Drop for Ending {
     fn drop(&mut self) {
-        self.shared.handled(self.method, self.code, self.began);
+        self.audit(None);
+        let began = self.details.as_ref().and_then(|details| details.began);
+        self.shared.handled(self.method, self.code, began);
+    }
+}
+
+/// Logs the watches of a stream that are refused. The stream goes on after them.
+pub(super) struct Watching {
+    address: Option<SocketAddr>,
+}
+
+impl Watching {
+    pub(super) fn refused(
+        &self,
+        shared: &Api,
+        credentials: &Credentials,
+        create: pb::WatchCreateRequest,
+        error: Error,
+    ) {
+        let Some(audit) = shared.audit.get() else { return };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        let request = pb::WatchRequest { request_union }.encode_to_vec().into();
+        let origin = audited::origin(shared, credentials, self.address);
+        audit.end(
+            &origin,
+            Method::Watch.path(),
+            Some(&request),
+            Outcome::Refused(error.status().1),
+        );
     }
 }
 
@@ -72,8 +182,11 @@ impl ChunkSource for Counted {
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let chunk = ready!(self.source.as_mut().poll_chunk(cx));
         match &chunk {
-            Some(Ok(_)) => {}
-            Some(Err(status)) => self.ending.code = status.code(),
+            Some(Ok(bytes)) => self.ending.client.add_sent(bytes.len()),
+            Some(Err(status)) => {
+                self.ending.audit(Some(Err(status)));
+                self.ending.code = status.code();
+            }
             None => self.ending.code = Code::Ok,
         }
         Poll::Ready(chunk)

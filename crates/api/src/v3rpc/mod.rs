@@ -67,7 +67,8 @@ pub fn serve(
     shared.methods.started(method);
     connection.requests.add();
     let begun = begin(&shared, method, &head);
-    let ending = Ending::new(&shared, method, head.wants_leader);
+    let sender = || (head.credentials(common_name), connection.remote);
+    let ending = Ending::new(&shared, method, head.wants_leader, &connection.requests, sender);
     let (answer_type, credentials) = (head.answer_type(), head.credentials(common_name));
     let lacks_leader = head.wants_leader && shared.leader() == 0;
     let answer = move || match begun {
@@ -77,7 +78,7 @@ pub fn serve(
             of_type(answer_type, dispatch(call, request, credentials))
         }
         Err(status) => {
-            ending.with(status.code());
+            ending.fail(&status);
             at_once(grpc::error(&status))
         }
     };

@@ -49,7 +49,9 @@ pub(super) fn watch(
         group: network_thread::current(),
     }));
     let reader = call.reader(request);
-    let requests = take_requests(Arc::clone(&shared), credentials, reader, Arc::clone(&stream));
+    let watching = call.ending.watching(&stream);
+    let requests =
+        take_requests(Arc::clone(&shared), credentials, reader, Arc::clone(&stream), watching);
     let ticker = tick(Arc::clone(&shared), Arc::clone(&stream));
     let (encoding, deadline, ending) = (call.encoding, call.deadline, call.ending);
     let replies = Replies {
@@ -70,6 +72,7 @@ async fn take_requests(
     credentials: Credentials,
     mut reader: MessageReader,
     stream: Arc<Stream>,
+    watching: super::ending::Watching,
 ) -> Result<(), Status> {
     while let Some(body) = reader.next().await? {
         shared.received(Method::Watch, body.len());
@@ -78,6 +81,7 @@ async fn take_requests(
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 if let Err(refused) = may_watch(&shared, &credentials, &create).await {
+                    watching.refused(&shared, &credentials, create, refused);
                     stream.refuse(&refusal(refused));
                     continue;
                 }

@@ -65,6 +65,12 @@ pub(super) const LOGGING: &[Flag] = &[
     Flag::new(Group::Logging, "log-rotation-config-json", Kind::Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", "When that happens and what is kept: maxsize (MB), maxage (days), maxbackups, localtime, compress.").yaml("log-rotation-config-json"),
 ];
 
+pub(super) const AUDIT: &[Flag] = &[
+    Flag::new(Group::Audit, "audit-log-outputs", Kind::TextSet, "", "Comma-separated places for a log of all writes, refusals and logins: stderr, stdout, systemd/journal or files. Without any, there is no audit log.").yaml("audit-log-outputs"),
+    Flag::new(Group::Audit, "audit-log-exclude-prefixes", Kind::TextSet, "", "Comma-separated prefixes of keys whose changes are left out, such as /registry/leases/.").yaml("audit-log-exclude-prefixes"),
+    Flag::new(Group::Audit, "audit-log-rotation-config-json", Kind::Text, "{\"maxsize\": 100, \"maxbackups\": 10}", "When a new file begins and what is kept, as in log-rotation-config-json.").yaml("audit-log-rotation-config-json"),
+];
+
 pub(super) const TRACING: &[Flag] = &[
     Flag::new(
         Group::Tracing,

@@ -108,7 +108,16 @@ impl Sink {
 
     /// Writes a whole line; a place that fails loses the line, there is nowhere to complain.
     pub(super) fn write(&mut self, level: Level, metadata: Option<&Metadata<'_>>, line: &[u8]) {
-        let _ = match self {
+        let _ = self.try_write(level, metadata, line);
+    }
+
+    pub(super) fn try_write(
+        &mut self,
+        level: Level,
+        metadata: Option<&Metadata<'_>>,
+        line: &[u8],
+    ) -> io::Result<()> {
+        match self {
             Self::Stderr => io::stderr().write_all(line),
             Self::Stdout => io::stdout().write_all(line).and_then(|()| io::stdout().flush()),
             // As etcd: what the journal does not take is not lost.
@@ -117,7 +126,7 @@ impl Sink {
             }
             Self::File(file) => file.write_all(line),
             Self::Rotating(file) => file.write(line),
-        };
+        }
     }
 }
 

@@ -113,7 +113,11 @@ impl RotatingFile {
 
     fn rotate(&mut self, now: SystemTime) -> io::Result<()> {
         let path = &self.aside.path;
-        fs::rename(path, self.aside.name_at(now))?;
+        match fs::rename(path, self.aside.name_at(now)) {
+            // Somebody has moved or deleted the file. Without a new one, no line would be written any more.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            renamed => renamed?,
+        }
         self.file = OpenOptions::new().append(true).create(true).open(path)?;
         self.size = 0;
         self.aside.remove_old(now)?;

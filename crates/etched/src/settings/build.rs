@@ -12,7 +12,7 @@ use super::{
     Monitoring, Refused, Security, Settings, Tls, TlsVersion, Tracing, UnsafeFeatures,
 };
 use crate::go_values::GoDuration;
-use crate::logging::{Format, Level, Output, Rotation};
+use crate::logging::{AuditOptions, Format, Level, Output, Rotation};
 use crate::urls::{Url, join};
 use crate::values::{Allowed, ValueOrigin, Values};
 
@@ -44,7 +44,32 @@ pub fn logging(values: &Values) -> Result<Logging, Refused> {
         "console" => Some(Format::Console),
         other => return Err(Refused::LogFormat(other.to_owned())),
     };
-    Ok(Logging { outputs, level, format, rotation })
+    let audit = audit(values, &outputs).map_err(Refused::Audit)?;
+    Ok(Logging { outputs, level, format, rotation, audit })
+}
+
+/// `taken` are the outputs of the server's log.
+fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, String> {
+    let given =
+        |flag| Vec::from_iter(values.texts(flag).iter().filter(|text| !text.is_empty()).cloned());
+    let (names, excluded) = (given("audit-log-outputs"), given("audit-log-exclude-prefixes"));
+    if names.is_empty() {
+        let other = values.changed().find(|(flag, _)| {
+            flag.group == crate::flags::Group::Audit && flag.name != "audit-log-outputs"
+        });
+        return other.map_or(Ok(None), |(flag, _)| {
+            Err(format!("--{} needs --audit-log-outputs", flag.name))
+        });
+    }
+    let outputs = Output::parse_list(&names).map_err(|error| {
+        format!("--audit-log-outputs: {}", error.0.replace("--log", "--audit-log"))
+    })?;
+    if outputs.iter().any(|output| matches!(output, Output::File(_)) && taken.contains(output)) {
+        return Err("--audit-log-outputs and --log-outputs name the same file".to_owned());
+    }
+    let rotation = Rotation::parse(values.text("audit-log-rotation-config-json"))
+        .map_err(|error| format!("--audit-log-rotation-config-json: {error}"))?;
+    Ok(Some(AuditOptions { outputs, rotation, excluded }))
 }
 
 fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, Refused> {

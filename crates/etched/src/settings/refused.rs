@@ -28,6 +28,9 @@ pub enum Refused {
     /// `--log-rotation-config-json` is no good.
     #[error("{0}")]
     Rotation(String),
+    /// The flags of the audit log are wrong, for this reason.
+    #[error("{0}")]
+    Audit(String),
     /// A URL to listen on names a host.
     #[error("expected IP in URL for binding ({0})")]
     BindHost(Url),

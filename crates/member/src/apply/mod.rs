@@ -232,6 +232,11 @@ impl Apply {
             self.shared.raise(AlarmType::Nospace);
         }
         if let Some(notice) = notice {
+            if let Some(audit) = self.shared.audit.get()
+                && entry.index > self.shared.replayed
+            {
+                audit.applied(self.shared.member_id, id, &notice, self.applier.revision());
+            }
             self.follow_notice(&notice, now);
         }
         self.count(operation, put_bytes, &answer, took);
@@ -349,6 +354,7 @@ impl Apply {
                 report::version(&self.shared, before.as_deref(), now);
                 metrics.cluster_version(before.as_deref(), now);
             }
+            Notice::LeaseRevoked { .. } => {}
             Notice::Auth { request, changed } => {
                 self.shared.auth.after_apply(request, *changed, now);
             }

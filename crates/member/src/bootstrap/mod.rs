@@ -149,6 +149,7 @@ pub fn boot<D: Disk>(
         raft_status: RaftStatus::default(),
         metrics: Metrics::new(log.member_id),
         ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
+        audit: OnceLock::new(),
         tracer: OnceLock::new(),
         timings: Arc::default(),
         threads: crate::background::Threads::default(),

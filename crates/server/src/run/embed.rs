@@ -12,6 +12,7 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use etched_audit::Audit;
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Listen, ListenAddress};
 use etched_wal::disk::RealDisk;
@@ -49,6 +50,10 @@ pub struct Handle {
 /// # Errors
 /// [`StartError`]: one line that says why the member cannot start.
 pub fn start(config: Config) -> Result<Handle, StartError> {
+    start_with(config, None)
+}
+
+pub(crate) fn start_with(config: Config, audit: Option<Audit>) -> Result<Handle, StartError> {
     let io = |action: &str, source| StartError::Io { action: action.to_owned(), source };
     let runtime = run::runtime().map_err(|error| io("start a runtime", error))?;
     let ports = Ports::default();
@@ -61,7 +66,7 @@ pub fn start(config: Config) -> Result<Handle, StartError> {
     let (ended, end) = watch::channel(None);
     let (started, first_start) = mpsc::channel();
     let member = Member { config: config.clone(), runtime, ports, stopped, ready, ended, started };
-    let thread = Some(run::spawn("member", move || member.live()));
+    let thread = Some(run::spawn("member", move || member.live(audit)));
     let addresses = first_start.recv().unwrap_or_else(|_| {
         Err(io("start the member", std::io::Error::other("its thread ended")))
     })?;
@@ -149,7 +154,7 @@ struct Member {
 }
 
 impl Member {
-    fn live(mut self) {
+    fn live(mut self, audit: Option<Audit>) {
         let mut restart = Restart::First;
         let mut is_first = true;
         let end = loop {
@@ -158,7 +163,7 @@ impl Member {
             let gives_up =
                 || *self.stopped.borrow() || deadline.is_some_and(|at| at < Instant::now());
             let repairs = Repairs { config: &self.config, ports: &self.ports, gives_up: &gives_up };
-            let running = match restart.start(&repairs) {
+            let running = match restart.start(&repairs, audit.as_ref()) {
                 Ok(running) => running,
                 Err(error) if is_first => {
                     self.ports.release();

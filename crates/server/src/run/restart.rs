@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use etched_audit::Audit;
 use etched_datadir::error::StartError;
 use etched_member::bootstrap::MemberParts;
 use etched_member::config::Config;
@@ -33,10 +34,14 @@ pub(super) enum Restart {
 
 impl Restart {
     /// Stops the member that has run before, and starts the next one.
-    pub(super) fn start(self, repairs: &Repairs<'_>) -> Result<Running, StartError> {
+    pub(super) fn start(
+        self,
+        repairs: &Repairs<'_>,
+        audit: Option<&Audit>,
+    ) -> Result<Running, StartError> {
         let Repairs { config, ports, .. } = *repairs;
         let start = |received: &ReceivedSnapshots, briefing| {
-            start_on(config.clone(), RealDisk, ports, received, briefing)
+            start_on(config.clone(), RealDisk, ports, received, briefing, audit.cloned())
         };
         let damage = match self {
             Self::First => None,

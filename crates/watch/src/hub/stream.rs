@@ -28,6 +28,17 @@ pub struct Stream {
     outbox: Arc<Outbox>,
 }
 
+/// What a stream has not sent yet.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// Watchers that are not in sync.
+    pub slow_watchers: usize,
+    /// Revisions that the slowest of them has not seen.
+    pub revisions: i64,
+    /// Events that wait in the outbox.
+    pub pending_events: usize,
+}
+
 /// The watch id of answers that are not about one watcher.
 const NO_WATCH_ID: i64 = -1;
 
@@ -55,6 +66,19 @@ impl fmt::Display for WatchCreateError {
 impl Stream {
     pub(super) const fn new(hub: Hub, id: Id, outbox: Arc<Outbox>) -> Self {
         Self { hub, id, outbox }
+    }
+
+    /// How far the client is behind. This looks at each of its watchers.
+    pub fn backlog(&self) -> Backlog {
+        let pending_events = self.outbox.event_counts().0;
+        let mut backlog = Backlog { pending_events, ..Backlog::default() };
+        let inner = self.hub.lock();
+        let ids = inner.streams.get(self.id).into_iter().flat_map(|own| own.watchers.values());
+        for cursor in ids.filter_map(|id| inner.watchers.get(*id)?.state.cursor()) {
+            backlog.slow_watchers += 1;
+            backlog.revisions = backlog.revisions.max(inner.current + 1 - cursor.next);
+        }
+        backlog
     }
 
     /// Creates a watcher, and queues the answer, even if the request is refused. Returns the watch id.

@@ -1,0 +1,102 @@
+//! A call as the audit log needs it: its sender, its request and its end.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_audit::{Audit, Origin, Outcome, may_change};
+use etched_authentication::Credentials;
+use tonic::{Code, Status};
+
+use crate::grpc::{Method, MethodKind};
+use crate::state::Api;
+
+/// The error in the log for a call whose client has gone.
+const CANCELLED: &str = "the client has cancelled the call";
+
+pub(super) struct AuditedCall {
+    method: Method,
+    credentials: Credentials,
+    address: Option<SocketAddr>,
+    /// Known from the request on, if the call may change something: the change can make its own token invalid.
+    origin: Option<Origin>,
+    request: Option<Bytes>,
+    has_ended: bool,
+}
+
+impl AuditedCall {
+    pub(super) const fn new(
+        method: Method,
+        credentials: Credentials,
+        address: Option<SocketAddr>,
+    ) -> Self {
+        Self { method, credentials, address, origin: None, request: None, has_ended: false }
+    }
+
+    pub(super) const fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    pub(super) fn received(&mut self, shared: &Api, audit: &Audit, request: &Bytes) {
+        if may_change(self.method.path()) {
+            let origin = origin(shared, &self.credentials, self.address);
+            audit.begin(&origin, self.method.path(), request);
+            self.origin = Some(origin);
+        }
+        self.request = Some(request.clone());
+    }
+
+    /// Logs the call, once. Without a result, the client has cancelled it.
+    pub(super) fn end(
+        &mut self,
+        shared: &Api,
+        audit: &Audit,
+        result: Option<Result<&Bytes, &Status>>,
+    ) {
+        if std::mem::replace(&mut self.has_ended, true) {
+            return;
+        }
+        let has_begun = self.origin.is_some();
+        let outcome = match result {
+            Some(Ok(answer)) if has_begun => Outcome::Done(answer),
+            Some(Err(status)) if has_begun && is_open(status) => Outcome::Unknown(status.message()),
+            Some(Err(status)) if self.is_refusal(status) => Outcome::Refused(status.message()),
+            None if has_begun => Outcome::Unknown(CANCELLED),
+            _ => return,
+        };
+        let origin = self.origin.take();
+        let origin =
+            origin.unwrap_or_else(|| self::origin(shared, &self.credentials, self.address));
+        audit.end(&origin, self.method.path(), self.request.as_ref(), outcome);
+    }
+
+    /// It is no refusal if the client gives up, or if a stream ends with the server.
+    fn is_refusal(&self, status: &Status) -> bool {
+        match status.code() {
+            Code::Cancelled | Code::DeadlineExceeded => false,
+            Code::Unavailable => self.method.kind() == MethodKind::Unary,
+            _ => true,
+        }
+    }
+}
+
+pub(super) fn origin(
+    shared: &Api,
+    credentials: &Credentials,
+    address: Option<SocketAddr>,
+) -> Origin {
+    Origin { user: shared.auth.name_of(credentials, || shared.now()), address }
+}
+
+/// Whether a write that ends with this status may still be applied. Locks and elections give these errors another code.
+fn is_open(status: &Status) -> bool {
+    let open = [
+        Error::Timeout,
+        Error::TimeoutLeaderFail,
+        Error::TimeoutConnectionLost,
+        Error::DeadlineExceeded,
+        Error::Stopped,
+    ];
+    matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
+        || open.iter().any(|error| error.status().1 == status.message())
+}

@@ -1,0 +1,193 @@
+//! The audit log: one line of JSON for each write, refusal and login, and for each lease that expires.
+//!
+//! ```text
+//! end of a call ──> subject: its keys and names ──┐
+//!                                                 ├──> line ──> queue ──> thread ──> output
+//! apply ──> revocations: who wanted this one ─────┘
+//! ```
+//! Invariants:
+//! - A line has only the fields that `subject` names. So no value, password or token gets into it.
+//! - Nobody waits for the output. A line that is not written is counted.
+//! - Each member logs the calls that it receives, and the expiries that it proposes as the leader.
+
+mod line;
+mod queue;
+mod revocations;
+mod subject;
+
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_apply::applier::Notice;
+use etched_proto::etcdserverpb::AlarmType;
+
+use line::{Keys, Line, Operation};
+use queue::Queue;
+use revocations::{Cause, Revocations};
+use subject::Subject;
+
+pub use queue::Counts;
+pub use subject::may_change;
+
+/// Keys of a lease in one line. A lease with more keys has several lines.
+const LEASE_KEYS_MAX: usize = 500;
+
+/// The sender of a call.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The user of the token, or the common name of the certificate. Empty if there is neither.
+    pub user: String,
+    /// None for a unix socket.
+    pub address: Option<SocketAddr>,
+}
+
+/// How a call ended.
+#[derive(Debug, Clone, Copy)]
+pub enum Outcome<'a> {
+    /// With this answer. It is empty for a stream.
+    Done(&'a Bytes),
+    /// With this error, and without an effect.
+    Refused(&'a str),
+    /// With this error, or because the client left. It may still have its effect.
+    Unknown(&'a str),
+}
+
+/// The audit log of a member. Clones write to the same output.
+#[derive(Clone)]
+pub struct Audit(Arc<Shared>);
+
+struct Shared {
+    member: String,
+    excluded: Vec<Vec<u8>>,
+    queue: Queue,
+    revocations: Revocations,
+}
+
+impl Audit {
+    /// Starts the thread that writes to `output`. Changes of keys with an `excluded` prefix are left out.
+    ///
+    /// # Errors
+    /// The system starts no thread.
+    pub fn start(
+        member: &str,
+        excluded: Vec<Vec<u8>>,
+        output: Box<dyn Write + Send>,
+    ) -> io::Result<Self> {
+        let (member, revocations) = (member.to_owned(), Revocations::default());
+        let queue = Queue::start(member.clone(), output)?;
+        Ok(Self(Arc::new(Shared { member, excluded, queue, revocations })))
+    }
+
+    /// Called when the request of a call has arrived. `method` is its service and name, as in the schema.
+    pub fn begin(&self, origin: &Origin, method: &str, request: &Bytes) {
+        if let Some(lease) = subject::revoked_lease(method, request) {
+            self.0.revocations.add_call(lease, origin);
+        }
+    }
+
+    /// Logs a call that has ended, unless it was a read that succeeded. `request` is None if it has not arrived.
+    pub fn end(&self, origin: &Origin, method: &str, request: Option<&Bytes>, outcome: Outcome) {
+        let answer = if let Outcome::Done(answer) = outcome { Some(answer) } else { None };
+        if let Some(lease) = request.and_then(|request| subject::revoked_lease(method, request)) {
+            self.0.revocations.remove_call(lease, origin);
+            if answer.is_some() {
+                // Apply has logged it, with the keys.
+                return;
+            }
+        }
+        let mut subject = request.map_or_else(Subject::default, |request| {
+            Subject::of(method, request, answer).unwrap_or_default()
+        });
+        let is_refused = matches!(outcome, Outcome::Refused(_));
+        if !is_refused && (subject.is_read || !self.retain_included(&mut subject.keys)) {
+            return;
+        }
+        let mut line = Line::new(&self.0.member);
+        line.origin(subject.login.as_deref().unwrap_or(&origin.user), origin.address);
+        line.text("call", subject::name(method));
+        subject.fields.iter().for_each(|(name, value)| line.field(name, value));
+        line.keys(&subject.keys);
+        match outcome {
+            Outcome::Done(answer) => line.done(subject::revision(answer)),
+            Outcome::Refused(error) => line.failed("refused", error),
+            Outcome::Unknown(error) => line.failed("unknown", error),
+        }
+        self.0.queue.push(&line.finish());
+    }
+
+    /// Called when this member proposes to revoke an expired lease, with the id of that request.
+    pub fn expires(&self, request: u64) {
+        self.0.revocations.add_expiry(request);
+    }
+
+    /// Called on the member `member_id` when it has applied a request, and its store is at `revision`.
+    pub fn applied(&self, member_id: u64, request: u64, notice: &Notice, revision: i64) {
+        match notice {
+            // The id of a request begins with 16 bits of the member that proposed it.
+            Notice::LeaseRevoked { id, user, keys } if request >> 48 == member_id & 0xffff => {
+                let cause = self.0.revocations.cause(request, user, *id);
+                self.lease_ended(&cause, *id, keys, revision);
+            }
+            Notice::AlarmRaised { member_id, kind } => self.alarm("AlarmRaised", *member_id, *kind),
+            Notice::AlarmDisarmed { member_id, kind } => {
+                self.alarm("AlarmDisarmed", *member_id, *kind);
+            }
+            _ => {}
+        }
+    }
+
+    /// Waits until all lines are written, but not long for an output that hangs.
+    pub fn flush(&self) {
+        self.0.queue.flush();
+    }
+
+    /// The numbers for the metrics.
+    pub fn counts(&self) -> Counts {
+        self.0.queue.counts()
+    }
+
+    fn lease_ended(&self, cause: &Cause, lease: i64, keys: &[Bytes], revision: i64) {
+        let nobody = Origin::default();
+        let (call, origin) = match cause {
+            Cause::Expiry => ("LeaseExpired", &nobody),
+            Cause::Call(origin) => ("LeaseRevoke", origin),
+            Cause::Unknown => ("LeaseEnded", &nobody),
+        };
+        for part in keys.chunks(LEASE_KEYS_MAX).chain(keys.is_empty().then_some(keys)) {
+            let deleted = |key: &Bytes| Keys::one(Operation::Delete, key.clone()).deleted(1);
+            let mut part = part.iter().map(deleted).collect();
+            if !self.retain_included(&mut part) {
+                continue;
+            }
+            let mut line = Line::new(&self.0.member);
+            line.origin(&origin.user, origin.address);
+            line.text("call", call);
+            line.field("lease", &subject::lease(lease));
+            line.keys(&part);
+            line.done(revision);
+            self.0.queue.push(&line.finish());
+        }
+    }
+
+    fn alarm(&self, call: &str, member_id: u64, kind: i32) {
+        let mut line = Line::new(&self.0.member);
+        line.origin("", None);
+        line.text("call", call);
+        line.text("alarm", AlarmType::try_from(kind).map_or("", |kind| kind.as_str_name()));
+        line.field("member_id", &subject::member(member_id));
+        line.done(0);
+        self.0.queue.push(&line.finish());
+    }
+
+    /// Removes the excluded keys. Returns false if these were all.
+    fn retain_included(&self, keys: &mut Vec<Keys>) -> bool {
+        let had_none = keys.is_empty();
+        keys.retain(|keys| !self.0.excluded.iter().any(|prefix| keys.are_within(prefix)));
+        had_none || !keys.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+//! Takes lines without waiting, and writes them on a thread of its own.
+//!
+//! The thread collects lines for [`LINGER`], so a request causes no system call. A line is dropped if the queue is full or
+//! the output fails. As soon as the output works again, a line says how many were dropped.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::line::{Field, Line};
+
+/// Bytes of lines that may wait. Further lines are dropped. As many again may be on their way to the output.
+pub(crate) const WAITING_BYTES_MAX: usize = 8 << 20;
+/// How long the first line waits for others.
+const LINGER: Duration = Duration::from_millis(100);
+/// With so many bytes, the thread waits no longer.
+const BATCH_BYTES: usize = 256 << 10;
+/// Bytes of one write, unless a single line is longer. A file is rotated only between writes.
+const WRITE_BYTES: usize = 64 << 10;
+/// How long a stop waits for the output.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// After a failure of the output, the time until the report of dropped lines is tried again.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Lines since the start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Those that the output has taken.
+    pub written: u64,
+    /// Those that were dropped.
+    pub dropped: u64,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: String,
+    counts: Counts,
+    /// Dropped lines that the log has told of.
+    reported: u64,
+    is_writing: bool,
+    is_flushing: bool,
+    is_closed: bool,
+}
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    has_work: Condvar,
+    is_idle: Condvar,
+}
+
+/// The way to the output. The thread ends when this is dropped.
+pub(crate) struct Queue(Arc<Shared>);
+
+impl Queue {
+    pub(crate) fn start(member: String, output: Box<dyn Write + Send>) -> io::Result<Self> {
+        let shared = Arc::new(Shared::default());
+        let mut writer = Writer { member, output, has_failed: false };
+        let of_thread = Arc::clone(&shared);
+        std::thread::Builder::new()
+            .name("audit".to_owned())
+            .spawn(move || writer.run(&of_thread))?;
+        Ok(Self(shared))
+    }
+
+    pub(crate) fn push(&self, line: &str) {
+        let mut state = self.0.state.lock();
+        let before = state.waiting.len();
+        if before + line.len() > WAITING_BYTES_MAX {
+            state.counts.dropped += 1;
+        } else {
+            state.waiting.push_str(line);
+        }
+        if before == 0 || (before < BATCH_BYTES && state.waiting.len() >= BATCH_BYTES) {
+            self.0.has_work.notify_one();
+        }
+    }
+
+    pub(crate) fn flush(&self) {
+        let mut state = self.0.state.lock();
+        state.is_flushing = true;
+        self.0.has_work.notify_one();
+        let is_busy = |state: &mut State| state.is_writing || !state.waiting.is_empty();
+        self.0.is_idle.wait_while_for(&mut state, is_busy, FLUSH_TIMEOUT);
+        state.is_flushing = false;
+    }
+
+    pub(crate) fn counts(&self) -> Counts {
+        self.0.state.lock().counts
+    }
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        self.0.state.lock().is_closed = true;
+        self.0.has_work.notify_one();
+    }
+}
+
+struct Writer {
+    member: String,
+    output: Box<dyn Write + Send>,
+    /// Whether the last write failed. It may have left the beginning of a line.
+    has_failed: bool,
+}
+
+impl Writer {
+    fn run(&mut self, shared: &Shared) {
+        let (mut state, mut batch) = (shared.state.lock(), String::new());
+        loop {
+            if state.counts.dropped == state.reported {
+                let is_empty = |state: &mut State| {
+                    let is_told = state.counts.dropped == state.reported;
+                    state.waiting.is_empty() && is_told && !state.is_closed
+                };
+                shared.has_work.wait_while(&mut state, is_empty);
+            }
+            let may_wait = |state: &mut State| {
+                let is_urgent = state.is_flushing && !state.waiting.is_empty();
+                state.waiting.len() < BATCH_BYTES && !is_urgent && !state.is_closed
+            };
+            let linger = if self.has_failed { RETRY } else { LINGER };
+            shared.has_work.wait_while_for(&mut state, may_wait, linger);
+            std::mem::swap(&mut state.waiting, &mut batch);
+            let (unreported, is_last) = (state.counts.dropped - state.reported, state.is_closed);
+            state.is_writing = true;
+            let (counts, is_reported) = MutexGuard::unlocked(&mut state, || {
+                (self.write_lines(&batch), unreported > 0 && self.report(unreported))
+            });
+            state.counts.written += counts.written;
+            state.counts.dropped += counts.dropped;
+            state.reported += if is_reported { unreported } else { 0 };
+            state.is_writing = false;
+            shared.is_idle.notify_all();
+            if is_last {
+                return;
+            }
+            batch.clear();
+            batch.shrink_to(2 * BATCH_BYTES);
+        }
+    }
+
+    fn write_lines(&mut self, lines: &str) -> Counts {
+        let (mut rest, mut counts) = (lines.as_bytes(), Counts::default());
+        while !rest.is_empty() {
+            let least = rest.len().min(WRITE_BYTES) - 1;
+            let end = rest[least..].iter().position(|byte| *byte == b'\n');
+            let (part, after) = rest.split_at(end.map_or(rest.len(), |end| least + end + 1));
+            let count = part.iter().filter(|byte| **byte == b'\n').count() as u64;
+            *(if self.write(part) { &mut counts.written } else { &mut counts.dropped }) += count;
+            rest = after;
+        }
+        counts
+    }
+
+    fn report(&mut self, dropped: u64) -> bool {
+        let mut line = Line::new(&self.member);
+        line.text("call", "LinesDropped");
+        line.field("dropped", &Field::Number(dropped.cast_signed()));
+        self.write(line.finish().as_bytes())
+    }
+
+    fn write(&mut self, lines: &[u8]) -> bool {
+        let start: &[u8] = if self.has_failed { b"\n" } else { b"" };
+        let written = self.output.write_all(start).and_then(|()| self.output.write_all(lines));
+        self.has_failed = written.and_then(|()| self.output.flush()).is_err();
+        !self.has_failed
+    }
+}

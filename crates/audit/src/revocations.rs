@@ -1,0 +1,66 @@
+//! Why a lease is revoked. Only apply knows the keys that this deletes, and its entry does not tell a client's call from
+//! an expiry.
+
+use std::collections::{BTreeSet, HashMap};
+
+use parking_lot::Mutex;
+
+use crate::Origin;
+
+/// Expiries that are proposed and not applied. With more, the oldest one is forgotten, and its cause is unknown.
+const EXPIRIES_MAX: usize = 100_000;
+
+pub(crate) enum Cause {
+    Expiry,
+    Call(Origin),
+    /// The call has ended before, or the member has restarted.
+    Unknown,
+}
+
+#[derive(Default)]
+pub(crate) struct Revocations {
+    /// The calls in progress, by their lease.
+    calls: Mutex<HashMap<i64, Vec<Origin>>>,
+    /// The ids of the requests.
+    expiries: Mutex<BTreeSet<u64>>,
+}
+
+impl Revocations {
+    pub(crate) fn add_call(&self, lease: i64, origin: &Origin) {
+        self.calls.lock().entry(lease).or_default().push(origin.clone());
+    }
+
+    pub(crate) fn remove_call(&self, lease: i64, origin: &Origin) {
+        let mut calls = self.calls.lock();
+        let Some(origins) = calls.get_mut(&lease) else { return };
+        if let Some(place) = origins.iter().position(|other| other == origin) {
+            origins.remove(place);
+        }
+        if origins.is_empty() {
+            calls.remove(&lease);
+        }
+    }
+
+    pub(crate) fn add_expiry(&self, request: u64) {
+        let mut expiries = self.expiries.lock();
+        expiries.insert(request);
+        if expiries.len() > EXPIRIES_MAX {
+            expiries.pop_first();
+        }
+    }
+
+    /// The cause of a request of this member that has revoked `lease`. `user` is the one in its entry, which is empty
+    /// while authentication is disabled. Of several calls of a user, the first one counts.
+    pub(crate) fn cause(&self, request: u64, user: &str, lease: i64) -> Cause {
+        let mut expiries = self.expiries.lock();
+        if expiries.remove(&request) {
+            // Expiries are applied in the order of their ids. Earlier ones were lost, or found no lease.
+            *expiries = expiries.split_off(&request);
+            return Cause::Expiry;
+        }
+        let calls = self.calls.lock();
+        let mut origins = calls.get(&lease).into_iter().flatten();
+        let origin = origins.find(|origin| user.is_empty() || origin.user == user);
+        origin.cloned().map_or(Cause::Unknown, Cause::Call)
+    }
+}

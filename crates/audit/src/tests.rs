@@ -1,0 +1,130 @@
+//! The lines for calls and leases, and an output that fails. `compat-tests/console/audit_test.go` has real clients.
+
+use std::sync::mpsc;
+
+use etched_proto::etcdserverpb as pb;
+use etched_proto::schema::Schema;
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use super::*;
+
+const PUT: &str = "etcdserverpb.KV/Put";
+const DONE: Outcome<'static> = Outcome::Done(&EMPTY);
+static EMPTY: Bytes = Bytes::new();
+
+/// An output that gives each write to the test, and does what the test answers.
+struct Output(mpsc::Sender<Vec<u8>>, Option<mpsc::Receiver<bool>>);
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.1.as_ref().is_some_and(|works| works.recv() == Ok(false)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.0.send(bytes.to_vec()).map(|()| bytes.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn start(works: Option<mpsc::Receiver<bool>>) -> (Audit, mpsc::Receiver<Vec<u8>>) {
+    let (sender, written) = mpsc::channel();
+    let audit = Audit::start("m", vec![b"/leases/".to_vec()], Box::new(Output(sender, works)));
+    (audit.expect("a thread"), written)
+}
+
+/// All lines, after the end of the log.
+fn lines((audit, written): (Audit, mpsc::Receiver<Vec<u8>>)) -> Vec<Value> {
+    drop(audit);
+    let text = String::from_utf8(written.iter().flatten().collect()).expect("text");
+    let lines = text.lines().filter(|line| !line.is_empty());
+    lines.map(|line| serde_json::from_str(line).expect("JSON")).collect()
+}
+
+fn put(audit: &Audit, key: &[u8], outcome: Outcome<'_>) {
+    let put = pb::PutRequest { key: key.to_vec().into(), ..Default::default() };
+    audit.end(&Origin::default(), PUT, Some(&put.encode_to_vec().into()), outcome);
+}
+
+#[test]
+fn any_key_is_one_field_of_one_line() {
+    let log = start(None);
+    put(&log.0, b"a\n\"\\x41\xff\0\xe2\x80\xa8\xc3\xa9", DONE);
+    put(&log.0, &[b'k'; 5000], DONE);
+    let lines = lines(log);
+    assert_eq!(lines[0]["keys"][0]["key"], r#"a\x0a"\x5cx41\xff\x00\xe2\x80\xa8é"#);
+    assert_eq!(lines[1]["keys"][0]["key"], "k".repeat(4096) + r"\...");
+}
+
+#[test]
+fn a_prefix_is_left_out_unless_a_range_leaves_it_or_the_call_is_refused() {
+    let log = start(None);
+    for end in ["", "/leases/z", "/leases0", "/leases00", "/m", "\0"] {
+        let (key, range_end) = ("/leases/a".into(), end.into());
+        let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false }.encode_to_vec();
+        log.0.end(&Origin::default(), "etcdserverpb.KV/DeleteRange", Some(&request.into()), DONE);
+    }
+    put(&log.0, b"/leases/a", Outcome::Refused("no"));
+    let ends: Value = lines(log).iter().map(|line| line["keys"][0]["range_end"].clone()).collect();
+    assert_eq!(ends, json!(["/leases00", "/m", r"\x00", null]));
+}
+
+#[test]
+fn a_lease_with_many_keys_has_several_lines_on_the_member_that_ended_it() {
+    let log = start(None);
+    let keys = (0..=LEASE_KEYS_MAX).map(|number| number.to_string().into()).collect();
+    let notice = Notice::LeaseRevoked { id: 1, user: String::new(), keys };
+    let (own, other) = (7 << 48, 8 << 48);
+    log.0.expires(own + 1);
+    for request in [other + 1, own + 1, own + 2] {
+        log.0.applied(7, request, &notice, 5);
+    }
+    let told = |line: &Value| json!([line["call"], line["keys"].as_array().map(Vec::len)]);
+    let expected =
+        json!([["LeaseExpired", 500], ["LeaseExpired", 1], ["LeaseEnded", 500], ["LeaseEnded", 1]]);
+    assert_eq!(lines(log).iter().map(told).collect::<Value>(), expected);
+}
+
+#[test]
+fn an_output_that_hangs_or_fails_stops_nobody_and_each_lost_line_is_counted() {
+    let (works, answers) = mpsc::channel();
+    let (audit, written) = start(Some(answers));
+    let total = 3 * queue::WAITING_BYTES_MAX / 4000;
+    (0..total).for_each(|_| put(&audit, &[b'k'; 4000], DONE));
+    let full = audit.counts().dropped;
+    assert!(full > 0);
+    works.send(false).expect("the output");
+    drop(works);
+    let (mut seen, mut dropped) = (0, 0);
+    while seen + dropped < total as u64 {
+        let part = String::from_utf8(written.recv().expect("a write")).expect("text");
+        for line in part.lines().filter(|line| !line.is_empty()) {
+            match serde_json::from_str::<Value>(line).expect("JSON")["dropped"].as_u64() {
+                Some(count) => dropped += count,
+                None => seen += 1,
+            }
+        }
+    }
+    audit.flush();
+    assert!(dropped > full, "the failed write counts too");
+    assert_eq!(audit.counts(), Counts { written: seen, dropped });
+}
+
+#[test]
+fn a_text_in_any_field_of_any_request_gives_a_line_and_a_password_stays_out() {
+    let log = start(None);
+    let methods: Vec<_> = Schema::get().methods().collect();
+    // The second field has the password of a user, and the value of a put or a proclamation.
+    let request = Bytes::from_static(b"\x0a\x02\x0a\x00\x12\x06secret");
+    let secrets = ["Put", "Authenticate", "UserAdd", "UserChangePassword", "Proclaim"];
+    for method in &methods {
+        log.0.end(&Origin::default(), method, Some(&request), Outcome::Refused("no"));
+    }
+    let lines = lines(log);
+    assert_eq!(lines.len(), methods.len());
+    let with_secret = |line: &&Value| secrets.iter().any(|call| line["call"] == *call);
+    assert_eq!(lines.iter().filter(with_secret).count(), secrets.len());
+    assert!(!lines.iter().filter(with_secret).any(|line| line.to_string().contains("secret")));
+}

@@ -1,0 +1,60 @@
+//! The outputs of the audit log. They are those that the server's log can have, and a file is always rotated.
+
+use std::io::{self, Write};
+
+use etched_server::AuditLog;
+
+use super::Level;
+use super::output::{Output, OutputError, Sink};
+use super::rotate::Rotation;
+
+/// The flags of the audit log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuditOptions {
+    /// Where its lines go.
+    pub outputs: Vec<Output>,
+    /// Rotation of the files among the outputs.
+    pub rotation: Rotation,
+    /// Prefixes of the keys that are left out.
+    pub excluded: Vec<String>,
+}
+
+impl AuditOptions {
+    /// Opens the outputs.
+    ///
+    /// # Errors
+    /// [`OutputError`] when one cannot be opened.
+    pub(crate) fn open(&self) -> Result<AuditLog, OutputError> {
+        let open = |output: &Output| {
+            // A pipe, a device or a link to one must not be renamed.
+            let is_special = matches!(output, Output::File(path)
+                if path.symlink_metadata().is_ok_and(|found| !found.is_file()));
+            Sink::open(output, (!is_special).then_some(self.rotation))
+        };
+        let sinks = Sinks(self.outputs.iter().map(open).collect::<Result<_, _>>()?);
+        Ok(self.excluded.iter().cloned().fold(AuditLog::new(sinks), AuditLog::exclude))
+    }
+}
+
+struct Sinks(Vec<Sink>);
+
+impl Write for Sinks {
+    /// Writes whole lines to each output. Fails if one of them fails.
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        let mut result = Ok(lines.len());
+        for sink in &mut self.0 {
+            let written = match sink {
+                Sink::Journal(_) => lines
+                    .split_inclusive(|byte| *byte == b'\n')
+                    .try_for_each(|line| sink.try_write(Level::Info, None, line)),
+                _ => sink.try_write(Level::Info, None, lines),
+            };
+            result = written.and(result);
+        }
+        result
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
