@@ -24,6 +24,15 @@ async function eachView(page, key, check) {
   await show(page, "#/live");
   await page.getByText("Waiting for changes").waitFor();
   await check("live");
+  await show(page, `#/search?text=${btoa("config")}&prefix=${btoa("/app/c")}`);
+  await page.getByText("1 match.").waitFor();
+  await check("a search");
+  await show(page, "#/leases");
+  await page.getByRole("table", { name: "Queue of" }).waitFor();
+  await check("leases");
+  await show(page, "#/load");
+  await page.getByRole("table", { name: "Calls" }).waitFor();
+  await check("the load");
   await show(page, "#/cluster");
   for (const name of ["Members", "Usage"]) await page.getByRole("table", { name }).waitFor();
   await check("the cluster");

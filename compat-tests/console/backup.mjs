@@ -5,7 +5,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { join } from "node:path";
-import { newPage, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
+import { newPage, picture, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
 import { backedUp, command, folder, place, stored } from "./place.mjs";
 import { configMap } from "./store.mjs";
 
@@ -35,6 +35,14 @@ async function fillStore() {
     const names = Array.from({ length: 1500 }, (_, key) => `/app/many/${String(key).padStart(4, "0")}`);
     await store.fill(names, "x");
     facts.full = await store.put("/app/many/1499", "the last one");
+    await store.call("/v3/kv/put", {
+      key: btoa("/app/many/locked"),
+      lease: (await store.call("/v3/lease/grant", { TTL: 600, ID: 7 })).ID,
+    });
+    await stored();
+    facts.beforeDeletion = new Date().toISOString();
+    await stored();
+    await store.call("/v3/lease/revoke", { ID: 7 });
     await store.call("/v3/kv/deleterange", { key: btoa("/app/many/"), range_end: btoa("/app/many0") });
     await store.delete("/app/gone");
     await store.put(
@@ -45,6 +53,7 @@ async function fillStore() {
     // Otherwise the compaction can overtake the backup.
     await stored();
     await compact();
+    await store.put("/app/recent", "");
   });
   await store.put("/app/count", "now");
   return facts;
@@ -116,6 +125,45 @@ const tests = {
       versions,
       Array.from({ length: 24 }, (_, older) => `version ${25 - older}`),
     );
+  },
+
+  async "a change that the cluster still has gets its time from the backup"({ page }) {
+    await show(page, routeOf("/app/recent", "?tab=history"));
+    await entries(page)
+      .getByText(/\d\d:\d\d:\d\d UTC/)
+      .waitFor();
+    assert.equal(await entries(page).getByText("backup", { exact: true }).count(), 0);
+  },
+
+  async "a time leads to the keys of then, and a deleted prefix comes back after a preview"({ page, facts }) {
+    await store.put("/app/many/0001", "newer");
+    await show(page, prefixOf("/app/many/"));
+    await row(page, "0001").waitFor();
+    const at = page.getByLabel("Revision or time");
+    for (const [text, answer] of Object.entries({
+      soon: "Enter a revision, or a time",
+      "2020-01-01 9:05": "The backup begins later",
+    })) {
+      await at.fill(text);
+      await at.press("Enter");
+      await page.getByRole("alert").getByText(answer).waitFor();
+    }
+    await at.fill(facts.beforeDeletion.slice(11, -1));
+    await at.press("Enter");
+    await row(page, "0000").waitFor();
+    await page.getByRole("button", { name: "Bring back deleted keys…" }).click();
+    const dialog = page.getByRole("dialog");
+    for (const text of ["1,499 keys will be created", "+ /app/many/0000", "stay as they are: 1.", "stay deleted: 1."])
+      await dialog.getByText(text).waitFor();
+    assert.equal(await store.get("/app/many/0000"), undefined);
+    await picture(page, "undelete");
+    await store.put("/app/many/0700", "faster");
+    await dialog.getByRole("button", { name: "Bring back" }).click();
+    await page.getByText("1,498 keys came back").waitFor();
+    const values = await Promise.all(
+      ["0000", "0001", "0700", "1499", "locked"].map((name) => store.get(`/app/many/${name}`)),
+    );
+    assert.deepEqual(values.map(String), ["x", "newer", "faster", "the last one", "undefined"]);
   },
 
   async "a place without a backup of this cluster is refused at the start"() {

@@ -46,6 +46,8 @@ async function fillStore() {
   for (let count = 1; count <= 25; count += 1) await store.put("/app/counter", String(count));
   await store.put("/app/gone", "it was here");
   const gone = await store.delete("/app/gone");
+  const { ID: lease } = await store.call("/v3/lease/grant", { TTL: 3600 });
+  await store.call("/v3/lock/lock", { name: base64("/app/lock"), lease });
   return { settings: SETTINGS, helm, gone };
 }
 
@@ -149,6 +151,9 @@ const tests = {
     await page.getByRole("button", { name: "Show", exact: true }).click();
     await row(page, "gone").click();
     await value(page).getByText("it was here").waitFor();
+    await page.getByLabel("Revision").fill("10:42");
+    await page.getByLabel("Revision").press("Enter");
+    await page.getByRole("alert").getByText("To go to a time, start the console with --backup.").waitFor();
     await page.getByRole("button", { name: "Back to now" }).click();
     await row(page, "config.json").waitFor();
     assert.equal(await row(page, "gone").count(), 0);
@@ -184,7 +189,7 @@ const tests = {
       await page.getByRole("button", { name: "Review…" }).click();
       await page.getByRole("alert").getByText(text).waitFor();
       assert.ok(await page.getByRole("button", { name: "Write" }).isDisabled());
-      for (const _ of ["review", "editor"]) await page.getByRole("button", { name: "Cancel" }).last().click();
+      for (const _ of ["review", "editor"]) await page.getByRole("button", { name: "Cancel" }).click();
     };
     await store.put("/app/theirs", "old");
     await show(page, routeOf("/app/theirs"));
@@ -306,22 +311,25 @@ const tests = {
   async "events arrive while they happen"({ page }) {
     await show(page, `#/live?prefix=${encodeURIComponent(base64("/app/"))}`);
     await page.getByText("Waiting for changes").waitFor();
+    const events = page.getByRole("list", { name: "Events" });
     await store.put("/app/live/1", "x");
     await store.put("/other", "x");
     await store.delete("/app/live/1");
-    await page.getByRole("link", { name: "/app/live/1" }).nth(1).waitFor();
-    await page.getByRole("cell", { name: "/app/live/" }).waitFor();
+    await events.getByRole("link", { name: "/app/live/1" }).nth(1).waitFor();
+    await page.getByRole("table", { name: "Changes per second" }).getByRole("link", { name: "/app/live/" }).waitFor();
     assert.equal(await page.getByRole("link", { name: "/other" }).count(), 0);
     await page.getByRole("button", { name: "Pause" }).click();
     await store.put("/app/live/<b>2</b>", "x");
     await page.getByRole("button", { name: "Continue" }).click();
-    await page.getByRole("link", { name: "/app/live/<b>2</b>" }).waitFor();
-    assert.equal(await page.getByRole("list", { name: "Events" }).getByRole("listitem").count(), 3);
+    await events.getByRole("link", { name: "/app/live/<b>2</b>" }).waitFor();
+    assert.equal(await events.getByRole("listitem").count(), 3);
   },
 
   async "the cluster page shows members, prefixes, leases and rights"({ page }) {
     await store.call("/v3/lease/grant", { TTL: 300 });
     await store.put("compact_rev_key", "1");
+    await show(page, "#/keys");
+    await row(page, "registry/").waitFor();
     await show(page, "#/cluster");
     await page.getByRole("table", { name: "Members" }).getByText("leader").waitFor();
     // Beside "/" there are other keys, as in Kubernetes. "/" alone would say nothing.
@@ -331,8 +339,10 @@ const tests = {
     await page.getByRole("list", { name: "Latest values" }).waitFor();
     // The plot needs some measurements of writes.
     await picture(page, "cluster", async () => {
+      await page.reload();
       const end = Date.now() + 60_000;
-      while (Date.now() < end) await store.put("/app/counter", String(Date.now()));
+      while (Date.now() < end)
+        await Promise.all([store.put("/app/counter", String(Date.now())), page.waitForTimeout(50)]);
     });
   },
 
@@ -342,8 +352,9 @@ const tests = {
       store.call("/v3/maintenance/alarm", { action, memberID: header.member_id, alarm: "NOSPACE" });
     await alarm("ACTIVATE");
     try {
-      await page.reload();
+      await show(page, "#/keys");
       await page.getByText(`Alarm NOSPACE of member ${BigInt(header.member_id).toString(16)}`).waitFor();
+      await page.getByText(process.env.SERVER === "etched" ? "ends by itself" : "etcdctl alarm disarm").waitFor();
     } finally {
       await alarm("DEACTIVATE");
     }
@@ -351,11 +362,8 @@ const tests = {
     if (!pid) return;
     process.kill(pid, "SIGSTOP");
     try {
-      await page.reload();
-      await page
-        .getByRole("table", { name: "Members" })
-        .getByText("this member does not answer")
-        .waitFor({ timeout: 15_000 });
+      await show(page, "#/cluster");
+      await page.getByRole("table", { name: "Members" }).getByText("this member does not answer").waitFor();
     } finally {
       process.kill(pid, "SIGCONT");
     }
@@ -370,12 +378,13 @@ const tests = {
     await show(page, routeOf("/app/config.json"));
     await value(page).waitFor();
     assert.equal(await page.getByRole("button", { name: /…/ }).count(), 0);
-    const status = await page.evaluate(async (key) => {
+    const post = async ([path, key]) => {
       const headers = { "content-type": "application/json", authorization: `Bearer ${localStorage.getItem("token")}` };
-      const body = JSON.stringify({ key, seen: 0, to: "deleted" });
-      return (await fetch("/api/change", { method: "POST", headers, body })).status;
-    }, base64("/app/config.json"));
-    assert.equal(status, 400);
+      const body = JSON.stringify({ key, seen: 0, to: "deleted", id: "1", prefix: key, revision: 1, shown: 1 });
+      return (await fetch(path, { method: "POST", headers, body })).status;
+    };
+    for (const path of ["/api/change", "/api/revoke", "/api/undelete"])
+      assert.equal(await page.evaluate(post, [path, base64("/app/config.json")]), 400, path);
     await page.close();
     console.close();
   },

@@ -1,5 +1,5 @@
 // Package console tests the page of `etchedutl console` in Chromium, on etcd and on etched: browser.mjs, access.mjs,
-// backup.mjs and rights.mjs have the tests.
+// incidents.mjs, backup.mjs and rights.mjs have the tests.
 //
 // Without Chromium, Node.js and npm, the tests are skipped. What they need from npm is installed once, and kept beside the
 // other tools of these tests.
@@ -107,7 +107,8 @@ func browse(t *testing.T, script string, members []*Server, environment ...strin
 	if folder := os.Getenv("CONSOLE_PICTURES"); folder != "" && members[0].Kind == Etched {
 		command.Args = append(command.Args, folder)
 	}
-	command.Env = append(append(os.Environ(), "CHROMIUM="+chromium), environment...)
+	server, _, _ := strings.Cut(string(members[0].Kind), "-")
+	command.Env = append(append(os.Environ(), "CHROMIUM="+chromium, "SERVER="+server), environment...)
 	command.Stdout = t.Output()
 	command.Stderr = command.Stdout
 	if err := command.Run(); err != nil {
@@ -147,6 +148,16 @@ func TestThePageWorksInABrowser(t *testing.T) {
 			environment = append(environment, "KINDS="+examples(t))
 		}
 		browse(t, "browser.mjs", members, environment...)
+	})
+}
+
+func TestIncidentsAreSolvedFromThePage(t *testing.T) {
+	onClusters(t, map[Kind]int{Etcd: 3, Etched: 3}, func(t *testing.T, members []*Server) {
+		if len(members) < 3 {
+			return
+		}
+		pids := fmt.Sprintf("PIDS=%d,%d,%d", members[0].Pid(), members[1].Pid(), members[2].Pid())
+		browse(t, "incidents.mjs", members, pids)
 	})
 }
 

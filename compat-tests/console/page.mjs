@@ -4,7 +4,7 @@
 //
 // The URLs begin with http. If ETCDCTL_CACERT is set, the consoles use https, with the certificates that the variables of
 // etcdctl name. With PAGE, the files of the page come from that folder, so that a change of them needs no build of the console.
-// With ONLY, only the tests run whose names contain this text.
+// SERVER is "etcd" or "etched". With ONLY, only the tests run whose names contain this text.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";

@@ -61,8 +61,13 @@ const tests = {
     await page.getByRole("button", { name: "Cancel" }).click();
     await show(page, routeOf("/other/colour"));
     await page.getByRole("alert").getByText("your user may not do this").waitFor();
+    await show(page, "#/live");
+    await page.getByRole("alert").getByText("Your user may not do this: none of its roles").waitFor();
+    await page.getByText("Not known, because nothing is watched.").first().waitFor();
     await show(page, "#/cluster");
     await page.getByRole("table", { name: "Roles" }).getByText("/team/*").waitFor();
+    await page.getByRole("table", { name: "Members" }).waitFor();
+    assert.equal(await page.getByRole("region", { name: "Health" }).locator("p").count(), 0);
     await page.close();
     console.close();
   },

@@ -75,3 +75,14 @@ export function configMap(name, data, managers) {
   const type = Buffer.concat([field(1, "v1"), field(2, "ConfigMap")]);
   return Buffer.concat([Buffer.from("k8s\0"), field(1, type), field(2, Buffer.concat([field(1, metadata), ...pairs]))]);
 }
+
+/** A Secret as the API server stores it. */
+export function secret(name, data) {
+  const pairs = Object.entries(data).map(([key, value]) => field(2, Buffer.concat([field(1, key), field(2, value)])));
+  const type = Buffer.concat([field(1, "v1"), field(2, "Secret")]);
+  return Buffer.concat([
+    Buffer.from("k8s\0"),
+    field(1, type),
+    field(2, Buffer.concat([field(1, field(1, name)), ...pairs])),
+  ]);
+}

@@ -91,15 +91,37 @@ impl Client {
     /// # Errors
     /// As [`connect`](Self::connect).
     pub async fn connect_to_any(&self) -> Result<Channel, Error> {
-        let ask = |channel: Channel| async move {
-            let told = channel.in_time(channel.maintenance().status(pb::StatusRequest {})).await;
-            // A refusal is an answer too.
-            match told.map_err(Error::from) {
-                Err(error @ Error::Lost(_)) => Err(error),
-                _ => Ok(()),
+        Ok(self.connect_with(Self::answers).await?.0)
+    }
+
+    /// As [`connect_to_any`](Self::connect_to_any), but with the token of an earlier channel: a new login needs a quorum.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    pub async fn reconnect_to_any(&self, login: &Channel) -> Result<Channel, Error> {
+        let mut lost = Error::Lost(NO_ANSWER.to_owned());
+        for _ in 0..self.endpoints.len() {
+            let endpoint = self.current()?;
+            let attempt = async {
+                let channel = self.dial_as(login, endpoint).await?;
+                Self::answers(channel.clone()).await.map(|()| channel)
+            };
+            match attempt.await {
+                Err(error) => lost = Error::Lost(format!("{}: {error}", endpoint.authority)),
+                connected => return connected,
             }
-        };
-        Ok(self.connect_with(ask).await?.0)
+            self.fail_over();
+        }
+        Err(lost)
+    }
+
+    async fn answers(channel: Channel) -> Result<(), Error> {
+        let told = channel.in_time(channel.maintenance().status(pb::StatusRequest {})).await;
+        // A refusal is an answer too.
+        match told.map_err(Error::from) {
+            Err(error @ Error::Lost(_)) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     async fn connect_with<T, F>(&self, ask: impl Fn(Channel) -> F) -> Result<(Channel, T), Error>

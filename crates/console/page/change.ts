@@ -1,8 +1,9 @@
 // Changes of keys. Each is shown and confirmed first, and has no effect if the key has changed since.
 
 import { ask } from "./api.js";
+import { loading } from "./clock.js";
 import { type Difference, differenceOf } from "./difference.js";
-import { button, element, notify, path, problem } from "./element.js";
+import { button, element, notify, path, problem, quiet } from "./element.js";
 import { type Key, number, parse, show, toBase64 } from "./text.js";
 
 type Target = { text: string } | { revision: number } | "deleted";
@@ -10,47 +11,73 @@ type Target = { text: string } | { revision: number } | "deleted";
 /** The part of a stored key that a change needs. None if the key is missing. */
 type Stored = { mod_revision: number; view: { text: string; is_exact: boolean } } | null;
 
-/** Shows what will change, and writes it after a click. */
-async function confirm(key: Key, seen: number, to: Target, title: string, changed: () => void): Promise<void> {
-  const dialog = element("dialog", {
-    class: "change",
-    "aria-labelledby": "change-title",
-    onclose: () => dialog.remove(),
-  });
-  const change = { key: toBase64(key), seen, to };
-  const preview = element("p", { class: "quiet" }, "Loading…");
-  const message = element("div", {});
+/** A step that tells its progress, and ends when its dialog is closed. */
+type Step<T> = (tell: (text: string) => void, signal: AbortSignal) => Promise<T>;
+
+interface Confirmation {
+  title: string;
+  /** The text of the button. */
+  action: string;
+  isRisky: boolean;
+  preview: Step<HTMLElement[]>;
+  act: Step<void>;
+}
+
+/** Shows what will change, and changes it after a click. Resolves when the dialog is closed. */
+export async function confirmation({ title, action, isRisky, preview, act }: Confirmation): Promise<void> {
+  const closed = new AbortController();
+  const dialog = element("dialog", { class: "change", "aria-labelledby": "change-title" });
+  const ended = new Promise((resolve) => dialog.addEventListener("close", resolve));
+  const message = element("div", {}, loading());
+  const tell = (text: string) => message.replaceChildren(quiet(text));
   const write = async () => {
     go.disabled = true;
     try {
-      const answer = await ask<{ revision: number }>("/api/change", change);
+      await act(tell, closed.signal);
       dialog.close();
-      notify(`Written as revision ${number(answer.revision)}`);
-      changed();
     } catch (error) {
-      message.replaceChildren(problem(error));
+      if (dialog.open) message.replaceChildren(problem(error));
+      else throw error;
     }
   };
-  const go = button(to === "deleted" ? "Delete" : "Write", () => void write(), {
-    class: to === "deleted" ? "risky" : "main",
-    disabled: true,
-  });
+  const go = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
   const cancel = button("Cancel", () => dialog.close(), { autofocus: true });
   dialog.append(
     element("h2", { id: "change-title" }, title),
-    element("p", {}, element("code", {}, ...path(show(key)))),
-    preview,
     message,
     element("div", { class: "bar end" }, cancel, go),
   );
   document.body.append(dialog);
   dialog.showModal();
-  try {
-    preview.replaceWith(differenceOf(await ask<Difference>("/api/preview", change)));
-    go.disabled = false;
-  } catch (error) {
-    preview.replaceWith(problem(error));
-  }
+  preview(tell, closed.signal).then(
+    (parts) => {
+      message.replaceChildren();
+      message.before(...parts);
+      go.disabled = false;
+    },
+    (error) => message.replaceChildren(problem(error)),
+  );
+  await ended;
+  closed.abort();
+  dialog.remove();
+}
+
+function confirm(key: Key, seen: number, to: Target, title: string, changed: () => void): Promise<void> {
+  const change = { key: toBase64(key), seen, to };
+  const read = (masked: boolean) => ask<Difference & { warning: string | null }>("/api/preview", { ...change, masked });
+  const preview = async () => {
+    // Who has typed the value has seen it.
+    const found = await read(!(typeof to === "object" && "text" in to));
+    const name = element("p", {}, element("code", {}, ...path(show(key))));
+    return [name, differenceOf(found, () => read(false)), ...(found.warning ? [problem(found.warning)] : [])];
+  };
+  const act = async () => {
+    const answer = await ask<{ revision: number }>("/api/change", change);
+    notify(`Written as revision ${number(answer.revision)}`);
+    changed();
+  };
+  const isRisky = to === "deleted";
+  return confirmation({ title, action: isRisky ? "Delete" : "Write", isRisky, preview, act });
 }
 
 /** `seen` is the revision of the value that the page shows. */
@@ -69,6 +96,35 @@ export async function restore(key: Key, revision: number, readableAt: number, ch
 function lineEnds(text: string): "\n" | "\r\n" | undefined {
   if (!text.includes("\r")) return "\n";
   return /\r(?!\n)|(?<!\r)\n/.test(text) ? undefined : "\r\n";
+}
+
+/** A string, an empty object or list, or one other character of JSON. */
+const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\}|\[\]|\S/g;
+/** Longer JSON is edited as it is stored. */
+const INDENTED_MAX = 256 * 1024;
+const DEPTH_MAX = 40;
+
+/** JSON without white space, or None if the text is no JSON. Numbers and the order of fields stay. */
+function compact(text: string): string | undefined {
+  try {
+    JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+  return text.match(JSON_TOKEN)?.join("");
+}
+
+function indented(json: string): string {
+  let depth = 0;
+  const line = (step: number) => {
+    depth += step;
+    return `\n${"  ".repeat(Math.min(depth, DEPTH_MAX))}`;
+  };
+  return json.replace(JSON_TOKEN, (token) => {
+    if (token === "{" || token === "[") return token + line(1);
+    if (token === "}" || token === "]") return line(-1) + token;
+    return token === "," ? token + line(0) : token === ":" ? ": " : token;
+  });
 }
 
 /** Opens a text field with the value, or for a new key if there is none. */
@@ -91,27 +147,32 @@ export async function edit(key: Key | null, changed: (key: Key) => void): Promis
   });
   const name = element("input", { type: "text", required: true, spellcheck: "false", autocomplete: "off" });
   const field = element("textarea", { rows: 16, spellcheck: "false", "aria-label": "Value" });
-  field.value = text;
-  const review = () => {
+  const isCompact = /^[[{]/.test(text) && text.length < INDENTED_MAX && compact(text) === text;
+  field.value = isCompact ? indented(text) : text;
+  const review = async () => {
     const target = key ?? parse(name.value);
     if (target === "") return name.focus();
-    const written = ends === "\n" ? field.value : field.value.replaceAll("\n", ends);
+    const written = (isCompact && compact(field.value)) || field.value.replaceAll("\n", ends);
     const title = key === null ? "Create this key?" : "Write this value?";
     const done = () => {
       dialog.close();
       changed(target);
     };
-    void confirm(target, seen, { text: written }, title, done);
+    dialog.classList.add("behind");
+    await confirm(target, seen, { text: written }, title, done);
+    dialog.classList.remove("behind");
+    field.focus();
   };
   dialog.append(
     element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))),
     ...(key === null ? [element("label", {}, "Key ", name)] : []),
     field,
+    ...(isCompact ? [quiet("This JSON is stored in one line, and it will be written so.")] : []),
     element(
       "div",
       { class: "bar end" },
       button("Cancel", () => dialog.close()),
-      button("Review…", review, { class: "main" }),
+      button("Review…", () => void review(), { class: "main" }),
     ),
   );
   document.body.append(dialog);

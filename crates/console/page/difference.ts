@@ -1,11 +1,14 @@
 // The lines in which two values differ.
 
-import { element } from "./element.js";
+import { button, element, problem, quiet } from "./element.js";
+
+import { counted } from "./text.js";
 
 export interface Difference {
   lines: { mark: string; text: string }[];
   is_cut: boolean;
   has_other_end: boolean;
+  is_masked: boolean;
 }
 
 const CLASSES: Record<string, string> = { "+": "added", "-": "removed", "@": "left-out", " ": "same" };
@@ -16,10 +19,29 @@ function codeOf(character: string): string {
   return `<U+${character.codePointAt(0)?.toString(16).toUpperCase().padStart(4, "0")}>`;
 }
 
+/** The data of a Secret is hidden until a click. `unmasked` reads the difference with it. */
+export function differenceOf(difference: Difference, unmasked: () => Promise<Difference>): HTMLElement {
+  if (!difference.is_masked) return linesOf(difference);
+  const reveal = async () => {
+    const shown = await unmasked().then(linesOf, problem);
+    all.replaceWith(shown);
+    shown.focus();
+  };
+  const note = quiet("The data of this Secret is hidden, and so are its changes.");
+  const bar = element(
+    "div",
+    { class: "bar" },
+    note,
+    button("Show the secret", () => void reveal()),
+  );
+  const all = element("div", { class: "masked" }, difference.lines.length > 0 && linesOf(difference), bar);
+  return all;
+}
+
 /** Marks are texts, so that nobody needs to see the colours. */
-export function differenceOf({ lines, is_cut, has_other_end }: Difference): HTMLElement {
+function linesOf({ lines, is_cut, has_other_end }: Difference): HTMLElement {
   const drawn = lines.map(({ mark, text }) => {
-    const shown = mark === "@" ? `${text} equal lines` : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
+    const shown = mark === "@" ? counted(Number(text), "equal line") : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
     return element("span", { class: CLASSES[mark] }, `${shown}\n`);
   });
   const note = (text: string) => drawn.push(element("span", { class: "left-out" }, `${text}\n`));

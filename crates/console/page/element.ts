@@ -1,5 +1,7 @@
 // Builds elements. Texts always become text nodes, so data cannot become markup.
 
+import { type Key, show, toBase64 } from "./text.js";
+
 type Child = Node | string | null | undefined | false;
 type Properties = Record<string, unknown>;
 
@@ -30,6 +32,13 @@ const PARTS_MAX = 200;
 export function path(name: string): HTMLElement[] {
   const parts = name.split(/(\/)/);
   return parts.length > PARTS_MAX ? [element("bdi", {}, name)] : parts.map((part) => element("bdi", {}, part));
+}
+
+export const quiet = (text: string): HTMLElement => element("p", { class: "quiet" }, text);
+
+export function keyLink(key: Key, query = new URLSearchParams()): HTMLElement {
+  const href = `#/keys/${encodeURIComponent(toBase64(key))}${query.size > 0 ? `?${query}` : ""}`;
+  return element("a", { href }, element("bdi", {}, show(key)));
 }
 
 export function button(text: string, onclick: () => void, properties: Properties = {}): HTMLButtonElement {

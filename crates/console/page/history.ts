@@ -2,9 +2,11 @@
 
 import { type About, ask, COMPACTED, Refused } from "./api.js";
 import { restore } from "./change.js";
+import { loading } from "./clock.js";
 import { type Difference, differenceOf } from "./difference.js";
-import { button, element, problem } from "./element.js";
+import { button, element, problem, quiet } from "./element.js";
 import { type Key, number, size, time, toBase64 } from "./text.js";
+import { tellTimes } from "./time.js";
 
 /** The newest manager that a Kubernetes object names. */
 export interface Change {
@@ -48,6 +50,8 @@ export interface Subject {
   revision: number;
   /** The address of the key as of a revision. */
   address(revision: number): string;
+  /** The address of the tree with the folder of the key as of a revision. */
+  folderAddress(revision: number): string;
   /** Called after the key was written. */
   changed(): void;
   /** Ends the requests when something else is shown. */
@@ -57,8 +61,6 @@ export interface Subject {
 /** Entries after which the user must ask for more. */
 const ENTRIES = 20;
 
-const quiet = (text: string) => element("p", { class: "quiet" }, text);
-
 export class History {
   private readonly list = element("ol", { class: "history" });
   private readonly end = element("div", { "aria-live": "polite" });
@@ -66,10 +68,19 @@ export class History {
   /** The entries that name a manager, with the element of the name. */
   private named: [Change, HTMLElement][] = [];
   private newest: Put | Deletion | undefined;
+  /** Takes the time of each revision on the last page that has none yet. */
+  private untimed = new Map<number, (at: number) => void>();
   private isSampled = false;
   private isThorough = false;
 
   constructor(private readonly subject: Subject) {}
+
+  /** Whether the user has opened more than the newest revision. */
+  get isInUse(): boolean {
+    return (
+      this.isThorough || this.list.childElementCount > ENTRIES || this.list.querySelector("li + li [open]") !== null
+    );
+  }
 
   start(): Promise<void> {
     this.list.replaceChildren();
@@ -86,8 +97,8 @@ export class History {
     try {
       while (true) {
         const searching =
-          this.isThorough && place.revision > 0 ? `Searching at revision ${number(place.revision)}…` : "Loading…";
-        this.end.replaceChildren(quiet(place.in_backup ? "Reading the backup…" : searching));
+          this.isThorough && place.revision > 0 ? quiet(`Searching at revision ${number(place.revision)}…`) : loading();
+        this.end.replaceChildren(place.in_backup ? quiet("Reading the backup…") : searching);
         const body = { key: toBase64(key), from: place, is_thorough: this.isThorough };
         const page = await ask<Page>("/api/history", body, signal);
         this.add(page, place.in_backup);
@@ -120,12 +131,16 @@ export class History {
       if (this.list.childElementCount === 0 && line instanceof HTMLDetailsElement) line.open = true;
       this.list.append(element("li", {}, line));
     }
+    if (this.subject.about.has_backup && !inBackup) void tellTimes(this.untimed, this.subject.signal);
+    this.untimed = new Map();
   }
 
   private finish({ next, is_compacted }: Page): void {
     const parts: HTMLElement[] = [];
     if (next !== null) parts.push(this.action("Older revisions", () => this.more(next)));
     if (this.list.childElementCount === 0) parts.push(quiet("No revision of this key was found."));
+    else if (!this.subject.about.has_backup)
+      parts.push(quiet("The cluster does not store when a change was made. With --backup, each one has its time."));
     if (is_compacted) parts.push(quiet(this.gone("Older revisions were")));
     if (this.isSampled) {
       const search = () => {
@@ -160,7 +175,8 @@ export class History {
       "span",
       {},
       element("strong", {}, element("bdi", {}, change.manager)),
-      ` ${time(change.time)}`,
+      // The backup knows the time of each change.
+      !this.subject.about.has_backup && ` ${time(change.time)}`,
     );
     this.named.push([change, name]);
     return name;
@@ -172,7 +188,8 @@ export class History {
     const content = element("div", {});
     const put = entry.kind === "put" ? entry : undefined;
     const what = !put ? "deleted" : put.version === 1 ? "created" : `version ${number(put.version)}`;
-    const when = (put && this.who(put)) ?? (entry.time !== null && time(entry.time));
+    const when = element("time", {}, entry.time !== null && time(entry.time));
+    this.untimed.set(entry.revision, (at) => when.replaceChildren(time(at)));
     const ontoggle = () => {
       if (details.open && content.childElementCount === 0) void this.compare(entry, content);
     };
@@ -184,7 +201,14 @@ export class History {
         {},
         element("span", { class: "quiet" }, `revision ${number(entry.revision)}`),
         element("span", {}, what),
-        element("span", { class: "who" }, when, inBackup && element("span", { class: "mode" }, "backup")),
+        element(
+          "span",
+          { class: "who" },
+          put && this.who(put),
+          " ",
+          when,
+          inBackup && element("span", { class: "mode" }, "backup"),
+        ),
         element("span", { class: "quiet" }, put && size(put.bytes)),
       ),
       content,
@@ -196,14 +220,27 @@ export class History {
     const { key, signal } = this.subject;
     const put = entry.kind === "put" ? entry : undefined;
     const body = { key: toBase64(key), from: put?.version === 1 ? null : entry.revision - 1, to: put?.readable_at };
-    const loading = quiet("Loading…");
-    content.replaceChildren(loading, put ? this.actions(put) : "");
+    const waiting = loading();
+    const read = (masked: boolean) => ask<Difference>("/api/difference", { ...body, masked }, signal);
+    content.replaceChildren(waiting, put ? this.actions(put) : "");
     try {
-      loading.replaceWith(differenceOf(await ask<Difference>("/api/difference", body, signal)));
+      waiting.replaceWith(differenceOf(await read(true), () => read(false)));
+      if (!put) content.append(this.undoing(entry.revision - 1));
     } catch (error) {
       const compacted = error instanceof Refused && error.status === COMPACTED;
-      loading.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
+      waiting.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
     }
+  }
+
+  /** `before` is the last revision that had the key. */
+  private undoing(before: number): HTMLElement {
+    const { about, key, folderAddress, changed } = this.subject;
+    return element(
+      "div",
+      { class: "bar" },
+      element("a", { class: "button", href: folderAddress(before) }, "Show its folder before the deletion"),
+      about.may_write && button("Restore the deleted value…", () => void restore(key, before, before, changed)),
+    );
   }
 
   private actions(put: Put): HTMLElement {

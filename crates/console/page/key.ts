@@ -2,9 +2,13 @@
 
 import { ask } from "./api.js";
 import { edit, remove } from "./change.js";
+import { Age, hasSelection, loading, pause, redraw } from "./clock.js";
+import { coloured } from "./colours.js";
 import { button, choice, copy, element, path, problem } from "./element.js";
 import { type Change, History, type Subject } from "./history.js";
+import { leaseLink } from "./leases.js";
 import { number, show, size, time, toBase64 } from "./text.js";
+import { tellTimes } from "./time.js";
 
 type Format = "text" | "json" | "yaml" | "hex";
 const FORMATS: Record<Format, string> = { text: "Text", json: "JSON", yaml: "YAML", hex: "Hex" };
@@ -24,17 +28,26 @@ interface Shown {
     is_cut: boolean;
     has_managed: boolean;
     is_exact: boolean;
+    syntax: Format | null;
+    is_secret: boolean;
+    is_gzip: boolean;
   };
 }
 
-/** What is shown of a key. */
+const FIRST_PAUSE_MILLIS = 1000;
+
+/** What is shown of a key. Unless it is shown as of a revision, it follows the changes of the key. */
 export class KeyPane {
   readonly element = element("article", { class: "key" });
   private readonly body = element("div", { class: "body" });
   private shown: Shown | null = null;
   private format: Format | null = null;
-  private extent = { whole: false, managed: false };
+  private extent = { whole: false, managed: false, masked: true };
+  private readonly age = new Age();
 
+  private readonly update = button("Show the change", () => void this.reload().then(() => this.age.read()), {
+    hidden: true,
+  });
   private history: History | undefined;
 
   constructor(
@@ -43,15 +56,49 @@ export class KeyPane {
   ) {}
 
   async start(): Promise<void> {
-    this.element.replaceChildren(this.heading(), element("p", { class: "quiet" }, "Loading…"));
-    try {
-      this.shown = await this.load(this.extent);
-    } catch (error) {
-      this.element.replaceChildren(this.heading(), problem(error));
-      return;
+    const { revision, signal } = this.subject;
+    this.element.replaceChildren(this.heading(), loading());
+    await this.refresh().then(
+      () => revision === 0 && this.age.read(),
+      () => {},
+    );
+    if (revision === 0)
+      void pause(FIRST_PAUSE_MILLIS, signal).then(() => this.age.follow(() => this.refresh(), signal));
+  }
+
+  /** Reads the key, if it has changed. Returns false if the page keeps what it shows. */
+  private async refresh(): Promise<boolean> {
+    const { key, signal } = this.subject;
+    const isFirst = !this.element.contains(this.body);
+    if (!isFirst) {
+      const now = await ask<{ mod_revision: number }>("/api/revisions", { key: toBase64(key) }, signal);
+      if (now.mod_revision === (this.shown?.mod_revision ?? 0)) return true;
+      // The user is working with what is shown.
+      const isReading = this.tab === "history" && this.history?.isInUse;
+      if (isReading || hasSelection(this.element) || document.querySelector("dialog")) {
+        this.age.failed("The key has changed since.");
+        this.update.hidden = false;
+        return false;
+      }
     }
+    try {
+      await this.reload();
+    } catch (error) {
+      if (isFirst && this.element.lastChild?.textContent !== problem(error).textContent)
+        this.element.replaceChildren(this.heading(), problem(error));
+      throw error;
+    }
+    return true;
+  }
+
+  private async reload(): Promise<void> {
+    const before = this.shown;
+    this.shown = await this.load(this.extent);
     if (!this.shown) this.tab = "history";
-    this.draw();
+    else if (!before && this.history) this.tab = "value";
+    this.history = undefined;
+    this.update.hidden = true;
+    redraw(this.element, () => this.draw());
   }
 
   private load(extent: typeof this.extent): Promise<Shown | null> {
@@ -73,15 +120,20 @@ export class KeyPane {
     const { shown } = this;
     const { revision } = this.subject;
     const as_of = revision ? `as of revision ${number(revision)}` : "now";
+    const revised = element("span", {}, `revision ${number(shown?.mod_revision ?? 0)}`);
+    if (shown && this.subject.about.has_backup)
+      void tellTimes(new Map([[shown.mod_revision, (at) => revised.append(` of ${time(at)}`)]]), this.subject.signal);
     const facts = shown
       ? [
           shown.change && `last recorded change by ${shown.change.manager}, ${time(shown.change.time)}`,
-          shown.bytes === 0 ? "empty" : `${shown.view.content}, ${size(shown.bytes)}`,
-          `revision ${number(shown.mod_revision)}`,
+          shown.bytes === 0
+            ? "empty"
+            : `${shown.view.content}${shown.view.is_gzip ? " in gzip" : ""}, ${size(shown.bytes)}`,
+          revised,
           shown.version === 1
             ? "never changed"
             : `changed ${shown.version === 2 ? "once" : `${number(shown.version - 1)} times`} since revision ${number(shown.create_revision)}`,
-          shown.lease && `lease ${shown.lease}`,
+          shown.lease && leaseLink(shown.lease, `lease ${shown.lease}`),
         ]
       : [`This key does not exist ${as_of}.`];
     const tabs: ["value" | "history", string][] = [
@@ -94,7 +146,9 @@ export class KeyPane {
     };
     this.element.replaceChildren(
       this.heading(),
-      element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, String(fact)))),
+      this.age.element,
+      this.update,
+      element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, fact))),
       element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.changes()),
       this.body,
     );
@@ -106,7 +160,8 @@ export class KeyPane {
     const { about, key, revision, changed } = this.subject;
     if (!about.may_write || !shown || revision !== 0) return [];
     const buttons = [button("Delete…", () => void remove(key, shown.mod_revision, changed), { class: "risky" })];
-    if (shown.view.formats.includes("text")) buttons.unshift(button("Edit…", () => void edit(key, changed)));
+    if (shown.view.formats.includes("text") && !shown.view.is_gzip)
+      buttons.unshift(button("Edit…", () => void edit(key, changed)));
     return buttons;
   }
 
@@ -126,16 +181,15 @@ export class KeyPane {
   private async again(control: string): Promise<void> {
     const before = this.shown?.mod_revision;
     this.shown = await this.load(this.extent);
-    if (this.shown?.mod_revision === before) this.drawBody();
-    else {
-      this.history = undefined;
-      this.draw();
-    }
+    if (this.shown?.mod_revision !== before) this.history = undefined;
+    // A Secret can be edited only while its data is shown.
+    this.draw();
     this.body.querySelector<HTMLElement>(control)?.focus();
   }
 
   private async copyValue(view: Shown["view"]): Promise<void> {
-    const whole = view.is_cut ? (await this.load({ ...this.extent, whole: true }))?.view : view;
+    const isPart = view.is_cut || view.is_secret;
+    const whole = isPart ? (await this.load({ ...this.extent, whole: true, masked: false }))?.view : view;
     if (!whole || whole.is_cut) throw new Error("The whole value cannot be read. Nothing was copied.");
     await copy(whole.text);
   }
@@ -163,12 +217,18 @@ export class KeyPane {
         view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"),
         view.is_cut && element("span", { class: "quiet" }, "This is only the beginning."),
         view.is_cut && !this.extent.whole && button("Show all of it", () => extend({ whole: true }, "pre")),
+        view.is_secret &&
+          button(
+            `${this.extent.masked ? "Show" : "Hide"} the secret`,
+            () => extend({ masked: !this.extent.masked }, ".reveal"),
+            { class: "reveal" },
+          ),
         button("Copy value", () => void this.copyValue(view)),
       ),
       element(
         "pre",
         { class: `value ${view.format}`, tabindex: 0, role: "group", "aria-label": "Value" },
-        view.text || "(empty)",
+        view.text ? coloured(view.text, view.syntax) : "(empty)",
       ),
     ];
   }

@@ -1,50 +1,33 @@
 // Changes as they arrive, and how often the keys below a prefix change.
 
-import { lines } from "./api.js";
-import { button, element, problem, share, table } from "./element.js";
-import { fromBase64, type Key, number, parse, query, show, size, toBase64 } from "./text.js";
-
-interface Event {
-  key: string;
-  is_deletion: boolean;
-  is_creation: boolean;
-  revision: number;
-  bytes: number;
-}
-
-interface Told {
-  events: Event[];
-  revision: number;
-  end: string | null;
-}
+import { button, element, keyLink, problem } from "./element.js";
+import { type Event, Rates, type Told, watch } from "./rates.js";
+import { counted, fromBase64, type Key, parse, query, show, size } from "./text.js";
+import { clockTime } from "./time.js";
 
 /** Events that stay on the page. */
 const EVENTS = 200;
-/** Time over which rates are counted. */
-const WINDOW_SECONDS = 10;
-const RATES = 12;
 const WAITING = "Waiting for changes…";
 
 export class Live {
   readonly element: HTMLElement;
   private readonly list = element("ol", { class: "events", "aria-label": "Events, newest first" });
-  private readonly rates = element("div", { class: "rates" });
-  private readonly state = element("p", { class: "quiet" }, "");
+  private readonly rates: Rates;
+  private readonly state = element("div", { class: "quiet" });
   private readonly pause: HTMLButtonElement;
-  private stopped = new AbortController();
+  private paused = new AbortController();
   private isRunning = false;
-  /** Whether the cluster has begun the watch. */
-  private isWatching = false;
-  private waiting: { event: Event; at: Date }[] = [];
-  /** For each second of the window, the events of each folder. */
-  private counts: Map<Key, number>[] = [new Map()];
+  private waiting: { event: Event; at: number }[] = [];
+  /** Set when the cluster has begun the watch. */
   private timer = 0;
   private next = 0;
 
   constructor(
     private readonly prefix: Key,
     private readonly separator: Key,
+    private readonly signal: AbortSignal,
   ) {
+    this.rates = new Rates(separator);
     const field = element("input", {
       type: "search",
       value: show(prefix),
@@ -56,7 +39,8 @@ export class Live {
       event.preventDefault();
       location.hash = `#/live?${query(parse(field.value), separator)}`;
     };
-    this.pause = button("Pause", () => (this.isRunning ? this.stop() : void this.start()));
+    this.pause = button("Pause", () => (this.isRunning ? this.paused.abort() : void this.run()));
+    const title = (text: string) => element("h2", {}, text);
     this.element = element(
       "section",
       { class: "live" },
@@ -72,115 +56,72 @@ export class Live {
       element(
         "div",
         { class: "columns" },
-        element("div", {}, element("h2", {}, "Events"), this.list),
-        element("div", {}, element("h2", {}, "Changes per second"), this.rates),
+        element("div", {}, title("Events"), this.list),
+        element(
+          "div",
+          {},
+          title("Changes per second"),
+          this.rates.ofFolders,
+          title("Most written keys"),
+          this.rates.ofKeys,
+        ),
       ),
     );
+    void this.run();
   }
 
-  async start(): Promise<void> {
-    this.stopped = new AbortController();
+  private async run(): Promise<void> {
+    this.paused = new AbortController();
+    const signal = AbortSignal.any([this.signal, this.paused.signal]);
     this.isRunning = true;
     this.pause.textContent = "Pause";
     this.state.textContent = "Connecting…";
-    this.timer = window.setInterval(() => this.draw(), 1000);
-    this.drawRates();
-    try {
-      const body = { prefix: toBase64(this.prefix), revision: this.next };
-      for await (const told of lines<Told>("/api/events", body, this.stopped.signal)) {
-        if (told.revision > 0) this.next = told.revision + 1;
-        if (told.end !== null) throw new Error(told.end);
-        if (!this.isWatching) this.state.textContent = WAITING;
-        this.isWatching = true;
-        for (const event of told.events) this.take(event);
-      }
-      throw new Error("The watch has ended.");
-    } catch (error) {
-      if (this.stopped.signal.aborted) return;
-      this.stop();
-      this.state.replaceChildren(problem(error));
+    const error = await watch(this.prefix, this.next, (told) => this.take(told), signal).catch((end) => end);
+    this.isRunning = false;
+    clearInterval(this.timer);
+    this.timer = 0;
+    this.drawEvents();
+    this.rates.clear("Not known, because nothing is watched.");
+    this.pause.textContent = "Continue";
+    this.state.replaceChildren(signal.aborted ? "Paused. The events of the pause will follow." : problem(error));
+  }
+
+  private take({ events, revision, end }: Told): void {
+    if (revision > 0) this.next = revision + 1;
+    if (this.timer === 0 && end === null) {
+      // Once in a second, so that thousands of events do not keep the page busy.
+      this.timer = window.setInterval(() => this.draw(), 1000);
+      this.draw();
+    }
+    for (const event of events) {
+      this.rates.count(event);
+      this.waiting.unshift({ event, at: Date.now() });
+      if (this.waiting.length > EVENTS) this.waiting.length = EVENTS;
     }
   }
 
-  stop(): void {
-    this.isRunning = false;
-    this.isWatching = false;
-    this.pause.textContent = "Continue";
-    this.state.textContent = "Paused. The events of the pause will follow.";
-    this.stopped.abort();
-    clearInterval(this.timer);
-    this.draw();
-  }
-
-  private take(event: Event): void {
-    const key = fromBase64(event.key);
-    const folder = folderOf(key, this.separator) || key;
-    const second = this.counts[0];
-    second?.set(folder, (second.get(folder) ?? 0) + 1);
-    this.waiting.unshift({ event, at: new Date() });
-    if (this.waiting.length > EVENTS) this.waiting.length = EVENTS;
-  }
-
-  /** Once in a second, so that thousands of events do not keep the page busy. */
   private draw(): void {
+    this.drawEvents();
+    const { total, seconds } = this.rates.draw();
+    this.state.textContent = total > 0 ? `${counted(total, "change")} in ${seconds} s` : WAITING;
+  }
+
+  private drawEvents(): void {
+    const history = query("", this.separator);
+    history.set("tab", "history");
     const rows = this.waiting.map(({ event, at }) => {
       const what = event.is_deletion ? "deleted" : event.is_creation ? "created" : "changed";
-      const href = `#/keys/${encodeURIComponent(event.key)}?tab=history&${query("", this.separator)}`;
       return element(
         "li",
         { class: what },
-        element("time", {}, at.toLocaleTimeString("sv")),
+        element("time", {}, clockTime(at)),
         element("span", { class: "what" }, what),
-        element("a", { href }, element("bdi", {}, show(fromBase64(event.key)))),
+        keyLink(fromBase64(event.key), history),
         element("span", { class: "quiet" }, event.is_deletion ? "" : size(event.bytes)),
       );
     });
     this.waiting = [];
     this.list.prepend(...rows);
     while (this.list.childElementCount > EVENTS) this.list.lastElementChild?.remove();
-    this.drawRates();
   }
-
-  private drawRates(): void {
-    const common = commonFolder(
-      this.counts.flatMap((second) => [...second.keys()]),
-      this.separator,
-    );
-    const sums = new Map<Key, number>();
-    for (const [folder, count] of this.counts.flatMap((second) => [...second])) {
-      const end = this.separator === "" ? -1 : folder.indexOf(this.separator, common.length);
-      const group = end < 0 ? folder : folder.slice(0, end + this.separator.length);
-      sums.set(group, (sums.get(group) ?? 0) + count);
-    }
-    const seconds = Math.min(this.counts.length, WINDOW_SECONDS);
-    this.counts = [new Map<Key, number>(), ...this.counts].slice(0, WINDOW_SECONDS);
-    const total = [...sums.values()].reduce((sum, count) => sum + count, 0);
-    const changes = `${number(total)} ${total === 1 ? "change" : "changes"} in ${seconds} s`;
-    if (this.isWatching) this.state.textContent = total > 0 ? changes : WAITING;
-    const most = [...sums].sort((a, b) => b[1] - a[1]).slice(0, RATES);
-    const rows = most.map(([group, count]) => [
-      element("bdi", {}, show(group)),
-      share(count, most[0]?.[1] ?? 1, (count / seconds).toFixed(1)),
-    ]);
-    this.rates.replaceChildren(
-      rows.length
-        ? table(["Prefix", "Per second"], rows, "Changes per second")
-        : element("p", { class: "quiet" }, `Nothing has changed in the last ${WINDOW_SECONDS} seconds.`),
-    );
-  }
-}
-
-/** The folder that a key is in; empty if there is none. */
-function folderOf(key: Key, separator: Key): Key {
-  const end = separator === "" ? -1 : key.lastIndexOf(separator);
-  return end < 0 ? "" : key.slice(0, end + separator.length);
-}
-
-/** The longest folder that all these folders are in. So the rates are of prefixes that differ. */
-function commonFolder(folders: Key[], separator: Key): Key {
-  let common = folders[0] ?? "";
-  for (const folder of folders) {
-    while (!folder.startsWith(common)) common = folderOf(common.slice(0, -1), separator);
-  }
-  return common;
 }

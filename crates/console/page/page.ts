@@ -1,31 +1,42 @@
 // The page: reads what to show from the part of the address behind "#", so that the browser's history works.
 //
 //   #/keys/KEY?prefix=...&separator=...&revision=...&tab=...      keys in base64
+//   #/search?text=...&prefix=...&names=only&revision=...
+//   #/leases/ID    #/leases?lock=...    #/load?separator=...
 //   #/live?prefix=...&separator=...
 //   #/cluster?separator=...
 
 import { type About, hasSecret, open, Refused } from "./api.js";
 import { edit } from "./change.js";
-import { Cluster } from "./cluster.js";
+import { clusterView } from "./cluster.js";
 import { button, element, notify, problem } from "./element.js";
+import { health } from "./health.js";
 import { KeyPane } from "./key.js";
+import { leasesView } from "./leases.js";
 import { Live } from "./live.js";
+import { loadView } from "./load.js";
+import { folderOf } from "./rates.js";
 import { refusal } from "./rights.js";
+import { Search, searchAddress, searchView } from "./search.js";
 import { fromBase64, type Key, number, parse, show, toBase64 } from "./text.js";
+import { revisionOf } from "./time.js";
 import { Tree } from "./tree.js";
+import { undelete } from "./undelete.js";
 
 interface Route {
   view: string;
+  /** The second part of the path: a key, or the id of a lease. */
   key: Key | undefined;
   query: URLSearchParams;
 }
 
 function route(): Route {
   const [path = "", query = ""] = location.hash.slice(2).split("?");
-  const [view = "", key] = path.split("/");
+  const [view = "", part] = path.split("/");
+  const key = part ? decodeURIComponent(part) : undefined;
   return {
     view: view || "keys",
-    key: key ? fromBase64(decodeURIComponent(key)) : undefined,
+    key: key && view === "keys" ? fromBase64(key) : key,
     query: new URLSearchParams(query),
   };
 }
@@ -49,11 +60,18 @@ class Keys {
   private tree: Tree | undefined;
   private readonly detail = element("div", { class: "detail" });
   private source = "";
+  /** Which time the user has asked for, if that has led to this revision. */
+  private moment = { revision: 0, note: "" };
   private shown: Route | undefined;
   private treeRequests = new AbortController();
   private keyRequests = new AbortController();
 
   constructor(private readonly about: About) {}
+
+  /** Called when another view is shown. The tree keeps its folders open. */
+  leave(): void {
+    this.keyRequests.abort();
+  }
 
   async show(route: Route): Promise<void> {
     const { key, query } = route;
@@ -74,9 +92,21 @@ class Keys {
       );
       this.tree = tree;
       const hadFocus = document.activeElement?.closest(".tools");
-      this.element.replaceChildren(this.tools(prefix, separator, revision), tree.element, this.detail);
+      const side = element("div", { class: "side" }, tree.age.element, tree.element);
+      this.element.replaceChildren(this.tools(prefix, separator, revision), side, this.detail);
       if (hadFocus) this.element.querySelector("input")?.focus();
-      loading = tree.start().catch(async (error) => tree.element.replaceWith(await refusal(error)));
+      const searchNames = () => {
+        if (!tree.isEmpty || prefix === "" || prefix.includes(parse(separator))) return;
+        const search = new Search({ text: prefix, prefix: "", inValues: false, revision }, signal);
+        const title = element("h2", {}, "No key begins with this. These names contain it:");
+        tree.element.replaceWith(element("div", { class: "tree refused" }, title, search.element));
+        tree.age.element.remove();
+      };
+      loading = tree.start().then(searchNames, async (error) => {
+        tree.element.replaceWith(await refusal(error));
+        // The next visit tries again.
+        if (this.tree === tree) this.source = "";
+      });
     }
     void Promise.resolve(loading).then(() => this.tree?.mark(key));
     this.keyRequests.abort();
@@ -99,7 +129,21 @@ class Keys {
     this.keyRequests = new AbortController();
     const { about, keyRequests } = this;
     const revision = Number(query.get("revision") ?? 0);
-    const subject = { about, key, revision, address: at, changed: () => this.again(at(0)), signal: keyRequests.signal };
+    const folderAddress = (revision: number) => {
+      const other = new URLSearchParams(query);
+      other.set("prefix", toBase64(folderOf(key, parse(query.get("separator") ?? "/")) || key));
+      other.set("revision", String(revision));
+      return address(undefined, other);
+    };
+    const subject = {
+      about,
+      key,
+      revision,
+      address: at,
+      folderAddress,
+      changed: () => this.again(at(0)),
+      signal: keyRequests.signal,
+    };
     const pane = new KeyPane(subject, tab);
     const back = button("‹ Keys", () => this.go(address(undefined, query)), { class: "back" });
     this.element.classList.add("with-key");
@@ -129,7 +173,7 @@ class Keys {
       spellcheck: "false",
       autocomplete: "off",
       "aria-label": "Prefix",
-      placeholder: "Search by prefix, such as /registry/pods",
+      placeholder: "A prefix such as /registry/pods, or a part of a name",
     });
     const between = element("input", {
       type: "text",
@@ -141,30 +185,36 @@ class Keys {
     const at = element("input", {
       type: "text",
       class: "revision",
-      inputmode: "numeric",
-      pattern: "[0-9]*",
       value: revision || "",
       placeholder: "now",
     });
-    const submit = (event?: Event) => {
+    const failure = element("div", { class: "past" });
+    const submit = async (event?: Event) => {
       event?.preventDefault();
+      try {
+        this.moment = await revisionOf(at.value);
+      } catch (error) {
+        return failure.replaceChildren(problem(error));
+      }
       const query = new URLSearchParams();
       if (field.value) query.set("prefix", toBase64(parse(field.value)));
       if (between.value !== "/") query.set("separator", between.value);
-      if (Number(at.value) > 0) query.set("revision", at.value);
+      if (this.moment.revision > 0) query.set("revision", String(this.moment.revision));
       this.again(address(undefined, query));
     };
     const back = () => {
       at.value = "";
-      submit();
+      void submit();
     };
+    const search = () => this.go(searchAddress({ text: parse(field.value), prefix: "", inValues: true, revision }));
     return element(
       "form",
       { class: "tools", role: "search", onsubmit: submit },
       field,
       element("label", {}, "Separator ", between),
-      element("label", {}, "Revision ", at),
+      element("label", {}, "Revision or time ", at),
       element("button", { class: "main" }, "Show"),
+      button("Find anywhere", search),
       this.about.may_write &&
         revision === 0 &&
         button(
@@ -176,8 +226,14 @@ class Keys {
           "p",
           { class: "past" },
           `These are the keys as of revision ${number(revision)}. `,
+          this.moment.revision === revision && `${this.moment.note} `,
           button("Back to now", back),
+          " ",
+          this.about.may_write
+            ? button("Bring back deleted keys…", () => void undelete(prefix, revision, back))
+            : "To bring back deleted keys, start the console with --write.",
         ),
+      failure,
     );
   }
 }
@@ -214,17 +270,23 @@ async function main(): Promise<void> {
   }
   const user = about.user === null ? "" : `${about.user} at `;
   const place = document.getElementById("about");
+  const state = element("span");
   place?.append(
     element("span", { class: "endpoints" }, `${user}${about.endpoints.join(", ")}`),
-    element("span", { class: "mode" }, about.may_write ? "may write" : "read only"),
+    element("span", { class: about.may_write ? "mode writes" : "mode" }, about.may_write ? "may write" : "read only"),
+    state,
   );
 
   let keys: Keys | undefined;
-  let running: { stop(): void } | undefined;
+  let running = new AbortController();
+  const go = (hash: string) => {
+    if (location.hash === hash) void draw();
+    else location.hash = hash;
+  };
   const draw = async () => {
     const now = route();
-    running?.stop();
-    running = undefined;
+    running.abort();
+    running = new AbortController();
     const kept = new URLSearchParams(separatorOf(now));
     for (const link of document.querySelectorAll("nav a")) {
       const [path] = (link.getAttribute("href") ?? "").split("?");
@@ -239,14 +301,24 @@ async function main(): Promise<void> {
       return;
     }
     const separator = parse(kept.get("separator") ?? "/");
-    const shown =
-      now.view === "live" ? new Live(fromBase64(now.query.get("prefix") ?? ""), separator) : new Cluster(separator);
-    running = shown;
-    view.replaceChildren(shown.element);
-    await shown.start();
+    const { signal } = running;
+    const lock = now.query.get("lock");
+    const views = new Map([
+      ["live", () => new Live(fromBase64(now.query.get("prefix") ?? ""), separator, signal).element],
+      ["search", () => searchView(now.query, go, signal)],
+      ["leases", () => leasesView(about, now.key ?? "", lock === null ? undefined : fromBase64(lock), signal)],
+      ["load", () => loadView(separator, signal)],
+    ]);
+    keys?.leave();
+    const hadFocus = view.contains(document.activeElement);
+    view.replaceChildren(views.get(now.view)?.() ?? clusterView(separator, signal));
+    if (hadFocus) (view.querySelector("input") ?? view).focus();
   };
   addEventListener("hashchange", () => void draw());
-  await draw();
+  // The first view comes first, unless the cluster makes it wait.
+  await Promise.race([draw(), new Promise((resolve) => setTimeout(resolve, 500))]).finally(() =>
+    health.run(document.getElementById("health") as HTMLElement, state),
+  );
 }
 
 void main();

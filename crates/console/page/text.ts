@@ -21,13 +21,14 @@ function bytesOf(key: Key): Uint8Array {
 
 /** A key as a person reads it. Bytes that are no text have the form \x00. */
 export function show(key: Key): string {
-  if (PLAIN.test(key)) return key;
+  if (PLAIN.test(key) && !key.endsWith(" ")) return key;
   const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
   return key.replace(CHARACTER, (character, place: number) => {
     const text = decoder.decode(bytesOf(character));
     // A key may have the text \x41 in it, which `parse` would read as one byte.
     const isLikeEscape = character === "\\" && /^\\x[0-9a-f]{2}/i.test(key.slice(place, place + 4));
-    return isLikeEscape || INVISIBLE.test(text) ? escaped(character) : text;
+    const isLastSpace = character === " " && place === key.length - 1;
+    return isLikeEscape || isLastSpace || INVISIBLE.test(text) ? escaped(character) : text;
   });
 }
 
@@ -48,6 +49,8 @@ export function parse(text: string): Key {
 }
 
 export const number = (value: number): string => String(value).replace(/\B(?=(\d{3})+$)/g, ",");
+
+export const counted = (count: number, word: string): string => `${number(count)} ${word}${count === 1 ? "" : "s"}`;
 
 export function size(bytes: number): string {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -70,7 +73,7 @@ export function duration(seconds: number): string {
 
 /** A time in RFC 3339 or in milliseconds, in the time zone of the reader. */
 export function time(given: string | number): string {
-  return new Date(given).toLocaleString("sv");
+  return new Date(given).toLocaleString("sv", { timeZoneName: "short" });
 }
 
 /** The part of an address behind "?". */

@@ -1,6 +1,9 @@
 // The tree of keys. Only the visible rows are in the page, and only the levels that were opened are in memory.
+//
+// The visible rows are read again and again. A watch would send every value of the cluster to the console.
 
 import { ask } from "./api.js";
+import { Age, pause } from "./clock.js";
 import { element } from "./element.js";
 import { fromBase64, type Key, number, show, toBase64 } from "./text.js";
 
@@ -10,6 +13,9 @@ const ROWS_AROUND = 12;
 const ROWS_AHEAD = 200;
 /** Folders that are counted with one request. */
 const COUNTS = 20;
+/** A folder is opened at the start if it is the only one among so many rows. */
+const FEW_ROWS = 5;
+const FIRST_PAUSE_MILLIS = 1000;
 
 /** What is directly below a prefix. */
 interface Level {
@@ -54,9 +60,14 @@ function waiting(level: Level): Row {
   return { kind: "more", key: "", label: "Loading…", level, position: level.size + 1, isOpen: false };
 }
 
+const isLoaded = (row: Row): boolean => row.kind === "key" || row.kind === "folder";
+
 export class Tree {
   readonly element: HTMLElement;
-  private readonly rows: Row[] = [];
+  readonly age = new Age();
+  private rows: Row[] = [];
+  /** The revision of the store and the visible rows at the last refresh. */
+  private refreshed = "";
   private readonly space: HTMLElement;
   /** The rows that are in the page, and what each one shows. */
   private lines = new Map<Row, { line: HTMLElement; state: string }>();
@@ -90,12 +101,89 @@ export class Tree {
 
   /** Loads the first level. Fails if it cannot be read. */
   async start(): Promise<void> {
-    const top = waiting({ prefix: this.source.prefix, depth: 0, size: 0, next: null });
+    const { prefix, revision, signal } = this.source;
+    const top = waiting({ prefix, depth: 0, size: 0, next: null });
     this.rows.push(top);
     this.draw();
     await this.load(top);
     if (top.kind === "failed") throw top.error;
-    if (this.rows.length === 0) this.rows.push({ ...top, kind: "empty", label: "No keys" });
+    this.draw();
+    // Kubernetes has the key compact_rev_key next to its folder.
+    const [folder, other] = this.rows.filter((row) => row.kind === "folder");
+    if (prefix === "" && this.rows.length <= FEW_ROWS && folder && !other && !folder.isOpen) await this.open(folder);
+    if (revision > 0) return;
+    this.age.read();
+    void pause(FIRST_PAUSE_MILLIS, signal).then(() => this.age.follow(() => this.refresh(), signal));
+  }
+
+  private visible(): Row[] {
+    const { scrollTop, clientHeight } = this.element;
+    return this.rows.slice(Math.floor(scrollTop / ROW_PIXELS), Math.ceil((scrollTop + clientHeight) / ROW_PIXELS));
+  }
+
+  /** Reads the visible rows again, unless nothing has changed. Returns false while the tree is not shown. */
+  private async refresh(): Promise<boolean> {
+    const { prefix, signal } = this.source;
+    if (!this.element.checkVisibility()) return false;
+    const { revision } = await ask<{ revision: number }>("/api/revisions", { key: toBase64(prefix) }, signal);
+    const visible = this.visible().filter((row) => isLoaded(row) || row.kind === "empty");
+    const state = JSON.stringify([revision, visible.map((row) => row.key)]);
+    if (state === this.refreshed) return true;
+    for (const level of new Set(visible.map((row) => row.level))) await this.refreshLevel(level, visible);
+    const folders = this.visible().filter((row) => row.kind === "folder");
+    for (let at = 0; at < folders.length; at += COUNTS) await this.readCounts(folders.slice(at, at + COUNTS));
+    this.refreshed = state;
+    this.draw();
+    return true;
+  }
+
+  /** Reads a level from the row before its first visible one on. */
+  private async refreshLevel(level: Level, visible: Row[]): Promise<void> {
+    const { separator, signal } = this.source;
+    const own = this.rows.filter((row) => row.level === level && isLoaded(row));
+    const first = visible.find((row) => row.level === level);
+    const from = own[own.indexOf(first as Row) - 1]?.key ?? (level.prefix || "\0");
+    const body = {
+      prefix: toBase64(level.prefix),
+      separator: toBase64(separator),
+      from: toBase64(from),
+      is_short: true,
+    };
+    this.merge(level, from, await ask<Page>("/api/keys", body, signal));
+  }
+
+  /** Replaces the rows of a level that a page covers. Rows that are still there keep what is open below them. */
+  private merge(level: Level, from: Key, page: Page): void {
+    // Rows behind the loaded ones come with the next page of the level.
+    const ends = [page.next, level.next].filter((end) => end !== null).map(fromBase64);
+    const isCovered = (key: Key) => key >= from && ends.every((end) => key < end);
+    const start = this.rows.findIndex((row) => row.level === level);
+    if (start < 0) return;
+    /** Each row of the level, with the rows below it. */
+    const groups: [Row, ...Row[]][] = [];
+    let end = start;
+    for (let row = this.rows[end]; row && row.level.depth >= level.depth; row = this.rows[++end]) {
+      if (row.level === level) groups.push([row]);
+      else groups.at(-1)?.push(row);
+    }
+    const isOld = ([row]: [Row, ...Row[]]) => isLoaded(row) && isCovered(row.key);
+    const old = new Map(groups.filter(isOld).map((group) => [group[0].key, group]));
+    const children = page.children.map(({ key, is_folder }) => ({ key: fromBase64(key), is_folder }));
+    const now = children
+      .filter(({ key }) => isCovered(key))
+      .map(
+        ({ key, is_folder }): [Row, ...Row[]] => old.get(key) ?? [this.child(level, is_folder ? "folder" : "key", key)],
+      );
+    const isBefore = ([row]: [Row, ...Row[]]) => isLoaded(row) && row.key < from;
+    const after = groups.filter((group) => !isOld(group) && !isBefore(group) && group[0].kind !== "empty");
+    const merged = [...groups.filter(isBefore), ...now, ...after];
+    if (merged.length === 0) merged.push([{ ...waiting(level), kind: "empty", label: "No keys" }]);
+    for (const [place, [row]] of merged.entries()) row.position = place + 1;
+    level.size = merged.filter(([row]) => isLoaded(row)).length;
+    const current = this.rows[this.current];
+    this.rows = [this.rows.slice(0, start), merged.flat(), this.rows.slice(end)].flat();
+    const place = current ? this.rows.indexOf(current) : -1;
+    this.current = place >= 0 ? place : Math.min(this.current, this.rows.length - 1);
     this.draw();
   }
 
@@ -156,6 +244,8 @@ export class Tree {
     }
     for (const { key, is_folder } of page.children)
       rows.push(this.child(level, is_folder ? "folder" : "key", fromBase64(key)));
+    // All keys of a folder may be deleted by now.
+    if (level.size === 0 && page.next === null) rows.push({ ...waiting(level), kind: "empty", label: "No keys" });
     level.next = page.next;
     return page.next === null ? rows : [...rows, waiting(level)];
   }
@@ -216,7 +306,8 @@ export class Tree {
         kind,
         isOpen,
         count,
-        level.next === null,
+        level.next === null && level.size,
+        row.position,
         place === this.current,
         row.key === this.selected,
       ].join();
@@ -261,17 +352,8 @@ export class Tree {
     const open = this.rows.slice(first, last).filter((row) => row.kind === "folder" && row.count === undefined);
     if (this.isCounting || !this.canCount || open.length === 0) return;
     this.isCounting = true;
-    const folders = open.slice(0, COUNTS);
     try {
-      const prefixes = folders.map((row) => toBase64(row.key));
-      const counts = await ask<number[]>(
-        "/api/counts",
-        { prefixes, revision: this.source.revision },
-        this.source.signal,
-      );
-      folders.forEach((row, place) => {
-        row.count = counts[place] ?? 0;
-      });
+      await this.readCounts(open.slice(0, COUNTS));
     } catch {
       // The tree is useful without numbers, and the next level says what is wrong.
       this.canCount = false;
@@ -280,6 +362,16 @@ export class Tree {
       this.isCounting = false;
     }
     this.draw();
+  }
+
+  private async readCounts(folders: Row[]): Promise<void> {
+    const { revision, signal } = this.source;
+    const counts = await ask<number[]>(
+      "/api/counts",
+      { prefixes: folders.map((row) => toBase64(row.key)), revision },
+      signal,
+    );
+    for (const [place, row] of folders.entries()) row.count = counts[place] ?? 0;
   }
 
   /** The row that was clicked. If it was drawn again during the click, only the place of the pointer tells which one. */

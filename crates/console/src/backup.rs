@@ -27,6 +27,8 @@ use crate::table::{Table, TableWriter};
 const PASTS_MAX: usize = 2;
 /// Keys whose changes are kept. The oldest one is dropped.
 const CHANGES_MAX: usize = 16;
+/// Bytes after which an answer ends, and says that there are more keys.
+const ANSWER_BYTES: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
@@ -151,13 +153,28 @@ impl Backup {
         if let Some(found) = kept.find(&is_wanted) {
             return Ok(found);
         }
-        let (place, cluster, kept) = (self.place.clone(), self.cluster, kept.clone());
-        let encryption = self.encryption.clone();
-        let work = move || {
+        let kept = kept.clone();
+        self.read(async move |backup: &_, timeline: &_| {
             let _reading = reading;
+            Ok(kept.add(read(backup, timeline).await?))
+        })
+        .await
+    }
+
+    /// Reads from the timeline of the cluster, on a thread of its own.
+    ///
+    /// # Errors
+    /// [`BackupError`].
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        read: impl AsyncFnOnce(&etched_backup::Backup, &Timeline) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let (place, cluster, encryption) =
+            (self.place.clone(), self.cluster, self.encryption.clone());
+        let work = move || {
             block_on(async {
                 let (backup, timeline) = list(&place, &encryption, cluster).await?;
-                Ok(kept.add(read(&backup, &timeline).await?))
+                Ok(read(&backup, &timeline).await?)
             })?
         };
         tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
@@ -213,7 +230,15 @@ impl Past {
             true => Ok(KeyValue { key: self.table.key(row)?.into(), ..KeyValue::default() }),
             false => decoded(&self.table, row),
         };
-        let kvs: Vec<_> = (start..end).take(limit).map(kv).collect::<io::Result<_>>()?;
+        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        for row in (start..end).take(limit) {
+            let kv: KeyValue = kv(row)?;
+            bytes += kv.encoded_len();
+            kvs.push(kv);
+            if bytes > ANSWER_BYTES {
+                break;
+            }
+        }
         let (count, more) = ((end - start).cast_signed(), (kvs.len() as u64) < end - start);
         Ok(pb::RangeResponse { kvs, count, more, ..Default::default() })
     }

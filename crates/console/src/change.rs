@@ -7,9 +7,13 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::require_leader;
 use crate::difference::{Difference, difference_of_values};
+use crate::error::StoreError;
 use crate::keys::Key;
-use crate::store::{Store, StoreError};
+use crate::store::Store;
+use crate::syntax;
+use crate::view::Extent;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
@@ -20,6 +24,17 @@ pub(crate) struct Change {
     /// The revision of the key's last change that the page has shown; 0 if the key does not exist.
     seen: i64,
     to: Target,
+    /// Whether the preview hides the data of a Secret.
+    #[serde(default)]
+    masked: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Preview {
+    #[serde(flatten)]
+    difference: Difference,
+    /// Why the new value may be a mistake.
+    warning: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -57,20 +72,26 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
 ///
 /// # Errors
 /// [`StoreError::Changed`] or [`StoreError::Exists`] if the key has another value.
-pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Difference, StoreError> {
+pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, StoreError> {
     let new = value(store, change).await?;
     let old = store.get(&change.key.0, 0).await?;
     if old.as_ref().map_or(0, |kv| kv.mod_revision) != change.seen {
         return Err(if change.seen == 0 { StoreError::Exists } else { StoreError::Changed });
     }
+    let old = old.map(|kv| kv.value);
+    let typed = if let Target::Text(text) = &change.to { Some(text) } else { None };
     // A user who types can change the managed fields too.
-    let managed = matches!(change.to, Target::Text(_));
-    Ok(difference_of_values(old.map(|kv| kv.value).as_deref(), new.as_deref(), managed))
+    let extent = Extent { whole: true, managed: typed.is_some(), masked: change.masked };
+    Ok(Preview {
+        difference: difference_of_values(old.as_deref(), new.as_deref(), extent),
+        warning: typed.and_then(|text| syntax::warning(&change.key.0, old.as_deref(), text)),
+    })
 }
 
 /// # Errors
 /// [`StoreError::Changed`] if somebody else was faster.
 pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, StoreError> {
+    require_leader(store).await?;
     let key = &change.key.0;
     let value = value(store, change).await?;
     let request = match value {
@@ -86,15 +107,8 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, St
             ..Default::default()
         }),
     };
-    let unchanged = pb::Compare {
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Mod.into(),
-        key: key.clone(),
-        target_union: Some(TargetUnion::ModRevision(change.seen)),
-        ..Default::default()
-    };
     let transaction = pb::TxnRequest {
-        compare: vec![unchanged],
+        compare: vec![unchanged(key, change.seen)],
         success: vec![pb::RequestOp { request: Some(request.clone()) }],
         failure: Vec::new(),
     };
@@ -105,7 +119,7 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, St
         })
         .await;
     let header = match (answer, request) {
-        (Err(StoreError::TooLarge(_)), Request::RequestPut(put)) => {
+        (Err(StoreError::TooLarge), Request::RequestPut(put)) => {
             put_alone(store, put, change.seen).await?
         }
         (Ok(answer), _) if !answer.succeeded => return Err(StoreError::Changed),
@@ -114,8 +128,22 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<Changed, St
     Ok(Changed { revision: header.map_or(0, |header| header.revision) })
 }
 
+/// True while the last change of the key has the revision `seen`. With 0, true while the key is missing.
+pub(crate) fn unchanged(key: &Bytes, seen: i64) -> pb::Compare {
+    pb::Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(seen)),
+        ..Default::default()
+    }
+}
+
 /// Puts a value that leaves no space for a comparison in the same request.
-async fn put_alone(
+///
+/// # Errors
+/// [`StoreError::Changed`] if the last change of the key is not that of `seen`.
+pub(crate) async fn put_alone(
     store: &Store,
     mut put: pb::PutRequest,
     seen: i64,

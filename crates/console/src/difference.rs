@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
 
-use crate::view::{Extent, Format, view};
+use crate::view::{Extent, Format, is_secret, view};
 
 /// Equal lines that are shown around a difference.
 const CONTEXT_LINES: usize = 3;
@@ -30,6 +30,8 @@ pub(crate) struct Difference {
     pub(crate) is_cut: bool,
     /// Whether the end of the last line was added or removed, which the lines do not show.
     pub(crate) has_other_end: bool,
+    /// Whether the data of a Secret is hidden, and with it some differences.
+    pub(crate) is_masked: bool,
 }
 
 pub(crate) fn difference(old: &str, new: &str) -> Difference {
@@ -46,7 +48,7 @@ pub(crate) fn difference(old: &str, new: &str) -> Difference {
         }
         for change in group.iter().flat_map(|op| diff.iter_changes(op)) {
             if lines.len() >= LINES_MAX {
-                return Difference { lines, is_cut: true, has_other_end };
+                return Difference { lines, is_cut: true, has_other_end, is_masked: false };
             }
             let mark = match change.tag() {
                 ChangeTag::Equal => ' ',
@@ -57,23 +59,33 @@ pub(crate) fn difference(old: &str, new: &str) -> Difference {
             lines.push(Line { mark, text });
         }
     }
-    Difference { lines, is_cut: false, has_other_end }
+    Difference { lines, is_cut: false, has_other_end, is_masked: false }
 }
 
 /// Compares all of two values in their most readable format. If that hides the difference, as JSON hides white space, a
-/// more exact one is used. None is a missing key. `managed` is as in [`Extent`].
+/// more exact one is used. None is a missing key.
 pub(crate) fn difference_of_values(
     old: Option<&[u8]>,
     new: Option<&[u8]>,
-    managed: bool,
+    Extent { managed, masked, .. }: Extent,
 ) -> Difference {
     if old == new {
         return Difference::default();
     }
+    let is_masked = masked && [old, new].into_iter().flatten().any(is_secret);
+    if is_masked {
+        // A value that is no Secret any more may still have its data.
+        let extent = Extent { whole: true, managed, masked };
+        let shown = |value: Option<&[u8]>| match value {
+            Some(value) if is_secret(value) => view(value, Some(Format::Yaml), extent).text,
+            _ => String::new(),
+        };
+        return Difference { is_masked, ..difference(&shown(old), &shown(new)) };
+    }
     let ways =
         [(None, managed), (None, true), (Some(Format::Text), true), (Some(Format::Hex), true)];
     for (format, managed) in ways {
-        let extent = Extent { whole: true, managed };
+        let extent = Extent { whole: true, managed, masked: false };
         // An empty value has no lines in any format.
         let shown = |value: Option<&[u8]>| {
             Some(view(value.filter(|value| !value.is_empty())?, format, extent))
@@ -141,7 +153,7 @@ mod tests {
     }
 
     fn of_values(old: &[u8], new: &[u8]) -> Vec<String> {
-        let lines = difference_of_values(Some(old), Some(new), false).lines.into_iter();
+        let lines = difference_of_values(Some(old), Some(new), Extent::default()).lines.into_iter();
         let changed = lines.filter(|line| matches!(line.mark, '+' | '-'));
         changed.map(|line| format!("{}{}", line.mark, line.text)).collect()
     }
@@ -154,7 +166,7 @@ mod tests {
         assert_eq!(lines, [r#"-      "a""#, r#"+      "b""#]);
         assert!(of_values(b"a", b"\0")[0].starts_with("-00000000  61"));
         assert!(of_values(b"a", b"a").is_empty());
-        assert!(difference_of_values(Some(b"a"), Some(b"a\n"), false).has_other_end);
+        assert!(difference_of_values(Some(b"a"), Some(b"a\n"), Extent::default()).has_other_end);
     }
 
     #[test]

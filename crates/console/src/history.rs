@@ -17,8 +17,9 @@ use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{Backup, BackupError};
+use crate::error::StoreError;
 use crate::keys::Key;
-use crate::store::{Store, StoreError};
+use crate::store::Store;
 use crate::view::{Change, last_change};
 
 /// Revisions in one answer.

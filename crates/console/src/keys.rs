@@ -14,10 +14,12 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::store::{Store, StoreError};
+use crate::error::StoreError;
+use crate::store::Store;
 
 /// Children in one answer.
 const CHILDREN_MAX: usize = 1_000;
+const SHORT_CHILDREN_MAX: usize = 128;
 /// Keys in one read. The number falls where folders have many keys, because most keys of such a read are not used.
 const READ_KEYS_MAX: i64 = 1_000;
 const READ_KEYS_FIRST: i64 = 64;
@@ -59,12 +61,19 @@ pub(crate) struct Level {
     revision: i64,
     /// The place where an earlier page has ended.
     from: Option<Key>,
+    /// Whether only as many children are wanted as a screen shows.
+    #[serde(default)]
+    is_short: bool,
 }
 
 impl Level {
     /// The newest keys below a prefix.
     pub(crate) fn below(prefix: Key, separator: Key, from: Option<Key>) -> Self {
-        Self { prefix, separator, revision: 0, from }
+        Self { prefix, separator, revision: 0, from, is_short: false }
+    }
+
+    fn children_max(&self) -> usize {
+        if self.is_short { SHORT_CHILDREN_MAX } else { CHILDREN_MAX }
     }
 
     async fn read(
@@ -76,7 +85,7 @@ impl Level {
         let request = pb::RangeRequest {
             key: start,
             range_end: prefix_end(&self.prefix.0),
-            limit,
+            limit: limit.min(self.children_max() as i64),
             revision: self.revision,
             serializable: true,
             keys_only: true,
@@ -164,7 +173,7 @@ async fn page(
             if kv < start {
                 continue; // a key of the last folder
             }
-            if page.children.len() == CHILDREN_MAX {
+            if page.children.len() == level.children_max() {
                 page.next = Some(Key(start));
                 return Ok(page);
             }
@@ -180,7 +189,9 @@ async fn page(
         if !answer.more {
             return Ok(page);
         }
-        if reads == READS_MAX || page.children.len() > 1 && began.elapsed() > PAGE_TIME {
+        // A short page must cover the screen, however long that takes.
+        let is_late = !level.is_short && page.children.len() > 1 && began.elapsed() > PAGE_TIME;
+        if reads == READS_MAX || is_late || page.children.len() == level.children_max() {
             page.next = Some(Key(start));
             return Ok(page);
         }
@@ -206,6 +217,31 @@ impl Child {
 }
 
 #[derive(Debug, Deserialize)]
+pub(crate) struct Watched {
+    key: Key,
+}
+
+/// What the page needs to notice a change.
+#[derive(Debug, Serialize)]
+pub(crate) struct Revisions {
+    /// Of the store.
+    revision: i64,
+    /// Of the last change of the key; 0 if it is missing.
+    mod_revision: i64,
+}
+
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn revisions(store: &Store, watched: &Watched) -> Result<Revisions, StoreError> {
+    let key = prefix_start(&watched.key.0);
+    let request =
+        pb::RangeRequest { key, keys_only: true, serializable: true, ..Default::default() };
+    let answer = store.range(request).await?;
+    let mod_revision = answer.kvs.first().map_or(0, |kv| kv.mod_revision);
+    Ok(Revisions { revision: answer.header.unwrap_or_default().revision, mod_revision })
+}
+
+#[derive(Debug, Deserialize)]
 pub(crate) struct Counted {
     prefixes: Vec<Key>,
     #[serde(default)]
@@ -218,7 +254,7 @@ pub(crate) struct Counted {
 /// [`StoreError`].
 pub(crate) async fn count(store: &Store, counted: &Counted) -> Result<Vec<i64>, StoreError> {
     if counted.prefixes.len() > COUNTS_MAX {
-        return Err(StoreError::BadRequest("too many prefixes"));
+        return Err(StoreError::BadRequest("these are too many prefixes"));
     }
     let mut counts = Vec::new();
     for Key(prefix) in &counted.prefixes {

@@ -1,7 +1,7 @@
 //! A page that shows the data of an etcd cluster. It runs on the machine of its user.
 //!
 //! ```text
-//! browser ──HTTP on loopback──> access ──> server ──> keys, value, history, live, cluster, change ──> store ──gRPC──> cluster
+//! browser ──HTTP on loopback──> access ──> server ──> one module for each kind of question ─────────> store ──gRPC──> cluster
 //!                                                            └──> view ──> kubernetes, tree             └──> backup
 //! ```
 //! Invariants:
@@ -14,16 +14,24 @@ mod backup;
 mod change;
 mod cluster;
 mod difference;
+mod error;
 mod history;
 mod keys;
 mod kubernetes;
+mod leases;
 mod lines;
 mod live;
+mod metrics;
+mod scan;
+mod search;
 mod server;
 mod sorter;
 mod store;
+mod syntax;
 mod table;
+mod times;
 mod tree;
+mod undelete;
 mod usage;
 mod users;
 mod value;
@@ -43,8 +51,9 @@ pub use lines::{differing_lines, readable};
 
 use access::Access;
 use backup::Backup;
+use error::StoreError;
 use server::{Shared, router};
-use store::{Store, StoreError};
+use store::Store;
 
 /// The cluster to show, and the credentials for it.
 #[derive(Debug, Clone)]

@@ -24,6 +24,7 @@ pub fn differing_lines(old: &[u8], new: &[u8]) -> Vec<String> {
     }
     let lines = difference(&old_view.text, &new_view.text).lines.into_iter();
     let line = |mark, text| match mark {
+        '@' if text == "1" => "@ 1 equal line".to_owned(),
         '@' => format!("@ {text} equal lines"),
         mark => format!("{mark}{text}"),
     };

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use bytes::Bytes;
+use etched_client::Error;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::event::EventType;
 use serde::{Deserialize, Serialize};
@@ -11,8 +12,10 @@ use tonic::Status;
 use tonic::codegen::tokio_stream::{self, StreamExt as _};
 use tonic::metadata::MetadataValue;
 
+use crate::cluster::require_leader;
+use crate::error::StoreError;
 use crate::keys::{Key, prefix_end, prefix_start};
-use crate::store::{Store, StoreError};
+use crate::store::Store;
 
 use pb::watch_request::RequestUnion;
 
@@ -47,6 +50,7 @@ struct Event {
 /// # Errors
 /// [`StoreError`].
 pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, StoreError> {
+    require_leader(store).await?;
     let Key(prefix) = &watched.prefix;
     let create = pb::WatchCreateRequest {
         key: prefix_start(prefix),
@@ -83,11 +87,11 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
 /// `is_new` is true for a watch that began with the next event.
 fn line(answer: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
     let told = match answer {
-        Err(status) => Told { end: Some(status.message().to_owned()), ..Told::default() },
+        Err(status) => Told { end: Some(StoreError::from(status).sentence()), ..Told::default() },
         Ok(answer) => {
             let end = answer.canceled.then(|| match answer.compact_revision {
-                0 => answer.cancel_reason,
-                compacted => format!("events before revision {compacted} were compacted"),
+                0 => StoreError::from(Error::of_canceled_watch(&answer.cancel_reason)).sentence(),
+                compacted => format!("The events before revision {compacted} were compacted."),
             });
             // The header is ahead of the events while the server sends old ones.
             let last = answer.events.last().and_then(|event| event.kv.as_ref());

@@ -12,8 +12,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::access::{Access, SESSION, guard};
-use crate::store::{Store, StoreError};
-use crate::{change, cluster, history, keys, live, usage, users, value};
+use crate::error::StoreError;
+use crate::store::Store;
+use crate::{
+    change, cluster, history, keys, leases, live, search, times, undelete, usage, users, value,
+};
 
 /// Bytes of a request. A server takes 1.5 MiB by default, and JSON needs more for the same text.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
@@ -33,23 +36,32 @@ macro_rules! script {
 }
 
 /// The files of the page: path, type and content.
-const FILES: [(&str, &str, &str); 16] = [
+const FILES: [(&str, &str, &str); 25] = [
     ("/", HTML, include_str!("../page/index.html")),
     ("/page.css", CSS, include_str!("../page/page.css")),
     ("/icon.svg", SVG, include_str!("../page/icon.svg")),
     script!("api.js"),
     script!("change.js"),
+    script!("clock.js"),
     script!("cluster.js"),
+    script!("colours.js"),
     script!("difference.js"),
     script!("element.js"),
+    script!("health.js"),
     script!("history.js"),
     script!("key.js"),
     script!("latency.js"),
+    script!("leases.js"),
     script!("live.js"),
+    script!("load.js"),
     script!("page.js"),
+    script!("rates.js"),
     script!("rights.js"),
+    script!("search.js"),
     script!("text.js"),
+    script!("time.js"),
     script!("tree.js"),
+    script!("undelete.js"),
 ];
 
 /// What all requests share.
@@ -70,8 +82,6 @@ impl Shared {
         json!({ "endpoints": endpoints, "user": user, "may_write": may_write, "has_backup": has_backup })
     }
 }
-
-type Answer<T> = Result<Json<T>, StoreError>;
 
 pub(crate) fn router(shared: Shared) -> Router {
     let mut router = Router::new();
@@ -98,9 +108,21 @@ pub(crate) fn router(shared: Shared) -> Router {
             "/api/members",
             ask(|store, Nothing {}| async move { cluster::members(&store).await }),
         )
-        .route("/api/syncs", ask(|store, Nothing {}| async move { cluster::syncs(&store).await }))
+        .route(
+            "/api/revisions",
+            ask(|store, key| async move { keys::revisions(&store, &key).await }),
+        )
+        .route("/api/search", ask(|store, text| async move { search::search(&store, &text).await }))
+        .route("/api/moment", ask(|store, time| async move { times::moment(&store, time).await }))
+        .route("/api/times", ask(|store, asked| async move { times::times(&store, asked).await }))
+        .route("/api/lease", ask(|store, id| async move { leases::lease(&store, &id).await }))
+        .route("/api/locks", ask(|store, name| async move { leases::locks(&store, name).await }))
+        .route(
+            "/api/deleted",
+            ask(|store, asked| async move { undelete::undelete(&store, &asked, false).await }),
+        )
         .route("/api/usage", ask(|store, asked| async move { usage::usage(&store, asked).await }))
-        .route("/api/leases", ask(|store, Nothing {}| async move { cluster::leases(&store).await }))
+        .route("/api/leases", ask(|store, Nothing {}| async move { leases::leases(&store).await }))
         .route("/api/users", ask(|store, Nothing {}| async move { users::users(&store).await }))
         .route(
             "/api/preview",
@@ -108,7 +130,15 @@ pub(crate) fn router(shared: Shared) -> Router {
         )
         .route("/api/about", post(about))
         .route("/api/events", post(events))
-        .route("/api/change", post(write))
+        .route(
+            "/api/change",
+            write(|store, asked| async move { change::change(&store, &asked).await }),
+        )
+        .route("/api/revoke", write(|store, id| async move { leases::revoke(&store, &id).await }))
+        .route(
+            "/api/undelete",
+            write(|store, asked| async move { undelete::undelete(&store, &asked, true).await }),
+        )
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .layer(middleware::from_fn_with_state(shared.access.clone(), guard))
         .with_state(shared)
@@ -130,6 +160,22 @@ where
     post(move |State(shared): State<Shared>, Json(asked): Json<Q>| {
         let answer = answer(shared.store, asked);
         async move { answer.await.map(Json) }
+    })
+}
+
+/// A route that changes the store.
+fn write<Q, A, F>(
+    change: impl Fn(Arc<Store>, Q) -> F + Clone + Send + Sync + 'static,
+) -> axum::routing::MethodRouter<Shared>
+where
+    Q: for<'de> Deserialize<'de> + Send + 'static,
+    A: Serialize + 'static,
+    F: Future<Output = Result<A, StoreError>> + Send,
+{
+    post(move |State(shared): State<Shared>, Json(asked): Json<Q>| {
+        let change = shared.may_write.then(|| change(shared.store, asked));
+        let refusal = StoreError::BadRequest("the console was started without --write");
+        async move { change.ok_or(refusal)?.await.map(Json) }
     })
 }
 
@@ -157,14 +203,6 @@ async fn events(
     Json(watched): Json<live::Watched>,
 ) -> Result<Body, StoreError> {
     live::watch(&shared.store, &watched).await
-}
-
-async fn write(State(shared): State<Shared>, Json(wanted): Json<change::Change>) -> Answer<Value> {
-    if !shared.may_write {
-        return Err(StoreError::BadRequest("the console was started without --write"));
-    }
-    let changed = change::change(&shared.store, &wanted).await?;
-    Ok(Json(json!(changed)))
 }
 
 #[cfg(test)]

@@ -6,102 +6,23 @@
 //! If there is a backup, it answers the reads of keys at compacted revisions.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::Json;
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use etched_client::endpoint::Endpoint;
 use etched_client::metrics_page::metrics_page;
-use etched_client::{Channel, Client, Error, is_too_large};
+use etched_client::{Channel, Client, Error};
 use etched_proto::etcdserverpb as pb;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use crate::backup::{Backup, BackupError};
+use crate::backup::Backup;
+use crate::error::{StoreError, is_lost};
 
 /// Time for an answer. etcd needs seconds to count many millions of keys.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// etcd's answer for a revision before the last compaction.
-const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StoreError {
-    #[error("cannot reach the cluster: {0}")]
-    Unreachable(String),
-    /// The cluster refuses the request, in its own words.
-    #[error("{0}")]
-    Refused(String),
-    #[error("your user may not do this ({0})")]
-    Denied(String),
-    #[error("this cluster has users; start the console with --user NAME:PASSWORD")]
-    NoUser,
-    #[error(
-        "this revision was removed by a compaction; with --backup, the console reads it from a backup"
-    )]
-    Compacted,
-    #[error(transparent)]
-    Backup(#[from] BackupError),
-    #[error("the key has changed since you looked at it; nothing was written")]
-    Changed,
-    #[error("a key with this name exists; nothing was written")]
-    Exists,
-    #[error("the connection was lost before the answer came; look whether the change was made")]
-    Unknown,
-    /// The cluster accepts no request of this size.
-    #[error("{0}")]
-    TooLarge(String),
-    #[error("{0}")]
-    BadRequest(&'static str),
-}
-
-impl From<Error> for StoreError {
-    fn from(error: Error) -> Self {
-        match error {
-            _ if error.needs_user() => Self::NoUser,
-            Error::Lost(_) | Error::Tls { .. } => Self::Unreachable(error.to_string()),
-            Error::Denied(reason) => Self::Denied(reason),
-            error => Self::Refused(error.to_string()),
-        }
-    }
-}
-
-impl From<Status> for StoreError {
-    fn from(status: Status) -> Self {
-        let message = status.message().to_owned();
-        match Error::from(status.clone()) {
-            _ if message == COMPACTED => Self::Compacted,
-            _ if is_too_large(&status) => Self::TooLarge(message),
-            Error::Lost(_) if !is_lost(&status) => Self::Refused(message),
-            error => error.into(),
-        }
-    }
-}
-
-impl IntoResponse for StoreError {
-    fn into_response(self) -> Response {
-        let status = match &self {
-            Self::Unreachable(_) | Self::Unknown => StatusCode::BAD_GATEWAY,
-            Self::Refused(_) | Self::TooLarge(_) | Self::NoUser => StatusCode::UNPROCESSABLE_ENTITY,
-            Self::Denied(_) => StatusCode::FORBIDDEN,
-            Self::Compacted | Self::Backup(BackupError::NoRevision) => StatusCode::GONE,
-            Self::Backup(_) => StatusCode::BAD_GATEWAY,
-            Self::Changed | Self::Exists => StatusCode::CONFLICT,
-            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
-        };
-        (status, Json(serde_json::json!({ "error": self.to_string() }))).into_response()
-    }
-}
-
-/// Whether the connection or the member was lost. Errors of the connection itself have the code Unknown. A full disk or
-/// an alarm passes too, but the page shows it as a refusal.
-fn is_lost(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
-        && matches!(status.clone().into(), Error::Lost(_))
-}
 
 /// Whether a new login can help.
 fn is_logged_out(status: &Status) -> bool {
@@ -113,7 +34,19 @@ pub(crate) struct Store {
     /// The common name of the client's certificate. A cluster can take it for the name of a user.
     common_name: String,
     connection: Mutex<Connection>,
+    /// Woken when the member of the connection hangs. Reads then go to the next endpoint.
+    member_hangs: Notify,
+    last: std::sync::Mutex<Last>,
+    /// Held while the members are listed for the health of the cluster.
+    pub(crate) listing: Arc<Mutex<()>>,
     pub(crate) backup: Option<Backup>,
+}
+
+/// What the cluster has told before. Without a quorum, it allows no new login.
+#[derive(Default)]
+struct Last {
+    login: Option<Channel>,
+    members: Option<pb::MemberListResponse>,
 }
 
 #[derive(Default)]
@@ -125,7 +58,25 @@ struct Connection {
 
 impl Store {
     pub(crate) fn new(client: Client, common_name: String) -> Self {
-        Self { client, common_name, connection: Mutex::default(), backup: None }
+        let (connection, member_hangs, last, listing) = Default::default();
+        Self { client, common_name, connection, member_hangs, last, listing, backup: None }
+    }
+
+    fn last(&self) -> MutexGuard<'_, Last> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn last_members(&self) -> Option<pb::MemberListResponse> {
+        self.last().members.clone()
+    }
+
+    pub(crate) fn remember_members(&self, members: &pb::MemberListResponse) {
+        self.last().members = Some(members.clone());
+    }
+
+    /// Makes the reads in progress give up their member.
+    pub(crate) fn leave_member(&self) {
+        self.member_hangs.notify_waiters();
     }
 
     /// The user of the console, as far as it is known here.
@@ -151,7 +102,12 @@ impl Store {
         if let Some(channel) = &connection.channel {
             return Ok((channel.clone(), connection.number));
         }
-        let channel = self.client.connect_to_any().await?;
+        let login = self.last().login.clone().filter(|login| login.token.is_some());
+        let channel = match login {
+            Some(login) => self.client.reconnect_to_any(&login).await?,
+            None => self.client.connect_to_any().await?,
+        };
+        self.last().login = Some(channel.clone());
         connection.number += 1;
         connection.channel = Some(channel.clone());
         Ok((channel, connection.number))
@@ -162,26 +118,31 @@ impl Store {
         Ok(self.client.open(self.client.current()?).await?)
     }
 
-    /// A connection to a member at its client URL, with the login of the present connection.
+    /// A connection to a member at its client URL, with the last login.
     pub(crate) async fn member(&self, url: &str) -> Result<Channel, StoreError> {
-        let (present, _) = self.channel().await?;
-        Ok(self.client.dial_as(&present, &Arc::new(Endpoint::read(url, false))).await?)
+        let login = self.last().login.clone().ok_or(StoreError::NoAnswer)?;
+        Ok(self.client.dial_as(&login, &Arc::new(Endpoint::read(url, false))).await?)
     }
 
     /// The metrics of a member, from its client URL. Without a URL, those of the present endpoint.
-    pub(crate) async fn metrics(&self, url: Option<&str>) -> Result<String, StoreError> {
+    pub(crate) async fn metrics(&self, url: Option<&str>) -> Option<String> {
         let page = match url {
             Some(url) => metrics_page(&Endpoint::read(url, false), self.client.tls()).await,
-            None => metrics_page(self.client.current()?, self.client.tls()).await,
+            None => metrics_page(self.client.current().ok()?, self.client.tls()).await,
         };
-        page.map_err(|error| StoreError::Unreachable(error.to_string()))
+        page.ok()
     }
 
-    /// Forgets a connection. A member that has not answered is not asked next.
+    /// Forgets a connection. A member that has not answered is not asked next. Otherwise the login is forgotten.
     async fn drop_channel(&self, number: u64, try_next: bool) {
         let mut connection = self.connection.lock().await;
-        if connection.number == number && connection.channel.take().is_some() && try_next {
+        if connection.number != number || connection.channel.take().is_none() {
+            return;
+        }
+        if try_next {
             self.client.fail_over();
+        } else if let Some(login) = &mut self.last().login {
+            login.token = None;
         }
     }
 
@@ -197,11 +158,14 @@ impl Store {
         loop {
             attempts -= 1;
             let (channel, number) = self.channel().await?;
-            let answer = timeout(self.answer_timeout(), ask(channel)).await;
+            let answer = tokio::select! {
+                answer = timeout(self.answer_timeout(), ask(channel)) => answer.ok(),
+                () = self.member_hangs.notified() => None,
+            };
             let status = match answer {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) => status,
-                Err(_) => Status::unavailable("no answer"),
+                Some(Ok(answer)) => return Ok(answer.into_inner()),
+                Some(Err(status)) => status,
+                None => Status::unavailable("no answer"),
             };
             if is_lost(&status) || is_logged_out(&status) {
                 self.drop_channel(number, is_lost(&status)).await;
@@ -251,7 +215,23 @@ impl Store {
         &self,
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, StoreError> {
-        match (self.range_of_cluster(request.clone()).await, &self.backup) {
+        self.range_within(request, usize::MAX).await
+    }
+
+    /// As [`Self::range`], for an answer of at most `bytes_max`.
+    ///
+    /// # Errors
+    /// [`StoreError::TooLarge`] for a larger one.
+    pub(crate) async fn range_within(
+        &self,
+        request: pb::RangeRequest,
+        bytes_max: usize,
+    ) -> Result<pb::RangeResponse, StoreError> {
+        let answer = self.read(|channel| {
+            let request = request.clone();
+            async move { channel.kv().max_decoding_message_size(bytes_max).range(request).await }
+        });
+        match (answer.await, &self.backup) {
             (Err(StoreError::Compacted), Some(backup)) => Ok(backup.range(&request).await?),
             (answer, _) => answer,
         }

@@ -106,6 +106,11 @@ impl<'a> Tree<'a> {
         if let Self::Text(text) = self { Some(text) } else { None }
     }
 
+    pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut Self> {
+        let Self::Map(fields) = self else { return None };
+        fields.iter_mut().find(|(other, _)| other == name).map(|(_, value)| value)
+    }
+
     /// Removes a field of a map, and says whether it was there.
     pub(crate) fn remove(&mut self, path: &[&str]) -> bool {
         let (Self::Map(fields), [name, below @ ..]) = (self, path) else { return false };

@@ -6,8 +6,9 @@
 use etched_proto::etcdserverpb as pb;
 use serde::{Deserialize, Serialize};
 
+use crate::error::StoreError;
 use crate::keys::{Child, Key, Level, children, prefix_end, prefix_start};
-use crate::store::{Store, StoreError};
+use crate::store::Store;
 
 /// Prefixes of one level that are looked at.
 const PREFIXES_MAX: usize = 100;

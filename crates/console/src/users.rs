@@ -5,8 +5,10 @@ use etched_proto::authpb::permission::Type as Access;
 use etched_proto::etcdserverpb as pb;
 use serde::Serialize;
 
+use crate::cluster::require_leader;
+use crate::error::StoreError;
 use crate::keys::Key;
-use crate::store::{Store, StoreError};
+use crate::store::Store;
 
 /// Users, and roles, in one answer.
 const NAMES_MAX: usize = 100;
@@ -53,12 +55,13 @@ macro_rules! ask {
 /// # Errors
 /// [`StoreError`].
 pub(crate) async fn users(store: &Store) -> Result<Users, StoreError> {
+    require_leader(store).await?;
     let is_enabled = match ask!(store, auth_status, pb::AuthStatusRequest {}) {
-        Err(StoreError::Denied(_)) => true,
+        Err(StoreError::Denied) => true,
         status => status?.enabled,
     };
     let (is_all, names) = match ask!(store, user_list, pb::AuthUserListRequest {}) {
-        Err(StoreError::Denied(_)) => (false, store.user_name().into_iter().collect()),
+        Err(StoreError::Denied) => (false, store.user_name().into_iter().collect()),
         list => (true, list?.users),
     };
     let mut users = Users { is_enabled, is_all, users: Vec::new(), roles: Vec::new() };

@@ -5,8 +5,9 @@ use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::difference::{Difference, difference_of_values};
+use crate::error::StoreError;
 use crate::keys::Key;
-use crate::store::{Store, StoreError};
+use crate::store::Store;
 use crate::view::{Change, Extent, Format, View, last_change, view};
 
 #[derive(Debug, Deserialize)]
@@ -60,6 +61,9 @@ pub(crate) struct Compared {
     from: Option<i64>,
     /// The revision on the new side; None if the key was deleted.
     to: Option<i64>,
+    /// Whether the data of a Secret is hidden.
+    #[serde(default)]
+    masked: bool,
 }
 
 /// The difference between two states of a key.
@@ -69,7 +73,8 @@ pub(crate) struct Compared {
 pub(crate) async fn compare(store: &Store, compared: &Compared) -> Result<Difference, StoreError> {
     let new = value(store, &compared.key.0, compared.to).await?;
     let old = value(store, &compared.key.0, compared.from).await?;
-    Ok(difference_of_values(old.as_deref(), new.as_deref(), false))
+    let extent = Extent { masked: compared.masked, ..Extent::default() };
+    Ok(difference_of_values(old.as_deref(), new.as_deref(), extent))
 }
 
 async fn value(store: &Store, key: &Bytes, at: Option<i64>) -> Result<Option<Bytes>, StoreError> {

@@ -1,11 +1,13 @@
 //! A value as a text for the page: text, JSON, YAML or hexadecimal.
 
 use std::fmt::Write as _;
+use std::io::Read as _;
 
+use flate2::read::MultiGzDecoder;
 use serde::{Deserialize, Serialize};
 
-use crate::kubernetes;
 use crate::tree::{Tree, WRITTEN_MAX};
+use crate::{kubernetes, syntax};
 
 /// Bytes of a value in hexadecimal. One more line of 16 bytes takes 78 characters.
 const HEX_BYTES_MAX: usize = 64 << 10;
@@ -17,6 +19,11 @@ const JSON_ITEMS_MAX: usize = 110_000;
 const RESOURCE: &[u8] = br#"{"apiVersion":"#;
 /// The apiserver writes this before values that it has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
+const GZIP: &[u8] = b"\x1f\x8b\x08";
+/// A value that is larger without its compression is shown as bytes.
+const UNZIPPED_BYTES_MAX: u64 = 4 << 20;
+/// Stands for the data of a Secret.
+const MASK: &str = "••••••";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -35,6 +42,8 @@ pub(crate) struct Extent {
     pub(crate) whole: bool,
     /// Also the fields of a Kubernetes object that say who owns which field. kubectl leaves them out too.
     pub(crate) managed: bool,
+    /// Not the data of a Secret of Kubernetes.
+    pub(crate) masked: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -51,6 +60,11 @@ pub(crate) struct View {
     pub(crate) has_managed: bool,
     /// Whether `text` is exactly the value, so that it can be changed and stored.
     pub(crate) is_exact: bool,
+    /// The syntax of `text`, for its colours.
+    pub(crate) syntax: Option<Format>,
+    pub(crate) is_secret: bool,
+    /// Whether the value is stored with gzip. Only hexadecimal shows the stored bytes.
+    pub(crate) is_gzip: bool,
 }
 
 /// Who has changed a Kubernetes object last, and when, as the object says.
@@ -92,10 +106,53 @@ impl<'a> Content<'a> {
     }
 }
 
+impl Content<'_> {
+    fn is_secret(&self) -> bool {
+        let Self::Tree { tree, .. } = self else { return false };
+        let text = |name| tree.get(name).and_then(Tree::text);
+        (text("apiVersion"), text("kind")) == (Some("v1"), Some("Secret"))
+    }
+}
+
+/// Whether a value is a Secret of Kubernetes.
+pub(crate) fn is_secret(value: &[u8]) -> bool {
+    Content::of(unzipped(value).as_deref().unwrap_or(value)).is_secret()
+}
+
+/// Hides the data of a Secret. `kubectl apply` keeps a copy of it in an annotation.
+fn mask(secret: &mut Tree<'_>) {
+    fn hide(map: Option<&mut Tree<'_>>, is_hidden: fn(&str) -> bool) {
+        let Some(Tree::Map(fields)) = map else { return };
+        for (_, value) in fields.iter_mut().filter(|(name, _)| is_hidden(name)) {
+            *value = Tree::Text(MASK.into());
+        }
+    }
+    hide(secret.get_mut("data"), |_| true);
+    hide(secret.get_mut("stringData"), |_| true);
+    let annotations = secret.get_mut("metadata").and_then(|data| data.get_mut("annotations"));
+    hide(annotations, |name| !name.starts_with("kubernetes.io/service-account."));
+}
+
+/// The content of a value that is compressed with gzip.
+pub(crate) fn unzipped(value: &[u8]) -> Option<Vec<u8>> {
+    let mut inner = Vec::new();
+    let mut reader =
+        MultiGzDecoder::new(value.starts_with(GZIP).then_some(value)?).take(UNZIPPED_BYTES_MAX);
+    reader.read_to_end(&mut inner).ok()?;
+    (reader.limit() > 0 && !inner.is_empty()).then_some(inner)
+}
+
 /// Shows a value. `format` is used if the value has it.
-pub(crate) fn view(value: &[u8], format: Option<Format>, extent: Extent) -> View {
+pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> View {
+    let inner = unzipped(stored);
+    let (value, is_gzip) = (inner.as_deref().unwrap_or(stored), inner.is_some());
     let mut content = Content::of(value);
-    let (words, formats) = match &content {
+    let is_secret = content.is_secret();
+    let (words, formats) = match &mut content {
+        Content::Tree { tree, .. } if is_secret && extent.masked => {
+            mask(tree);
+            ("Kubernetes object", vec![Format::Yaml, Format::Json])
+        }
         Content::Tree { is_text: true, .. } if value.starts_with(RESOURCE) => {
             ("Kubernetes object", vec![Format::Yaml, Format::Json, Format::Text, Format::Hex])
         }
@@ -119,8 +176,8 @@ pub(crate) fn view(value: &[u8], format: Option<Format>, extent: Extent) -> View
         (Format::Json, Content::Tree { tree, .. }) => (tree.to_json(), false),
         (Format::Yaml, Content::Tree { tree, .. }) => (tree.to_yaml(), false),
         (Format::Hex, _) => {
-            let shown = if extent.whole { value.len() } else { value.len().min(HEX_BYTES_MAX) };
-            (hex(&value[..shown]), shown < value.len())
+            let shown = if extent.whole { stored.len() } else { stored.len().min(HEX_BYTES_MAX) };
+            (hex(&stored[..shown]), shown < stored.len())
         }
         _ => (String::from_utf8_lossy(value).into_owned(), false),
     };
@@ -129,8 +186,25 @@ pub(crate) fn view(value: &[u8], format: Option<Format>, extent: Extent) -> View
         text.truncate(text.floor_char_boundary(limit));
         is_cut = true;
     }
-    let is_exact = format == Format::Text && !is_cut;
-    View { content: words, formats, format, text, is_cut, has_managed, is_exact }
+    let is_exact = format == Format::Text && !is_cut && !is_gzip;
+    let syntax = match (format, &content) {
+        (Format::Hex, _) => None,
+        (Format::Text, Content::Tree { .. }) => Some(Format::Json),
+        (Format::Text, _) => (!extent.whole && syntax::is_yaml(&text)).then_some(Format::Yaml),
+        (format, _) => Some(format),
+    };
+    View {
+        content: words,
+        formats,
+        format,
+        text,
+        is_cut,
+        has_managed,
+        is_exact,
+        syntax,
+        is_secret,
+        is_gzip,
+    }
 }
 
 /// The newest entry among the managers of an object's fields.
@@ -189,7 +263,7 @@ mod tests {
         let value = "é".repeat(1 << 20);
         let short = view(value.as_bytes(), None, Extent::default());
         assert!(short.is_cut && !short.is_exact && short.text.len() == TEXT_BYTES_MAX);
-        let whole = view(value.as_bytes(), None, Extent { whole: true, managed: false });
+        let whole = view(value.as_bytes(), None, Extent { whole: true, ..Extent::default() });
         assert!(!whole.is_cut && whole.is_exact && whole.text == value);
     }
 
@@ -197,7 +271,7 @@ mod tests {
     fn a_value_does_not_grow_without_limit_by_its_indents() {
         let value = format!("{}{}1{}", "[".repeat(120), "1,".repeat(100_000), "]".repeat(120));
         for format in [Format::Json, Format::Yaml] {
-            let whole = Extent { whole: true, managed: false };
+            let whole = Extent { whole: true, ..Extent::default() };
             let shown = view(value.as_bytes(), Some(format), whole);
             assert!(shown.is_cut && shown.text.len() == WRITTEN_MAX);
         }

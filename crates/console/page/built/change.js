@@ -1,43 +1,56 @@
 import { ask } from "./api.js";
+import { loading } from "./clock.js";
 import { differenceOf } from "./difference.js";
-import { button, element, notify, path, problem } from "./element.js";
+import { button, element, notify, path, problem, quiet } from "./element.js";
 import { number, parse, show, toBase64 } from "./text.js";
-async function confirm(key, seen, to, title, changed) {
-    const dialog = element("dialog", {
-        class: "change",
-        "aria-labelledby": "change-title",
-        onclose: () => dialog.remove(),
-    });
-    const change = { key: toBase64(key), seen, to };
-    const preview = element("p", { class: "quiet" }, "Loading…");
-    const message = element("div", {});
+export async function confirmation({ title, action, isRisky, preview, act }) {
+    const closed = new AbortController();
+    const dialog = element("dialog", { class: "change", "aria-labelledby": "change-title" });
+    const ended = new Promise((resolve) => dialog.addEventListener("close", resolve));
+    const message = element("div", {}, loading());
+    const tell = (text) => message.replaceChildren(quiet(text));
     const write = async () => {
         go.disabled = true;
         try {
-            const answer = await ask("/api/change", change);
+            await act(tell, closed.signal);
             dialog.close();
-            notify(`Written as revision ${number(answer.revision)}`);
-            changed();
         }
         catch (error) {
-            message.replaceChildren(problem(error));
+            if (dialog.open)
+                message.replaceChildren(problem(error));
+            else
+                throw error;
         }
     };
-    const go = button(to === "deleted" ? "Delete" : "Write", () => void write(), {
-        class: to === "deleted" ? "risky" : "main",
-        disabled: true,
-    });
+    const go = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
     const cancel = button("Cancel", () => dialog.close(), { autofocus: true });
-    dialog.append(element("h2", { id: "change-title" }, title), element("p", {}, element("code", {}, ...path(show(key)))), preview, message, element("div", { class: "bar end" }, cancel, go));
+    dialog.append(element("h2", { id: "change-title" }, title), message, element("div", { class: "bar end" }, cancel, go));
     document.body.append(dialog);
     dialog.showModal();
-    try {
-        preview.replaceWith(differenceOf(await ask("/api/preview", change)));
+    preview(tell, closed.signal).then((parts) => {
+        message.replaceChildren();
+        message.before(...parts);
         go.disabled = false;
-    }
-    catch (error) {
-        preview.replaceWith(problem(error));
-    }
+    }, (error) => message.replaceChildren(problem(error)));
+    await ended;
+    closed.abort();
+    dialog.remove();
+}
+function confirm(key, seen, to, title, changed) {
+    const change = { key: toBase64(key), seen, to };
+    const read = (masked) => ask("/api/preview", { ...change, masked });
+    const preview = async () => {
+        const found = await read(!(typeof to === "object" && "text" in to));
+        const name = element("p", {}, element("code", {}, ...path(show(key))));
+        return [name, differenceOf(found, () => read(false)), ...(found.warning ? [problem(found.warning)] : [])];
+    };
+    const act = async () => {
+        const answer = await ask("/api/change", change);
+        notify(`Written as revision ${number(answer.revision)}`);
+        changed();
+    };
+    const isRisky = to === "deleted";
+    return confirmation({ title, action: isRisky ? "Delete" : "Write", isRisky, preview, act });
 }
 export async function remove(key, seen, changed) {
     await confirm(key, seen, "deleted", "Delete this key?", changed);
@@ -51,6 +64,32 @@ function lineEnds(text) {
     if (!text.includes("\r"))
         return "\n";
     return /\r(?!\n)|(?<!\r)\n/.test(text) ? undefined : "\r\n";
+}
+const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\}|\[\]|\S/g;
+const INDENTED_MAX = 256 * 1024;
+const DEPTH_MAX = 40;
+function compact(text) {
+    try {
+        JSON.parse(text);
+    }
+    catch {
+        return undefined;
+    }
+    return text.match(JSON_TOKEN)?.join("");
+}
+function indented(json) {
+    let depth = 0;
+    const line = (step) => {
+        depth += step;
+        return `\n${"  ".repeat(Math.min(depth, DEPTH_MAX))}`;
+    };
+    return json.replace(JSON_TOKEN, (token) => {
+        if (token === "{" || token === "[")
+            return token + line(1);
+        if (token === "}" || token === "]")
+            return line(-1) + token;
+        return token === "," ? token + line(0) : token === ":" ? ": " : token;
+    });
 }
 export async function edit(key, changed) {
     let text = "";
@@ -73,20 +112,24 @@ export async function edit(key, changed) {
     });
     const name = element("input", { type: "text", required: true, spellcheck: "false", autocomplete: "off" });
     const field = element("textarea", { rows: 16, spellcheck: "false", "aria-label": "Value" });
-    field.value = text;
-    const review = () => {
+    const isCompact = /^[[{]/.test(text) && text.length < INDENTED_MAX && compact(text) === text;
+    field.value = isCompact ? indented(text) : text;
+    const review = async () => {
         const target = key ?? parse(name.value);
         if (target === "")
             return name.focus();
-        const written = ends === "\n" ? field.value : field.value.replaceAll("\n", ends);
+        const written = (isCompact && compact(field.value)) || field.value.replaceAll("\n", ends);
         const title = key === null ? "Create this key?" : "Write this value?";
         const done = () => {
             dialog.close();
             changed(target);
         };
-        void confirm(target, seen, { text: written }, title, done);
+        dialog.classList.add("behind");
+        await confirm(target, seen, { text: written }, title, done);
+        dialog.classList.remove("behind");
+        field.focus();
     };
-    dialog.append(element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, element("div", { class: "bar end" }, button("Cancel", () => dialog.close()), button("Review…", review, { class: "main" })));
+    dialog.append(element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, ...(isCompact ? [quiet("This JSON is stored in one line, and it will be written so.")] : []), element("div", { class: "bar end" }, button("Cancel", () => dialog.close()), button("Review…", () => void review(), { class: "main" })));
     document.body.append(dialog);
     dialog.showModal();
 }

@@ -1,12 +1,26 @@
-import { element } from "./element.js";
+import { button, element, problem, quiet } from "./element.js";
+import { counted } from "./text.js";
 const CLASSES = { "+": "added", "-": "removed", "@": "left-out", " ": "same" };
 const INVISIBLE = /(?!\t|\u200c|\u200d)[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 function codeOf(character) {
     return `<U+${character.codePointAt(0)?.toString(16).toUpperCase().padStart(4, "0")}>`;
 }
-export function differenceOf({ lines, is_cut, has_other_end }) {
+export function differenceOf(difference, unmasked) {
+    if (!difference.is_masked)
+        return linesOf(difference);
+    const reveal = async () => {
+        const shown = await unmasked().then(linesOf, problem);
+        all.replaceWith(shown);
+        shown.focus();
+    };
+    const note = quiet("The data of this Secret is hidden, and so are its changes.");
+    const bar = element("div", { class: "bar" }, note, button("Show the secret", () => void reveal()));
+    const all = element("div", { class: "masked" }, difference.lines.length > 0 && linesOf(difference), bar);
+    return all;
+}
+function linesOf({ lines, is_cut, has_other_end }) {
     const drawn = lines.map(({ mark, text }) => {
-        const shown = mark === "@" ? `${text} equal lines` : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
+        const shown = mark === "@" ? counted(Number(text), "equal line") : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
         return element("span", { class: CLASSES[mark] }, `${shown}\n`);
     });
     const note = (text) => drawn.push(element("span", { class: "left-out" }, `${text}\n`));

@@ -1,3 +1,4 @@
+import { show, toBase64 } from "./text.js";
 export function element(name, properties = {}, ...children) {
     const made = document.createElement(name);
     for (const [property, value] of Object.entries(properties)) {
@@ -15,6 +16,11 @@ const PARTS_MAX = 200;
 export function path(name) {
     const parts = name.split(/(\/)/);
     return parts.length > PARTS_MAX ? [element("bdi", {}, name)] : parts.map((part) => element("bdi", {}, part));
+}
+export const quiet = (text) => element("p", { class: "quiet" }, text);
+export function keyLink(key, query = new URLSearchParams()) {
+    const href = `#/keys/${encodeURIComponent(toBase64(key))}${query.size > 0 ? `?${query}` : ""}`;
+    return element("a", { href }, element("bdi", {}, show(key)));
 }
 export function button(text, onclick, properties = {}) {
     return element("button", { type: "button", onclick, ...properties }, text);

@@ -1,10 +1,11 @@
 import { ask, COMPACTED, Refused } from "./api.js";
 import { restore } from "./change.js";
+import { loading } from "./clock.js";
 import { differenceOf } from "./difference.js";
-import { button, element, problem } from "./element.js";
+import { button, element, problem, quiet } from "./element.js";
 import { number, size, time, toBase64 } from "./text.js";
+import { tellTimes } from "./time.js";
 const ENTRIES = 20;
-const quiet = (text) => element("p", { class: "quiet" }, text);
 export class History {
     subject;
     list = element("ol", { class: "history" });
@@ -12,10 +13,14 @@ export class History {
     element = element("section", { "aria-label": "History", tabindex: -1 }, this.list, this.end);
     named = [];
     newest;
+    untimed = new Map();
     isSampled = false;
     isThorough = false;
     constructor(subject) {
         this.subject = subject;
+    }
+    get isInUse() {
+        return (this.isThorough || this.list.childElementCount > ENTRIES || this.list.querySelector("li + li [open]") !== null);
     }
     start() {
         this.list.replaceChildren();
@@ -30,8 +35,8 @@ export class History {
         let place = from;
         try {
             while (true) {
-                const searching = this.isThorough && place.revision > 0 ? `Searching at revision ${number(place.revision)}…` : "Loading…";
-                this.end.replaceChildren(quiet(place.in_backup ? "Reading the backup…" : searching));
+                const searching = this.isThorough && place.revision > 0 ? quiet(`Searching at revision ${number(place.revision)}…`) : loading();
+                this.end.replaceChildren(place.in_backup ? quiet("Reading the backup…") : searching);
                 const body = { key: toBase64(key), from: place, is_thorough: this.isThorough };
                 const page = await ask("/api/history", body, signal);
                 this.add(page, place.in_backup);
@@ -60,6 +65,9 @@ export class History {
                 line.open = true;
             this.list.append(element("li", {}, line));
         }
+        if (this.subject.about.has_backup && !inBackup)
+            void tellTimes(this.untimed, this.subject.signal);
+        this.untimed = new Map();
     }
     finish({ next, is_compacted }) {
         const parts = [];
@@ -67,6 +75,8 @@ export class History {
             parts.push(this.action("Older revisions", () => this.more(next)));
         if (this.list.childElementCount === 0)
             parts.push(quiet("No revision of this key was found."));
+        else if (!this.subject.about.has_backup)
+            parts.push(quiet("The cluster does not store when a change was made. With --backup, each one has its time."));
         if (is_compacted)
             parts.push(quiet(this.gone("Older revisions were")));
         if (this.isSampled) {
@@ -92,7 +102,7 @@ export class History {
             if (isStale(newer))
                 name.replaceChildren(element("span", { class: "quiet" }, "writer not recorded"));
         }
-        const name = element("span", {}, element("strong", {}, element("bdi", {}, change.manager)), ` ${time(change.time)}`);
+        const name = element("span", {}, element("strong", {}, element("bdi", {}, change.manager)), !this.subject.about.has_backup && ` ${time(change.time)}`);
         this.named.push([change, name]);
         return name;
     }
@@ -101,27 +111,35 @@ export class History {
         const content = element("div", {});
         const put = entry.kind === "put" ? entry : undefined;
         const what = !put ? "deleted" : put.version === 1 ? "created" : `version ${number(put.version)}`;
-        const when = (put && this.who(put)) ?? (entry.time !== null && time(entry.time));
+        const when = element("time", {}, entry.time !== null && time(entry.time));
+        this.untimed.set(entry.revision, (at) => when.replaceChildren(time(at)));
         const ontoggle = () => {
             if (details.open && content.childElementCount === 0)
                 void this.compare(entry, content);
         };
-        const details = element("details", { ontoggle }, element("summary", {}, element("span", { class: "quiet" }, `revision ${number(entry.revision)}`), element("span", {}, what), element("span", { class: "who" }, when, inBackup && element("span", { class: "mode" }, "backup")), element("span", { class: "quiet" }, put && size(put.bytes))), content);
+        const details = element("details", { ontoggle }, element("summary", {}, element("span", { class: "quiet" }, `revision ${number(entry.revision)}`), element("span", {}, what), element("span", { class: "who" }, put && this.who(put), " ", when, inBackup && element("span", { class: "mode" }, "backup")), element("span", { class: "quiet" }, put && size(put.bytes))), content);
         return details;
     }
     async compare(entry, content) {
         const { key, signal } = this.subject;
         const put = entry.kind === "put" ? entry : undefined;
         const body = { key: toBase64(key), from: put?.version === 1 ? null : entry.revision - 1, to: put?.readable_at };
-        const loading = quiet("Loading…");
-        content.replaceChildren(loading, put ? this.actions(put) : "");
+        const waiting = loading();
+        const read = (masked) => ask("/api/difference", { ...body, masked }, signal);
+        content.replaceChildren(waiting, put ? this.actions(put) : "");
         try {
-            loading.replaceWith(differenceOf(await ask("/api/difference", body, signal)));
+            waiting.replaceWith(differenceOf(await read(true), () => read(false)));
+            if (!put)
+                content.append(this.undoing(entry.revision - 1));
         }
         catch (error) {
             const compacted = error instanceof Refused && error.status === COMPACTED;
-            loading.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
+            waiting.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
         }
+    }
+    undoing(before) {
+        const { about, key, folderAddress, changed } = this.subject;
+        return element("div", { class: "bar" }, element("a", { class: "button", href: folderAddress(before) }, "Show its folder before the deletion"), about.may_write && button("Restore the deleted value…", () => void restore(key, before, before, changed)));
     }
     actions(put) {
         const { about, key, revision, address, changed } = this.subject;

@@ -1,9 +1,14 @@
 import { ask } from "./api.js";
 import { edit, remove } from "./change.js";
+import { Age, hasSelection, loading, pause, redraw } from "./clock.js";
+import { coloured } from "./colours.js";
 import { button, choice, copy, element, path, problem } from "./element.js";
 import { History } from "./history.js";
+import { leaseLink } from "./leases.js";
 import { number, show, size, time, toBase64 } from "./text.js";
+import { tellTimes } from "./time.js";
 const FORMATS = { text: "Text", json: "JSON", yaml: "YAML", hex: "Hex" };
+const FIRST_PAUSE_MILLIS = 1000;
 export class KeyPane {
     subject;
     tab;
@@ -11,24 +16,57 @@ export class KeyPane {
     body = element("div", { class: "body" });
     shown = null;
     format = null;
-    extent = { whole: false, managed: false };
+    extent = { whole: false, managed: false, masked: true };
+    age = new Age();
+    update = button("Show the change", () => void this.reload().then(() => this.age.read()), {
+        hidden: true,
+    });
     history;
     constructor(subject, tab) {
         this.subject = subject;
         this.tab = tab;
     }
     async start() {
-        this.element.replaceChildren(this.heading(), element("p", { class: "quiet" }, "Loading…"));
+        const { revision, signal } = this.subject;
+        this.element.replaceChildren(this.heading(), loading());
+        await this.refresh().then(() => revision === 0 && this.age.read(), () => { });
+        if (revision === 0)
+            void pause(FIRST_PAUSE_MILLIS, signal).then(() => this.age.follow(() => this.refresh(), signal));
+    }
+    async refresh() {
+        const { key, signal } = this.subject;
+        const isFirst = !this.element.contains(this.body);
+        if (!isFirst) {
+            const now = await ask("/api/revisions", { key: toBase64(key) }, signal);
+            if (now.mod_revision === (this.shown?.mod_revision ?? 0))
+                return true;
+            const isReading = this.tab === "history" && this.history?.isInUse;
+            if (isReading || hasSelection(this.element) || document.querySelector("dialog")) {
+                this.age.failed("The key has changed since.");
+                this.update.hidden = false;
+                return false;
+            }
+        }
         try {
-            this.shown = await this.load(this.extent);
+            await this.reload();
         }
         catch (error) {
-            this.element.replaceChildren(this.heading(), problem(error));
-            return;
+            if (isFirst && this.element.lastChild?.textContent !== problem(error).textContent)
+                this.element.replaceChildren(this.heading(), problem(error));
+            throw error;
         }
+        return true;
+    }
+    async reload() {
+        const before = this.shown;
+        this.shown = await this.load(this.extent);
         if (!this.shown)
             this.tab = "history";
-        this.draw();
+        else if (!before && this.history)
+            this.tab = "value";
+        this.history = undefined;
+        this.update.hidden = true;
+        redraw(this.element, () => this.draw());
     }
     load(extent) {
         const { key, revision, signal } = this.subject;
@@ -42,15 +80,20 @@ export class KeyPane {
         const { shown } = this;
         const { revision } = this.subject;
         const as_of = revision ? `as of revision ${number(revision)}` : "now";
+        const revised = element("span", {}, `revision ${number(shown?.mod_revision ?? 0)}`);
+        if (shown && this.subject.about.has_backup)
+            void tellTimes(new Map([[shown.mod_revision, (at) => revised.append(` of ${time(at)}`)]]), this.subject.signal);
         const facts = shown
             ? [
                 shown.change && `last recorded change by ${shown.change.manager}, ${time(shown.change.time)}`,
-                shown.bytes === 0 ? "empty" : `${shown.view.content}, ${size(shown.bytes)}`,
-                `revision ${number(shown.mod_revision)}`,
+                shown.bytes === 0
+                    ? "empty"
+                    : `${shown.view.content}${shown.view.is_gzip ? " in gzip" : ""}, ${size(shown.bytes)}`,
+                revised,
                 shown.version === 1
                     ? "never changed"
                     : `changed ${shown.version === 2 ? "once" : `${number(shown.version - 1)} times`} since revision ${number(shown.create_revision)}`,
-                shown.lease && `lease ${shown.lease}`,
+                shown.lease && leaseLink(shown.lease, `lease ${shown.lease}`),
             ]
             : [`This key does not exist ${as_of}.`];
         const tabs = [
@@ -61,7 +104,7 @@ export class KeyPane {
             this.tab = tab;
             this.drawBody();
         };
-        this.element.replaceChildren(this.heading(), element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, String(fact)))), element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.changes()), this.body);
+        this.element.replaceChildren(this.heading(), this.age.element, this.update, element("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => element("span", {}, fact))), element("div", { class: "bar" }, shown && choice("Show", tabs, this.tab, choose), ...this.changes()), this.body);
         this.drawBody();
     }
     changes() {
@@ -70,7 +113,7 @@ export class KeyPane {
         if (!about.may_write || !shown || revision !== 0)
             return [];
         const buttons = [button("Delete…", () => void remove(key, shown.mod_revision, changed), { class: "risky" })];
-        if (shown.view.formats.includes("text"))
+        if (shown.view.formats.includes("text") && !shown.view.is_gzip)
             buttons.unshift(button("Edit…", () => void edit(key, changed)));
         return buttons;
     }
@@ -88,16 +131,14 @@ export class KeyPane {
     async again(control) {
         const before = this.shown?.mod_revision;
         this.shown = await this.load(this.extent);
-        if (this.shown?.mod_revision === before)
-            this.drawBody();
-        else {
+        if (this.shown?.mod_revision !== before)
             this.history = undefined;
-            this.draw();
-        }
+        this.draw();
         this.body.querySelector(control)?.focus();
     }
     async copyValue(view) {
-        const whole = view.is_cut ? (await this.load({ ...this.extent, whole: true }))?.view : view;
+        const isPart = view.is_cut || view.is_secret;
+        const whole = isPart ? (await this.load({ ...this.extent, whole: true, masked: false }))?.view : view;
         if (!whole || whole.is_cut)
             throw new Error("The whole value cannot be read. Nothing was copied.");
         await copy(whole.text);
@@ -118,8 +159,9 @@ export class KeyPane {
             onchange: () => extend({ managed: managed.checked }, "[type=checkbox]"),
         });
         return [
-            element("div", { class: "bar" }, formats.length > 1 && choice("Format", formats, view.format, choose), view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"), view.is_cut && element("span", { class: "quiet" }, "This is only the beginning."), view.is_cut && !this.extent.whole && button("Show all of it", () => extend({ whole: true }, "pre")), button("Copy value", () => void this.copyValue(view))),
-            element("pre", { class: `value ${view.format}`, tabindex: 0, role: "group", "aria-label": "Value" }, view.text || "(empty)"),
+            element("div", { class: "bar" }, formats.length > 1 && choice("Format", formats, view.format, choose), view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"), view.is_cut && element("span", { class: "quiet" }, "This is only the beginning."), view.is_cut && !this.extent.whole && button("Show all of it", () => extend({ whole: true }, "pre")), view.is_secret &&
+                button(`${this.extent.masked ? "Show" : "Hide"} the secret`, () => extend({ masked: !this.extent.masked }, ".reveal"), { class: "reveal" }), button("Copy value", () => void this.copyValue(view))),
+            element("pre", { class: `value ${view.format}`, tabindex: 0, role: "group", "aria-label": "Value" }, view.text ? coloured(view.text, view.syntax) : "(empty)"),
         ];
     }
 }

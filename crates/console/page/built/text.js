@@ -8,13 +8,14 @@ function bytesOf(key) {
     return Uint8Array.from(key, (char) => char.charCodeAt(0));
 }
 export function show(key) {
-    if (PLAIN.test(key))
+    if (PLAIN.test(key) && !key.endsWith(" "))
         return key;
     const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
     return key.replace(CHARACTER, (character, place) => {
         const text = decoder.decode(bytesOf(character));
         const isLikeEscape = character === "\\" && /^\\x[0-9a-f]{2}/i.test(key.slice(place, place + 4));
-        return isLikeEscape || INVISIBLE.test(text) ? escaped(character) : text;
+        const isLastSpace = character === " " && place === key.length - 1;
+        return isLikeEscape || isLastSpace || INVISIBLE.test(text) ? escaped(character) : text;
     });
 }
 function escaped(bytes) {
@@ -31,6 +32,7 @@ export function parse(text) {
     return key + utf8(text.slice(end));
 }
 export const number = (value) => String(value).replace(/\B(?=(\d{3})+$)/g, ",");
+export const counted = (count, word) => `${number(count)} ${word}${count === 1 ? "" : "s"}`;
 export function size(bytes) {
     const units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let unit = 0;
@@ -51,7 +53,7 @@ export function duration(seconds) {
     return `${Math.round(seconds / 86400)} days`;
 }
 export function time(given) {
-    return new Date(given).toLocaleString("sv");
+    return new Date(given).toLocaleString("sv", { timeZoneName: "short" });
 }
 export function query(prefix, separator) {
     const query = new URLSearchParams();

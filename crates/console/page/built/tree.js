@@ -1,18 +1,24 @@
 import { ask } from "./api.js";
+import { Age, pause } from "./clock.js";
 import { element } from "./element.js";
 import { fromBase64, number, show, toBase64 } from "./text.js";
 const ROW_PIXELS = 28;
 const ROWS_AROUND = 12;
 const ROWS_AHEAD = 200;
 const COUNTS = 20;
+const FEW_ROWS = 5;
+const FIRST_PAUSE_MILLIS = 1000;
 function waiting(level) {
     return { kind: "more", key: "", label: "Loading…", level, position: level.size + 1, isOpen: false };
 }
+const isLoaded = (row) => row.kind === "key" || row.kind === "folder";
 export class Tree {
     source;
     select;
     element;
+    age = new Age();
     rows = [];
+    refreshed = "";
     space;
     lines = new Map();
     current = -1;
@@ -37,14 +43,89 @@ export class Tree {
         new ResizeObserver(() => this.draw()).observe(this.element);
     }
     async start() {
-        const top = waiting({ prefix: this.source.prefix, depth: 0, size: 0, next: null });
+        const { prefix, revision, signal } = this.source;
+        const top = waiting({ prefix, depth: 0, size: 0, next: null });
         this.rows.push(top);
         this.draw();
         await this.load(top);
         if (top.kind === "failed")
             throw top.error;
-        if (this.rows.length === 0)
-            this.rows.push({ ...top, kind: "empty", label: "No keys" });
+        this.draw();
+        const [folder, other] = this.rows.filter((row) => row.kind === "folder");
+        if (prefix === "" && this.rows.length <= FEW_ROWS && folder && !other && !folder.isOpen)
+            await this.open(folder);
+        if (revision > 0)
+            return;
+        this.age.read();
+        void pause(FIRST_PAUSE_MILLIS, signal).then(() => this.age.follow(() => this.refresh(), signal));
+    }
+    visible() {
+        const { scrollTop, clientHeight } = this.element;
+        return this.rows.slice(Math.floor(scrollTop / ROW_PIXELS), Math.ceil((scrollTop + clientHeight) / ROW_PIXELS));
+    }
+    async refresh() {
+        const { prefix, signal } = this.source;
+        if (!this.element.checkVisibility())
+            return false;
+        const { revision } = await ask("/api/revisions", { key: toBase64(prefix) }, signal);
+        const visible = this.visible().filter((row) => isLoaded(row) || row.kind === "empty");
+        const state = JSON.stringify([revision, visible.map((row) => row.key)]);
+        if (state === this.refreshed)
+            return true;
+        for (const level of new Set(visible.map((row) => row.level)))
+            await this.refreshLevel(level, visible);
+        const folders = this.visible().filter((row) => row.kind === "folder");
+        for (let at = 0; at < folders.length; at += COUNTS)
+            await this.readCounts(folders.slice(at, at + COUNTS));
+        this.refreshed = state;
+        this.draw();
+        return true;
+    }
+    async refreshLevel(level, visible) {
+        const { separator, signal } = this.source;
+        const own = this.rows.filter((row) => row.level === level && isLoaded(row));
+        const first = visible.find((row) => row.level === level);
+        const from = own[own.indexOf(first) - 1]?.key ?? (level.prefix || "\0");
+        const body = {
+            prefix: toBase64(level.prefix),
+            separator: toBase64(separator),
+            from: toBase64(from),
+            is_short: true,
+        };
+        this.merge(level, from, await ask("/api/keys", body, signal));
+    }
+    merge(level, from, page) {
+        const ends = [page.next, level.next].filter((end) => end !== null).map(fromBase64);
+        const isCovered = (key) => key >= from && ends.every((end) => key < end);
+        const start = this.rows.findIndex((row) => row.level === level);
+        if (start < 0)
+            return;
+        const groups = [];
+        let end = start;
+        for (let row = this.rows[end]; row && row.level.depth >= level.depth; row = this.rows[++end]) {
+            if (row.level === level)
+                groups.push([row]);
+            else
+                groups.at(-1)?.push(row);
+        }
+        const isOld = ([row]) => isLoaded(row) && isCovered(row.key);
+        const old = new Map(groups.filter(isOld).map((group) => [group[0].key, group]));
+        const children = page.children.map(({ key, is_folder }) => ({ key: fromBase64(key), is_folder }));
+        const now = children
+            .filter(({ key }) => isCovered(key))
+            .map(({ key, is_folder }) => old.get(key) ?? [this.child(level, is_folder ? "folder" : "key", key)]);
+        const isBefore = ([row]) => isLoaded(row) && row.key < from;
+        const after = groups.filter((group) => !isOld(group) && !isBefore(group) && group[0].kind !== "empty");
+        const merged = [...groups.filter(isBefore), ...now, ...after];
+        if (merged.length === 0)
+            merged.push([{ ...waiting(level), kind: "empty", label: "No keys" }]);
+        for (const [place, [row]] of merged.entries())
+            row.position = place + 1;
+        level.size = merged.filter(([row]) => isLoaded(row)).length;
+        const current = this.rows[this.current];
+        this.rows = [this.rows.slice(0, start), merged.flat(), this.rows.slice(end)].flat();
+        const place = current ? this.rows.indexOf(current) : -1;
+        this.current = place >= 0 ? place : Math.min(this.current, this.rows.length - 1);
         this.draw();
     }
     get isEmpty() {
@@ -97,6 +178,8 @@ export class Tree {
         }
         for (const { key, is_folder } of page.children)
             rows.push(this.child(level, is_folder ? "folder" : "key", fromBase64(key)));
+        if (level.size === 0 && page.next === null)
+            rows.push({ ...waiting(level), kind: "empty", label: "No keys" });
         level.next = page.next;
         return page.next === null ? rows : [...rows, waiting(level)];
     }
@@ -155,7 +238,8 @@ export class Tree {
                 kind,
                 isOpen,
                 count,
-                level.next === null,
+                level.next === null && level.size,
+                row.position,
                 place === this.current,
                 row.key === this.selected,
             ].join();
@@ -196,13 +280,8 @@ export class Tree {
         if (this.isCounting || !this.canCount || open.length === 0)
             return;
         this.isCounting = true;
-        const folders = open.slice(0, COUNTS);
         try {
-            const prefixes = folders.map((row) => toBase64(row.key));
-            const counts = await ask("/api/counts", { prefixes, revision: this.source.revision }, this.source.signal);
-            folders.forEach((row, place) => {
-                row.count = counts[place] ?? 0;
-            });
+            await this.readCounts(open.slice(0, COUNTS));
         }
         catch {
             this.canCount = false;
@@ -212,6 +291,12 @@ export class Tree {
             this.isCounting = false;
         }
         this.draw();
+    }
+    async readCounts(folders) {
+        const { revision, signal } = this.source;
+        const counts = await ask("/api/counts", { prefixes: folders.map((row) => toBase64(row.key)), revision }, signal);
+        for (const [place, row] of folders.entries())
+            row.count = counts[place] ?? 0;
     }
     placeOf(event) {
         const line = event.target.closest("[role=treeitem]");

@@ -1,0 +1,123 @@
+import { element, problem } from "./element.js";
+import { duration, time } from "./text.js";
+const PAUSE_MILLIS = 2000;
+const PAUSE_FACTOR = 5;
+const PAUSE_MAX_MILLIS = 60_000;
+const LIVE_MILLIS = 5000;
+const texts = new WeakMap();
+function tick(ticking) {
+    const text = texts.get(ticking)?.() ?? "";
+    if (ticking.textContent !== text)
+        ticking.textContent = text;
+}
+setInterval(() => document.querySelectorAll("[data-ticks]").forEach(tick), 500);
+export function ticking(made, text) {
+    made.setAttribute("data-ticks", "");
+    texts.set(made, text);
+    tick(made);
+    return made;
+}
+export const secondsSince = (at) => Math.floor((Date.now() - at) / 1000);
+export function loading() {
+    const began = Date.now();
+    const late = () => `The cluster has not answered for ${duration(secondsSince(began))}.`;
+    return ticking(element("p", { class: "quiet" }, ""), () => (Date.now() - began < LIVE_MILLIS ? "Loading…" : late()));
+}
+export function pause(millis, signal) {
+    return new Promise((resolve) => {
+        const done = new AbortController();
+        const end = () => {
+            clearTimeout(timer);
+            done.abort();
+            resolve();
+        };
+        const timer = setTimeout(() => {
+            if (document.hidden)
+                document.addEventListener("visibilitychange", end, { signal: done.signal });
+            else
+                end();
+        }, millis);
+        signal.addEventListener("abort", end, { signal: done.signal });
+    });
+}
+export class Age {
+    readAt;
+    error = "";
+    element = ticking(element("p", { class: "age" }), () => this.text());
+    read(at = Date.now()) {
+        [this.readAt, this.error] = [at, ""];
+        tick(this.element);
+    }
+    failed(error) {
+        this.error = error instanceof Error ? error.message : String(error);
+    }
+    get isOld() {
+        return this.readAt !== undefined && Date.now() - this.readAt > LIVE_MILLIS;
+    }
+    text() {
+        if (this.readAt === undefined || !(this.isOld || this.error))
+            return "";
+        return `As of ${time(this.readAt)}, ${duration(secondsSince(this.readAt))} ago. ${this.error}`;
+    }
+    async follow(refresh, signal, least = PAUSE_MILLIS) {
+        while (!signal.aborted) {
+            const began = Date.now();
+            let wait = least;
+            try {
+                if ((await refresh()) !== false)
+                    this.read();
+                wait = Math.max(least, Math.min(PAUSE_FACTOR * (Date.now() - began), PAUSE_MAX_MILLIS));
+            }
+            catch (error) {
+                this.failed(error);
+                wait = PAUSE_MILLIS;
+            }
+            await pause(wait, signal);
+        }
+    }
+}
+const FOCUSABLE = "a, button, input, [tabindex]";
+export function hasSelection(parent) {
+    const selection = getSelection();
+    return selection?.isCollapsed === false && parent.contains(selection.anchorNode);
+}
+export function redraw(parent, draw) {
+    const controls = () => [...parent.querySelectorAll(FOCUSABLE)];
+    const tables = () => [...parent.querySelectorAll(".wide")];
+    const place = controls().indexOf(document.activeElement);
+    const scrolled = tables().map((table) => table.scrollLeft);
+    draw();
+    for (const [at, table] of tables().entries())
+        if (scrolled[at])
+            table.scrollLeft = scrolled[at];
+    if (place >= 0)
+        controls()[place]?.focus({ preventScroll: true });
+}
+export function update(parent, children) {
+    const isSame = (child, at) => child.isEqualNode(parent.children[at] ?? null);
+    if (children.length === parent.childElementCount && children.every(isSame))
+        return true;
+    if (hasSelection(parent))
+        return false;
+    redraw(parent, () => parent.replaceChildren(...children));
+    return true;
+}
+export function section(title, load, signal, pauseMillis) {
+    const body = element("div", {}, loading());
+    const age = new Age();
+    let hasContent = false;
+    const refresh = async () => {
+        try {
+            const isShown = update(body, await load());
+            hasContent = true;
+            return isShown;
+        }
+        catch (error) {
+            if (!hasContent)
+                update(body, [problem(error)]);
+            throw error;
+        }
+    };
+    void age.follow(refresh, signal, pauseMillis);
+    return element("section", {}, element("h2", {}, title), age.element, body);
+}

@@ -1,0 +1,38 @@
+import { element } from "./element.js";
+const LENGTH_MAX = 100_000;
+const JSON_PART = /("[^"\\\n]*(?:\\.[^"\\\n]*)*")(\s*:)?|-?\d[\d.eE+-]*|true|false|null/g;
+const YAML_LINE = /^([ -]*)((?:"[^"]*"|[^\s"#][^:]*(?::[^\s:][^:]*)*):(?= |$))?(.*)$/s;
+const YAML_LITERAL = /^ *(-?[\d.]+(e[+-]?\d+)?|true|false|null|~|\{\}|\[\])\s*$/;
+const YAML_BLOCK = /^ *[|>][\d+-]*\s*$/;
+const LINE_MAX = 1000;
+const part = (kind, text) => (text ? element("span", { class: `syntax-${kind}` }, text) : "");
+function ofJson(text) {
+    const parts = [];
+    let end = 0;
+    for (const match of text.matchAll(JSON_PART)) {
+        const [whole, string, colon] = match;
+        parts.push(text.slice(end, match.index), part(colon ? "name" : string ? "string" : "literal", whole));
+        end = match.index + whole.length;
+    }
+    return [...parts, text.slice(end)];
+}
+function ofYaml(text) {
+    let block = Number.POSITIVE_INFINITY;
+    return text.split("\n").flatMap((line, at) => {
+        const start = at === 0 ? "" : "\n";
+        if (line.trim() === "" || line.search(/\S/) > block || line.length > LINE_MAX)
+            return [start, part("string", line)];
+        const [, indent = "", name = "", rest = ""] = YAML_LINE.exec(line) ?? ["", "", "", line];
+        block = YAML_BLOCK.test(rest) ? (name ? indent.length : line.search(/\S/)) : Number.POSITIVE_INFINITY;
+        const kind = rest.trimStart().startsWith("#") ? "comment" : YAML_LITERAL.test(rest) ? "literal" : "string";
+        return [start + indent, part("name", name), part(kind, rest)];
+    });
+}
+export function coloured(text, syntax) {
+    const all = document.createDocumentFragment();
+    const parts = syntax === null || text.length > LENGTH_MAX ? [text] : syntax === "json" ? ofJson(text) : ofYaml(text);
+    for (const one of parts)
+        if (one !== "")
+            all.append(one);
+    return all;
+}

@@ -1,0 +1,114 @@
+import { ask } from "./api.js";
+import { confirmation } from "./change.js";
+import { section, ticking } from "./clock.js";
+import { button, element, keyLink, notify, quiet, table } from "./element.js";
+import { counted, duration, fromBase64, number, parse, show, toBase64 } from "./text.js";
+const REMEMBERED_MAX = 5000;
+const seen = new Map();
+export const leaseLink = (id, text = id) => element("a", { href: `#/leases/${id}` }, element("code", {}, text));
+function timeLeft({ id, seconds }) {
+    const [before, at] = [seen.get(id), Date.now()];
+    const isRenewed = before !== undefined &&
+        (before.isRenewed || seconds > before.seconds || (seconds === before.seconds && at - before.at > 4000));
+    if (seen.size > REMEMBERED_MAX)
+        seen.clear();
+    seen.set(id, { at, seconds, isRenewed });
+    return ticking(element("span"), () => {
+        const last = seen.get(id) ?? { at, seconds, isRenewed };
+        const left = last.seconds - Math.floor((Date.now() - last.at) / 1000);
+        return left < 0 ? "ended, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
+    });
+}
+export async function leases(signal) {
+    const { count, asked, soonest } = await ask("/api/leases", {}, signal);
+    if (count === 0)
+        return [quiet("There are no leases.")];
+    const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
+    const which = asked < count ? `These end first among ${number(asked)} of them:` : "Those that end first:";
+    return [quiet(`${counted(count, "lease")}. ${which}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
+}
+function keysOf({ count, keys }) {
+    if (count === null)
+        return [quiet("It has too many keys to list them.")];
+    const items = keys.map((key) => element("li", {}, keyLink(fromBase64(key))));
+    return [
+        quiet(`It has ${counted(count, "key")}${count > keys.length ? `. These are the first ${keys.length}:` : "."}`),
+        element("ul", { class: "names", "aria-label": "Keys of the lease" }, ...items),
+    ];
+}
+function revoke(id) {
+    const preview = async () => {
+        const lease = await ask("/api/lease", { id });
+        if (!lease)
+            throw new Error("This lease has ended.");
+        const text = "Its keys are deleted, and its locks go to the next client. Its own client may go on as if it held them.";
+        return [element("p", {}, text), ...keysOf(lease)];
+    };
+    const act = async () => {
+        await ask("/api/revoke", { id });
+        notify("The lease was revoked");
+    };
+    return confirmation({ title: `Revoke the lease ${id}?`, action: "Revoke", isRisky: true, preview, act });
+}
+function revoking(about, id) {
+    return about.may_write
+        ? element("div", { class: "bar" }, button("Revoke the lease…", () => void revoke(id), { class: "risky", "data-lease": id }))
+        : element("p", { class: "quiet" }, "To end the lease, run ", element("code", {}, `etcdctl lease revoke ${id}`), ".");
+}
+async function lease(about, id, signal) {
+    const found = await ask("/api/lease", { id }, signal);
+    if (!found)
+        return [element("p", {}, "This lease has ended, or it never existed.")];
+    const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Ends in `, timeLeft(found), ".");
+    return [times, ...keysOf(found), revoking(about, found.id)];
+}
+function lock(about, { name, count, queue }) {
+    const title = show(fromBase64(name));
+    const heading = element("h3", {}, element("bdi", {}, title));
+    if (queue.length === 0)
+        return element("div", {}, heading, quiet(`It has ${counted(count, "key")}, too many to sort them.`));
+    const isElection = queue.some(({ value }) => value !== "");
+    const rows = queue.map(({ key, create_revision, value, lease: own }, place) => [
+        place > 0 ? `waits, number ${place}` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
+        keyLink(fromBase64(key)),
+        ...(isElection ? [element("bdi", {}, show(fromBase64(value)))] : []),
+        `revision ${number(create_revision)}`,
+        own ? leaseLink(own.id) : "none",
+        own ? timeLeft(own) : "never",
+    ]);
+    const heads = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
+    const holder = queue[0]?.lease;
+    const next = holder
+        ? `It is free when the ${isElection ? "leader" : "holder"} gives it up, or when its lease ends. A lease that is renewed has a client that still runs.`
+        : "The first key has no lease, so it stays until somebody deletes it.";
+    return element("div", { class: "lock" }, heading, table(heads, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more wait.`), count > 1 && quiet(next), count > 1 && holder && revoking(about, holder.id));
+}
+async function locks(about, name, signal) {
+    const body = { name: name === undefined ? null : toBase64(name) };
+    const { locks: all, is_cut } = await ask("/api/locks", body, signal);
+    all.sort((a, b) => b.count - a.count);
+    const none = name === undefined ? "No lock and no election was found." : "Nobody holds this lock, or waits for it.";
+    return [
+        ...(all.length > 0 ? all.map((one) => lock(about, one)) : [quiet(none)]),
+        ...(is_cut ? [quiet("There may be more. Enter the name of a lock to see it.")] : []),
+    ];
+}
+export function leasesView(about, id, name, signal) {
+    const field = element("input", {
+        type: "search",
+        value: id || show(name ?? ""),
+        spellcheck: "false",
+        "aria-label": "Lease or lock",
+        placeholder: "The id of a lease, or the name of a lock",
+    });
+    const go = (hash) => {
+        location.hash = field.value ? hash : "#/leases";
+    };
+    const asLease = () => go(`#/leases/${encodeURIComponent(field.value.trim())}`);
+    const asLock = () => go(`#/leases?${new URLSearchParams({ lock: toBase64(parse(field.value)) })}`);
+    const onsubmit = (event) => {
+        event.preventDefault();
+        (/^\s*[0-9a-f]{12,16}\s*$/i.test(field.value) ? asLease : asLock)();
+    };
+    return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Leases and locks"), element("form", { class: "bar", onsubmit }, field, button("Show lease", asLease), button("Show lock", asLock)), id !== "" && section(`Lease ${id}`, () => lease(about, id, signal), signal), id === "" && section("Locks and elections", () => locks(about, name, signal), signal), id === "" && name === undefined && section("Leases", () => leases(signal), signal));
+}

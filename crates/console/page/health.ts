@@ -1,0 +1,229 @@
+// The health of the cluster, above every view: what is wrong, and the next step.
+//
+// The members are read every few seconds. The views of the cluster and of its load use the same samples.
+
+import { ask } from "./api.js";
+import { Age, pause, update } from "./clock.js";
+import { element } from "./element.js";
+import { number } from "./text.js";
+
+export interface Client {
+  requests: number;
+  received_bytes: number;
+  sent_bytes: number;
+  slow_watchers: number;
+  lag_revisions: number;
+  pending_events: number;
+}
+
+export interface Metrics {
+  is_etched: boolean;
+  has_leader: boolean | null;
+  peers: string[];
+  is_repairing: boolean;
+  repairs: Record<string, number>;
+  syncs: [string, number][];
+  calls: Record<string, number>;
+  slow_watchers: number;
+  clients: Record<string, Client>;
+}
+
+export interface Member {
+  id: string;
+  name: string;
+  urls: string[];
+  is_learner: boolean;
+  is_read: boolean;
+  is_denied: boolean;
+  status: {
+    version: string;
+    is_leader: boolean;
+    has_leader: boolean;
+    revision: number;
+    database_bytes: number;
+    used_bytes: number;
+    quota_bytes: number;
+    applied_index: number;
+    answer_millis: number;
+  } | null;
+  error: string | null;
+  metrics: Metrics | null;
+}
+
+export interface Sample {
+  at: number;
+  cluster_id: string;
+  members: Member[];
+  alarms: { member: string; alarm: string }[];
+}
+
+/** What is wrong, and what to do. A note is about something that is over, or that may be normal. */
+interface Finding {
+  what: string;
+  next: string;
+  isNote?: boolean;
+}
+
+const PAUSE_MILLIS = 2000;
+/** Samples that are kept. */
+const SAMPLES = 6;
+/** A member that has applied so many entries less than another one is behind. etcd refuses proposals from this gap on. */
+const LAG_ENTRIES = 5000;
+
+export const nameOf = ({ name, id }: Member): string => (name ? `${name} (${id})` : id);
+export const answers = (member: Member): boolean => Boolean(member.status || member.metrics || member.is_denied);
+/** None if the member does not say it. */
+const hasLeader = ({ status, metrics }: Member) => status?.has_leader ?? metrics?.has_leader ?? undefined;
+/** The ids of the members that have answered since the page was opened. */
+const haveAnswered = new Set<string>();
+
+/** Whether a member may run where the console cannot reach it, as behind a tunnel. etcd stays connected to one that hangs. */
+export function isOutOfReach(member: Member, all: Member[]): boolean {
+  return !haveAnswered.has(member.id) && all.some(({ metrics }) => metrics?.peers.includes(member.id));
+}
+
+export function lagOf({ status }: Member, all: Member[]): number {
+  return status ? Math.max(...all.map((other) => other.status?.applied_index ?? 0)) - status.applied_index : 0;
+}
+
+function ofQuorum(members: Member[]): Finding {
+  const voters = members.filter((member) => !member.is_learner);
+  const missing = voters.filter((member) => !answers(member));
+  const [there, needed] = [voters.length - missing.length, Math.floor(voters.length / 2) + 1];
+  const effect = "Writes fail, and this page shows what one member has, which may be old.";
+  if (there >= needed) {
+    const next =
+      "An election takes a few seconds. If this stays, check the network between the peer URLs, and the disks.";
+    return { what: `The cluster has no leader. ${effect}`, next };
+  }
+  return {
+    what: `The quorum is lost: ${there} of ${voters.length} voting members can be reached, and ${needed} are needed. ${effect}`,
+    next: `Start ${missing.map(nameOf).join(" or ")} again with its data. If that is lost for good, see "The quorum is lost for good" in docs/CLUSTERS.md.`,
+  };
+}
+
+function ofAlarm({ member, alarm }: Sample["alarms"][number], members: Member[]): Finding {
+  const own = members.find(({ id }) => id === member);
+  const what = `Alarm ${alarm} of member ${member}${own?.name ? ` (${own.name})` : ""}`;
+  if (alarm !== "NOSPACE") {
+    const next =
+      "Compare the members with `etcdctl endpoint hashkv --cluster`, replace the one that differs, then run `etcdctl alarm disarm`.";
+    return { what: `${what}: the cluster refuses reads and writes of keys.`, next };
+  }
+  const next = own?.metrics?.is_etched
+    ? "Delete keys and run `etcdctl compact`, free the disk, or raise --quota-backend-bytes. The alarm ends by itself when there is space."
+    : "Run `etcdctl compact` and `etcdctl defrag --cluster`, or raise --quota-backend-bytes. Then run `etcdctl alarm disarm`.";
+  return { what: `${what}: the cluster takes no new data.`, next };
+}
+
+function ofRepairs(member: Member): Finding[] {
+  const repairs = Object.entries(member.metrics?.repairs ?? {}).map(([kind, count]) => `${kind}: ${number(count)}`);
+  if (member.metrics?.is_repairing) {
+    const next = "Leave it running, and do not stop another member until it is done. Its log says what was damaged.";
+    return [{ what: `Member ${nameOf(member)} is under repair.`, next }];
+  }
+  if (repairs.length === 0) return [];
+  const what = `Member ${nameOf(member)} has repaired itself since its start (${repairs.join(", ")}).`;
+  return [{ what, next: "Read in its log what was damaged, and check its disk and memory.", isNote: true }];
+}
+
+/** What is wrong with a member of a cluster that has a leader. */
+function ofMember(member: Member, all: Member[]): Finding[] {
+  const name = `Member ${nameOf(member)}`;
+  const old = member.is_read ? " This page reads from it, so its keys may be old." : "";
+  const remove = `\`etcdctl member remove ${member.id}\``;
+  if (member.metrics?.is_repairing) return [];
+  if (member.urls.length === 0) {
+    const next = `Start it with --initial-cluster-state existing, or run ${remove}.`;
+    return [{ what: `${name} was added, but has not started.`, next }];
+  }
+  if (isOutOfReach(member, all)) return [];
+  if (!answers(member)) {
+    const next = `Start it again, or check the network. If it is lost for good, run ${remove} and add a new one.`;
+    return [{ what: `${name} is away: it does not answer at ${member.urls.join(", ")}.`, next }];
+  }
+  if (hasLeader(member) === false)
+    return [{ what: `${name} is cut off from the leader.${old}`, next: "Check the network between the peer URLs." }];
+  if (lagOf(member, all) >= LAG_ENTRIES)
+    return [{ what: `${name} is far behind.${old}`, next: "If it does not catch up, check its disk and its network." }];
+  return [];
+}
+
+function ofReach(members: Member[]): Finding[] {
+  const hidden = members.filter((member) => isOutOfReach(member, members)).map(nameOf);
+  const what = `The console cannot reach ${hidden.join(" and ")}, but other members have a connection.`;
+  const next = "Behind a tunnel or a load balancer, this is normal. Otherwise check whether the process hangs.";
+  return hidden.length > 0 ? [{ what, next, isNote: true }] : [];
+}
+
+function findings({ members, alarms }: Sample): Finding[] {
+  if (!members.some(answers)) {
+    const next = `Check that ${members.map(nameOf).join(", ")} can be reached from this machine, and start what does not run.`;
+    return [{ what: "No member answers.", next }];
+  }
+  const leaders = members.map(hasLeader);
+  const isLeaderless = leaders.includes(false) && !leaders.includes(true);
+  return [
+    ...(isLeaderless ? [ofQuorum(members)] : members.flatMap((member) => ofMember(member, members))),
+    ...(isLeaderless ? [] : ofReach(members)),
+    ...alarms.map((alarm) => ofAlarm(alarm, members)),
+    ...members.flatMap(ofRepairs),
+  ];
+}
+
+function line({ what, next, isNote }: Finding): HTMLElement {
+  const parts = next.split("`").map((part, at) => (at % 2 === 1 ? element("code", {}, part) : part));
+  return element("p", { class: isNote ? "note" : "fault" }, element("strong", {}, what), " ", ...parts);
+}
+
+class Health {
+  /** The newest one is the last. */
+  readonly samples: Sample[] = [];
+  /** Why the last sample could not be read. */
+  private error: unknown;
+  private readonly listeners = new Set<() => void>();
+
+  /** Calls `draw` now and after each sample, until the signal comes. Returns the line that says the age of the sample. */
+  listen(draw: (sample: Sample) => unknown, signal: AbortSignal): HTMLElement {
+    const age = new Age();
+    const listener = () => {
+      const sample = this.samples.at(-1);
+      if (sample && draw(sample) !== false) age.read(sample.at);
+      if (this.error) age.failed(this.error);
+    };
+    this.listeners.add(listener);
+    signal.addEventListener("abort", () => this.listeners.delete(listener));
+    listener();
+    return age.element;
+  }
+
+  /** Runs to the end of the page. */
+  async run(list: HTMLElement, state: HTMLElement): Promise<void> {
+    const never = new AbortController().signal;
+    while (true) {
+      const found = await this.read();
+      const isSick = found.some(({ isNote }) => !isNote);
+      update(list, found.map(line));
+      const isKnown = this.samples.at(-1)?.members.every(({ status }) => status);
+      state.textContent = isSick ? "not healthy" : isKnown ? "healthy" : "no fault seen";
+      state.className = `mode ${isSick ? "bad" : isKnown ? "good" : ""}`;
+      for (const listener of this.listeners) listener();
+      await pause(PAUSE_MILLIS, never);
+    }
+  }
+
+  private async read(): Promise<Finding[]> {
+    try {
+      const sample = { ...(await ask<Omit<Sample, "at">>("/api/members", {})), at: Date.now() };
+      this.error = undefined;
+      for (const { id } of sample.members.filter(answers)) haveAnswered.add(id);
+      if (this.samples.push(sample) > SAMPLES) this.samples.shift();
+      return findings(sample);
+    } catch (error) {
+      this.error = error;
+      return [{ what: "The health is not known.", next: error instanceof Error ? error.message : String(error) }];
+    }
+  }
+}
+
+export const health = new Health();

@@ -1,0 +1,174 @@
+// Leases with their keys, and locks and elections with their queues.
+
+import { type About, ask } from "./api.js";
+import { confirmation } from "./change.js";
+import { section, ticking } from "./clock.js";
+import { button, element, keyLink, notify, quiet, table } from "./element.js";
+import { counted, duration, fromBase64, type Key, number, parse, show, toBase64 } from "./text.js";
+
+interface Lease {
+  id: string;
+  seconds: number;
+  granted_seconds: number;
+}
+
+type LeaseKeys = (Lease & { count: number | null; keys: string[] }) | null;
+
+interface Lock {
+  name: string;
+  count: number;
+  queue: { key: string; create_revision: number; value: string; lease: Lease | null }[];
+}
+
+/** Leases whose last answer is remembered. With more, all are forgotten. */
+const REMEMBERED_MAX = 5000;
+/** When each lease ends, how long that was at the last look, and whether the page has seen a renewal. */
+const seen = new Map<string, { at: number; seconds: number; isRenewed: boolean }>();
+
+export const leaseLink = (id: string, text = id): HTMLElement =>
+  element("a", { href: `#/leases/${id}` }, element("code", {}, text));
+
+/** Counts down between two answers. */
+function timeLeft({ id, seconds }: Lease): HTMLElement {
+  const [before, at] = [seen.get(id), Date.now()];
+  // The cluster rounds to seconds, and an answer needs time. Only a longer time is a renewal for sure.
+  const isRenewed =
+    before !== undefined &&
+    (before.isRenewed || seconds > before.seconds || (seconds === before.seconds && at - before.at > 4000));
+  if (seen.size > REMEMBERED_MAX) seen.clear();
+  seen.set(id, { at, seconds, isRenewed });
+  return ticking(element("span"), () => {
+    const last = seen.get(id) ?? { at, seconds, isRenewed };
+    const left = last.seconds - Math.floor((Date.now() - last.at) / 1000);
+    return left < 0 ? "ended, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
+  });
+}
+
+export async function leases(signal: AbortSignal): Promise<HTMLElement[]> {
+  const { count, asked, soonest } = await ask<{ count: number; asked: number; soonest: Lease[] }>(
+    "/api/leases",
+    {},
+    signal,
+  );
+  if (count === 0) return [quiet("There are no leases.")];
+  const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
+  const which = asked < count ? `These end first among ${number(asked)} of them:` : "Those that end first:";
+  return [quiet(`${counted(count, "lease")}. ${which}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
+}
+
+function keysOf({ count, keys }: NonNullable<LeaseKeys>): HTMLElement[] {
+  if (count === null) return [quiet("It has too many keys to list them.")];
+  const items = keys.map((key) => element("li", {}, keyLink(fromBase64(key))));
+  return [
+    quiet(`It has ${counted(count, "key")}${count > keys.length ? `. These are the first ${keys.length}:` : "."}`),
+    element("ul", { class: "names", "aria-label": "Keys of the lease" }, ...items),
+  ];
+}
+
+function revoke(id: string): Promise<void> {
+  const preview = async () => {
+    const lease = await ask<LeaseKeys>("/api/lease", { id });
+    if (!lease) throw new Error("This lease has ended.");
+    const text =
+      "Its keys are deleted, and its locks go to the next client. Its own client may go on as if it held them.";
+    return [element("p", {}, text), ...keysOf(lease)];
+  };
+  const act = async () => {
+    await ask("/api/revoke", { id });
+    notify("The lease was revoked");
+  };
+  return confirmation({ title: `Revoke the lease ${id}?`, action: "Revoke", isRisky: true, preview, act });
+}
+
+function revoking(about: About, id: string): HTMLElement {
+  return about.may_write
+    ? element(
+        "div",
+        { class: "bar" },
+        button("Revoke the lease…", () => void revoke(id), { class: "risky", "data-lease": id }),
+      )
+    : element(
+        "p",
+        { class: "quiet" },
+        "To end the lease, run ",
+        element("code", {}, `etcdctl lease revoke ${id}`),
+        ".",
+      );
+}
+
+async function lease(about: About, id: string, signal: AbortSignal): Promise<HTMLElement[]> {
+  const found = await ask<LeaseKeys>("/api/lease", { id }, signal);
+  if (!found) return [element("p", {}, "This lease has ended, or it never existed.")];
+  const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Ends in `, timeLeft(found), ".");
+  return [times, ...keysOf(found), revoking(about, found.id)];
+}
+
+function lock(about: About, { name, count, queue }: Lock): HTMLElement {
+  const title = show(fromBase64(name));
+  const heading = element("h3", {}, element("bdi", {}, title));
+  if (queue.length === 0)
+    return element("div", {}, heading, quiet(`It has ${counted(count, "key")}, too many to sort them.`));
+  const isElection = queue.some(({ value }) => value !== "");
+  const rows = queue.map(({ key, create_revision, value, lease: own }, place) => [
+    place > 0 ? `waits, number ${place}` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
+    keyLink(fromBase64(key)),
+    ...(isElection ? [element("bdi", {}, show(fromBase64(value)))] : []),
+    `revision ${number(create_revision)}`,
+    own ? leaseLink(own.id) : "none",
+    own ? timeLeft(own) : "never",
+  ]);
+  const heads = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
+  const holder = queue[0]?.lease;
+  const next = holder
+    ? `It is free when the ${isElection ? "leader" : "holder"} gives it up, or when its lease ends. A lease that is renewed has a client that still runs.`
+    : "The first key has no lease, so it stays until somebody deletes it.";
+  return element(
+    "div",
+    { class: "lock" },
+    heading,
+    table(heads, rows, `Queue of ${title}`),
+    count > queue.length && quiet(`${number(count - queue.length)} more wait.`),
+    count > 1 && quiet(next),
+    count > 1 && holder && revoking(about, holder.id),
+  );
+}
+
+async function locks(about: About, name: Key | undefined, signal: AbortSignal): Promise<HTMLElement[]> {
+  const body = { name: name === undefined ? null : toBase64(name) };
+  const { locks: all, is_cut } = await ask<{ locks: Lock[]; is_cut: boolean }>("/api/locks", body, signal);
+  all.sort((a, b) => b.count - a.count);
+  const none = name === undefined ? "No lock and no election was found." : "Nobody holds this lock, or waits for it.";
+  return [
+    ...(all.length > 0 ? all.map((one) => lock(about, one)) : [quiet(none)]),
+    ...(is_cut ? [quiet("There may be more. Enter the name of a lock to see it.")] : []),
+  ];
+}
+
+/** With `id` it shows one lease, and with `name` one lock. */
+export function leasesView(about: About, id: string, name: Key | undefined, signal: AbortSignal): HTMLElement {
+  const field = element("input", {
+    type: "search",
+    value: id || show(name ?? ""),
+    spellcheck: "false",
+    "aria-label": "Lease or lock",
+    placeholder: "The id of a lease, or the name of a lock",
+  });
+  const go = (hash: string) => {
+    location.hash = field.value ? hash : "#/leases";
+  };
+  const asLease = () => go(`#/leases/${encodeURIComponent(field.value.trim())}`);
+  const asLock = () => go(`#/leases?${new URLSearchParams({ lock: toBase64(parse(field.value)) })}`);
+  const onsubmit = (event: Event) => {
+    event.preventDefault();
+    (/^\s*[0-9a-f]{12,16}\s*$/i.test(field.value) ? asLease : asLock)();
+  };
+  return element(
+    "div",
+    { class: "sections" },
+    element("h1", { class: "unseen" }, "Leases and locks"),
+    element("form", { class: "bar", onsubmit }, field, button("Show lease", asLease), button("Show lock", asLock)),
+    id !== "" && section(`Lease ${id}`, () => lease(about, id, signal), signal),
+    id === "" && section("Locks and elections", () => locks(about, name, signal), signal),
+    id === "" && name === undefined && section("Leases", () => leases(signal), signal),
+  );
+}

@@ -1,0 +1,144 @@
+// Who causes the load: clients, calls, keys and watchers.
+//
+// The members count since their start, so a rate is the difference between two samples. Only etched counts for each client.
+
+import { pause, update } from "./clock.js";
+import { element, quiet, share, table } from "./element.js";
+import { health, type Member, type Metrics, type Sample } from "./health.js";
+import { Rates, type Told, watch } from "./rates.js";
+import { counted, type Key, number, size } from "./text.js";
+
+const ROWS = 20;
+const RETRY_MILLIS = 3000;
+
+/** Sums over all members how fast each of these counters grows. None before the second sample. */
+function rates(counters: (metrics: Metrics) => [string, number][]): Map<string, number> | undefined {
+  if (health.samples.length < 2) return undefined;
+  const sums = new Map<string, number>();
+  const now = health.samples.at(-1);
+  for (const { id, metrics } of now?.members ?? []) {
+    const own = (sample: Sample) => sample.members.find((member) => member.id === id)?.metrics;
+    const first = health.samples.find(own);
+    const old = first && own(first);
+    if (!now || !metrics || !old || first === now) continue;
+    const before = new Map(counters(old));
+    for (const [name, count] of counters(metrics)) {
+      const earlier = before.get(name) ?? 0;
+      // A counter begins again after a restart.
+      const added = count >= earlier ? count - earlier : count;
+      sums.set(name, (sums.get(name) ?? 0) + (added * 1000) / (now.at - first.at));
+    }
+  }
+  return sums;
+}
+
+const names = (members: Member[]) => members.map(({ name, id }) => name || id).join(", ");
+const most = (all: Map<string, number>) =>
+  [...all]
+    .filter(([, rate]) => rate > 0)
+    .sort((a, b) => b[1] - a[1])
+    .slice(0, ROWS);
+
+/** Says which members are missing in a table of clients. */
+function gaps(members: Member[], what: string): HTMLElement[] {
+  const ofEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
+  const silent = members.filter(({ metrics }) => !metrics);
+  return [
+    ...(ofEtcd.length > 0 ? [quiet(`etcd cannot tell ${what} (${names(ofEtcd)}).`)] : []),
+    ...(silent.length > 0 ? [quiet(`There are no metrics from ${names(silent)}.`)] : []),
+  ];
+}
+
+function clients({ members }: Sample): HTMLElement[] {
+  const notes = gaps(members, "which client sends the requests. The calls and keys below may lead to it");
+  if (!members.some(({ metrics }) => metrics?.is_etched)) return notes;
+  const [requests, received, sent] = (["requests", "received_bytes", "sent_bytes"] as const).map((name) =>
+    rates((metrics) => Object.entries(metrics.clients).map(([address, client]) => [address, client[name]])),
+  );
+  if (!requests || !received || !sent) return [quiet("Measuring…")];
+  // A client that only watches sends no requests.
+  const addresses = new Set([requests, sent, received].flatMap((all) => most(all).map(([address]) => address)));
+  const top = Math.max(1, ...requests.values());
+  const rows = [...addresses].map((address) => [
+    element("code", {}, address),
+    share(requests.get(address) ?? 0, top, (requests.get(address) ?? 0).toFixed(1)),
+    `${size(received.get(address) ?? 0)}/s`,
+    `${size(sent.get(address) ?? 0)}/s`,
+  ]);
+  const note = quiet("A client is an address. This console is one of them.");
+  return [table(["Client", "Requests per second", "It sends", "It receives"], rows, "Clients"), note, ...notes];
+}
+
+function calls(): HTMLElement[] {
+  const all = rates((metrics) => Object.entries(metrics.calls));
+  if (!all) return [quiet("Measuring…")];
+  const top = Math.max(1, ...all.values());
+  const rows = most(all).map(([name, rate]) => [name, share(rate, top, rate.toFixed(1))]);
+  return [rows.length > 0 ? table(["Call", "Per second"], rows, "Calls") : quiet("The metrics show no calls.")];
+}
+
+function watchers({ members }: Sample): HTMLElement[] {
+  const rows = members.flatMap(({ id, name, metrics }) => {
+    if (!metrics?.is_etched)
+      return metrics?.slow_watchers ? [["not known", name || id, number(metrics.slow_watchers), "", ""]] : [];
+    return Object.entries(metrics.clients)
+      .filter(([, client]) => client.slow_watchers > 0)
+      .sort((a, b) => b[1].lag_revisions - a[1].lag_revisions)
+      .slice(0, ROWS)
+      .map(([address, { slow_watchers, lag_revisions, pending_events }]) => [
+        address,
+        name || id,
+        number(slow_watchers),
+        counted(lag_revisions, "revision"),
+        number(pending_events),
+      ]);
+  });
+  const heads = ["Client", "Member", "Watchers", "Behind by", "Events not read"];
+  const none = members.some(({ metrics }) => metrics) ? [quiet("No watcher is behind.")] : [];
+  return [
+    ...(rows.length > 0 ? [table(heads, rows, "Watchers that are behind")] : none),
+    ...gaps(members, "whose watchers are behind"),
+  ];
+}
+
+/** Watches all keys until the signal comes. */
+async function countKeys(keys: Rates, signal: AbortSignal): Promise<void> {
+  keys.clear("Connecting…");
+  while (!signal.aborted) {
+    let timer = 0;
+    const take = ({ events, end }: Told) => {
+      if (timer === 0 && end === null) {
+        timer = window.setInterval(() => keys.draw(), 1000);
+        keys.draw();
+      }
+      for (const event of events) keys.count(event);
+    };
+    const error = await watch("", 0, take, signal).catch((end) => end);
+    clearInterval(timer);
+    keys.clear(`All keys cannot be watched. ${error.message} Live counts the keys of one prefix.`);
+    await pause(RETRY_MILLIS, signal);
+  }
+}
+
+export function loadView(separator: Key, signal: AbortSignal): HTMLElement {
+  const part = (title: string, ...children: HTMLElement[]) =>
+    element("section", {}, element("h2", {}, title), ...children);
+  const sampled = (title: string, draw: (sample: Sample) => HTMLElement[]) => {
+    const body = element("div", {}, quiet("Measuring…"));
+    return part(
+      title,
+      health.listen((sample) => update(body, draw(sample)), signal),
+      body,
+    );
+  };
+  const keys = new Rates(separator);
+  void countKeys(keys, signal);
+  return element(
+    "div",
+    { class: "sections" },
+    element("h1", { class: "unseen" }, "Load"),
+    sampled("Clients", clients),
+    element("div", { class: "columns" }, part("Most written keys", keys.ofKeys), sampled("Calls", calls)),
+    sampled("Watchers that are behind", watchers),
+  );
+}

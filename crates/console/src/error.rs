@@ -1,0 +1,131 @@
+//! Why the page gets no answer, as a sentence that says what to do.
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use etched_client::{Error, is_too_large};
+use tonic::{Code, Status};
+
+use crate::backup::BackupError;
+
+/// Errors of etcd by their text, with the words of the console.
+const REFUSALS: [(&str, &str); 4] = [
+    ("mvcc: required revision is a future revision", "the cluster has not reached this revision"),
+    (
+        "mvcc: database space exceeded",
+        "the cluster takes no new data, because it has the alarm NOSPACE",
+    ),
+    ("corrupt cluster", "the cluster refuses this, because it has the alarm CORRUPT"),
+    ("rpc not supported for learner", "this member is a learner; use the endpoint of another one"),
+];
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StoreError {
+    #[error("cannot reach the cluster: {0}")]
+    Unreachable(String),
+    #[error("the cluster has not answered in time")]
+    NoAnswer,
+    #[error("this needs a leader, and the cluster has none")]
+    NoLeader,
+    #[error("{0}")]
+    Refused(String),
+    #[error("your user may not do this: none of its roles has the permission")]
+    Denied,
+    #[error("this cluster has users; start the console with --user NAME:PASSWORD")]
+    NoUser,
+    #[error(
+        "this revision was removed by a compaction; with --backup, the console reads it from a backup"
+    )]
+    Compacted,
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error("the key has changed since you looked at it; nothing was written")]
+    Changed,
+    #[error("a key with this name exists; nothing was written")]
+    Exists,
+    #[error("this lease has ended")]
+    NoLease,
+    #[error("the connection was lost before the answer came; look whether the change was made")]
+    Unknown,
+    #[error("the request is too large for the cluster, or its answer for the console")]
+    TooLarge,
+    #[error("{0}")]
+    BadRequest(&'static str),
+}
+
+impl StoreError {
+    /// The error for a text of the cluster that has a meaning for the console, or words in it.
+    fn of_text(text: &str) -> Option<Self> {
+        Some(match text.strip_prefix("etcdserver: ").unwrap_or(text) {
+            "mvcc: required revision has been compacted" => Self::Compacted,
+            "no leader" => Self::NoLeader,
+            "requested lease not found" => Self::NoLease,
+            "context deadline exceeded" | "no answer" => Self::NoAnswer,
+            text if text.starts_with("request timed out") => Self::NoAnswer,
+            text => Self::Refused(REFUSALS.iter().find(|(own, _)| *own == text)?.1.to_owned()),
+        })
+    }
+
+    fn refused(text: &str) -> Self {
+        let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
+        Self::Refused(format!("the cluster refuses this: {text}"))
+    }
+
+    /// With a capital letter and a full stop.
+    pub(crate) fn sentence(&self) -> String {
+        let mut text = self.to_string();
+        if let Some(first) = text.get_mut(..1) {
+            first.make_ascii_uppercase();
+        }
+        text + "."
+    }
+}
+
+impl From<Error> for StoreError {
+    fn from(error: Error) -> Self {
+        match error {
+            _ if error.needs_user() => Self::NoUser,
+            Error::Lost(_) | Error::Tls { .. } => Self::Unreachable(error.to_string()),
+            Error::Denied(_) => Self::Denied,
+            Error::Login(_) => Self::Refused(error.to_string()),
+            Error::LoggedOut(text) | Error::Refused(text) => Self::refused(&text),
+        }
+    }
+}
+
+impl From<Status> for StoreError {
+    fn from(status: Status) -> Self {
+        Self::of_text(status.message()).unwrap_or_else(|| match Error::from(status.clone()) {
+            _ if is_too_large(&status) => Self::TooLarge,
+            Error::Lost(_) if is_lost(&status) => {
+                Self::Unreachable("the connection was lost".to_owned())
+            }
+            Error::Lost(text) => Self::refused(&text),
+            error => error.into(),
+        })
+    }
+}
+
+impl IntoResponse for StoreError {
+    fn into_response(self) -> Response {
+        let status = match &self {
+            Self::Unreachable(_) | Self::NoAnswer | Self::NoLeader | Self::Unknown => {
+                StatusCode::BAD_GATEWAY
+            }
+            Self::Refused(_) | Self::TooLarge | Self::NoUser => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Denied => StatusCode::FORBIDDEN,
+            Self::Compacted | Self::Backup(BackupError::NoRevision) => StatusCode::GONE,
+            Self::Backup(_) => StatusCode::BAD_GATEWAY,
+            Self::Changed | Self::Exists | Self::NoLease => StatusCode::CONFLICT,
+            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+        };
+        (status, Json(serde_json::json!({ "error": self.sentence() }))).into_response()
+    }
+}
+
+/// Whether the connection or the member was lost. Errors of the connection itself have the code Unknown. A full disk or
+/// an alarm passes too, but the page shows it as a refusal.
+pub(crate) fn is_lost(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
+        && matches!(status.clone().into(), Error::Lost(_))
+}

@@ -1,0 +1,252 @@
+//! Leases, their keys, and the locks and elections that are made of them.
+//!
+//! A lock or an election is a prefix with one key for each client: `NAME/LEASE`, attached to this lease. The oldest key
+//! holds it, and the others wait in the order of their creation. No request lists locks, so they are found among the keys
+//! of the leases.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etched_client::Channel;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::KeyValue;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::require_leader;
+use crate::error::StoreError;
+use crate::keys::{Key, prefix_end};
+use crate::store::Store;
+
+use pb::range_request::{SortOrder, SortTarget};
+
+/// Leases that are looked at for one answer, and the time for it.
+const ASKED_MAX: usize = 500;
+const TIME_MAX: Duration = Duration::from_secs(2);
+/// Leases in one answer, those that end first.
+const SHOWN_MAX: usize = 50;
+/// Keys of a lease in one answer.
+const KEYS_MAX: usize = 500;
+/// Bytes of an answer with the keys of a lease, or with a queue.
+const ANSWER_BYTES_MAX: usize = 8 << 20;
+/// Locks in one answer, and clients of each.
+const LOCKS_MAX: usize = 50;
+const QUEUE_MAX: i64 = 50;
+/// A prefix with more keys is not sorted, because the server would read all of them.
+const SORTED_MAX: i64 = 10_000;
+/// Bytes that are shown of a candidate's value.
+const VALUE_BYTES_MAX: usize = 200;
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Leases {
+    count: usize,
+    /// How many of them were asked for their time.
+    asked: usize,
+    /// Those that end first.
+    soonest: Vec<Lease>,
+}
+
+#[derive(Debug, Serialize)]
+struct Lease {
+    id: String,
+    seconds: i64,
+    granted_seconds: i64,
+}
+
+/// None if the lease has ended.
+async fn look(
+    store: &Store,
+    id: i64,
+    keys: bool,
+) -> Result<Option<(Lease, Vec<Bytes>)>, StoreError> {
+    let ask = |channel: Channel| async move {
+        let mut client = channel.lease().max_decoding_message_size(ANSWER_BYTES_MAX);
+        client.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys }).await
+    };
+    let answer = store.read(ask).await?;
+    let (id, seconds, granted_seconds) = (format!("{id:016x}"), answer.ttl, answer.granted_ttl);
+    Ok((seconds >= 0).then_some((Lease { id, seconds, granted_seconds }, answer.keys)))
+}
+
+/// Whether a lease has not ended.
+///
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn exists(store: &Store, id: i64) -> Result<bool, StoreError> {
+    Ok(look(store, id, false).await?.is_some())
+}
+
+async fn ids(store: &Store) -> Result<Vec<i64>, StoreError> {
+    let ask = |channel: Channel| async move {
+        channel.lease().lease_leases(pb::LeaseLeasesRequest {}).await
+    };
+    Ok(store.read(ask).await?.leases.into_iter().map(|lease| lease.id).collect())
+}
+
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn leases(store: &Store) -> Result<Leases, StoreError> {
+    require_leader(store).await?;
+    let (ids, began) = (ids(store).await?, Instant::now());
+    let mut leases = Leases { count: ids.len(), asked: 0, soonest: Vec::new() };
+    for id in ids.into_iter().take(ASKED_MAX).take_while(|_| began.elapsed() < TIME_MAX) {
+        leases.soonest.extend(look(store, id, false).await?.map(|(lease, _)| lease));
+        leases.asked += 1;
+    }
+    leases.soonest.sort_by(|a, b| (a.seconds, &a.id).cmp(&(b.seconds, &b.id)));
+    leases.soonest.truncate(SHOWN_MAX);
+    Ok(leases)
+}
+
+/// A lease by its id, as etcdctl writes it.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Named {
+    id: String,
+}
+
+impl Named {
+    fn id(&self) -> Result<i64, StoreError> {
+        let id = u64::from_str_radix(&self.id, 16).map(u64::cast_signed);
+        id.map_err(|_| StoreError::BadRequest("the id of a lease has up to 16 hexadecimal digits"))
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct LeaseKeys {
+    #[serde(flatten)]
+    lease: Lease,
+    /// None if they are too many to be read.
+    count: Option<usize>,
+    /// The first ones.
+    keys: Vec<Key>,
+}
+
+/// None if there is no such lease.
+///
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn lease(store: &Store, named: &Named) -> Result<Option<LeaseKeys>, StoreError> {
+    require_leader(store).await?;
+    let (found, is_counted) = match look(store, named.id()?, true).await {
+        Err(StoreError::TooLarge) => (look(store, named.id()?, false).await?, false),
+        found => (found?, true),
+    };
+    Ok(found.map(|(lease, mut keys)| {
+        keys.sort();
+        let count = is_counted.then_some(keys.len());
+        LeaseKeys { lease, count, keys: keys.into_iter().take(KEYS_MAX).map(Key).collect() }
+    }))
+}
+
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn revoke(store: &Store, named: &Named) -> Result<(), StoreError> {
+    require_leader(store).await?;
+    let request = pb::LeaseRevokeRequest { id: named.id()? };
+    let ask = |channel: Channel| async move { channel.lease().lease_revoke(request).await };
+    store.write(ask).await.map(drop)
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Wanted {
+    /// The name of one lock. Without it, locks are searched.
+    name: Option<Key>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Locks {
+    locks: Vec<Lock>,
+    /// Whether there may be more.
+    is_cut: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Lock {
+    name: Key,
+    count: i64,
+    /// The holder, and the first of those that wait.
+    queue: Vec<Waiter>,
+}
+
+#[derive(Debug, Serialize)]
+struct Waiter {
+    key: Key,
+    create_revision: i64,
+    /// What a candidate of an election proclaims.
+    value: Key,
+    lease: Option<Lease>,
+}
+
+/// The name of the lock, if the key is that of `lease` in one.
+fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
+    let slash = key.iter().rposition(|byte| *byte == b'/')?;
+    let id = i64::from_str_radix(std::str::from_utf8(&key[slash + 1..]).ok()?, 16).ok()?;
+    (id == lease && lease != 0).then(|| key.slice(..slash))
+}
+
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreError> {
+    require_leader(store).await?;
+    let (names, mut is_cut) = match wanted.name {
+        Some(Key(name)) => ([name].into(), false),
+        None => names(store).await?,
+    };
+    let (mut locks, began) = (Vec::new(), Instant::now());
+    for name in names {
+        if locks.len() == LOCKS_MAX || began.elapsed() > 2 * TIME_MAX {
+            is_cut = true;
+            break;
+        }
+        locks.extend(lock(store, name).await?);
+    }
+    Ok(Locks { locks, is_cut })
+}
+
+/// The names of the locks, and whether some leases were not looked at.
+async fn names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
+    let (ids, began) = (ids(store).await?, Instant::now());
+    let (mut names, mut asked) = (BTreeSet::new(), 0);
+    for id in ids.iter().take(ASKED_MAX).take_while(|_| began.elapsed() < TIME_MAX) {
+        let keys = match look(store, *id, true).await {
+            Err(StoreError::Denied | StoreError::TooLarge) => continue,
+            found => found?.map(|(_, keys)| keys).unwrap_or_default(),
+        };
+        let found = keys.iter().filter_map(|key| name_of(key, *id)).take(LOCKS_MAX + 1);
+        // A copy, so that the name does not keep the whole answer.
+        names.extend(found.map(|name| Bytes::copy_from_slice(&name)));
+        asked += 1;
+    }
+    Ok((names, asked < ids.len()))
+}
+
+/// None if no client has or wants this lock.
+async fn lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreError> {
+    let key: Bytes = [&name[..], b"/"].concat().into();
+    let range_end = prefix_end(&key);
+    let all = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
+    let count = store.range(pb::RangeRequest { count_only: true, ..all.clone() }).await?.count;
+    if count > SORTED_MAX {
+        return Ok(Some(Lock { name: Key(name), count, queue: Vec::new() }));
+    }
+    let (sort_target, sort_order) = (SortTarget::Create.into(), SortOrder::Ascend.into());
+    let oldest = pb::RangeRequest { limit: QUEUE_MAX, sort_target, sort_order, ..all };
+    let answer = store.range_within(oldest, ANSWER_BYTES_MAX).await?;
+    let is_of_client = |kv: &KeyValue| name_of(&kv.key, kv.lease).is_some();
+    if !answer.kvs.iter().any(is_of_client) {
+        return Ok(None);
+    }
+    let mut queue = Vec::new();
+    for kv in &answer.kvs {
+        // Any other key below the name blocks the lock too, but its value is no proclamation.
+        let shown = if is_of_client(kv) { kv.value.len().min(VALUE_BYTES_MAX) } else { 0 };
+        let lease = if kv.lease == 0 { None } else { look(store, kv.lease, false).await? };
+        queue.push(Waiter {
+            key: Key(Bytes::copy_from_slice(&kv.key)),
+            create_revision: kv.create_revision,
+            value: Key(Bytes::copy_from_slice(&kv.value[..shown])),
+            lease: lease.map(|(lease, _)| lease),
+        });
+    }
+    Ok(Some(Lock { name: Key(name), count: answer.count, queue }))
+}

@@ -1,0 +1,94 @@
+//! Reads all keys with a prefix, one page for each request of the browser. So the user can stop, and the console keeps
+//! nothing between two pages.
+
+use bytes::Bytes;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::KeyValue;
+use serde::{Deserialize, Serialize};
+
+use crate::error::StoreError;
+use crate::keys::{Key, prefix_end, prefix_start};
+use crate::store::Store;
+
+/// The number of keys is chosen so that a page has about so many bytes.
+const PAGE_BYTES: usize = 2 << 20;
+/// A larger page is not decoded, but read again with fewer keys.
+const PAGE_BYTES_MAX: usize = 8 << 20;
+const FIRST_KEYS: i64 = 32;
+/// Keys in a page with values, as in a list of the API server of Kubernetes, and in one without.
+const VALUES_MAX: i64 = 500;
+const NAMES_MAX: i64 = 10_000;
+
+/// Where a page begins, and how many keys it may have.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Cursor {
+    key: Key,
+    limit: i64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Scan {
+    pub(crate) prefix: Key,
+    /// 0 is the newest revision at the time of each page.
+    #[serde(default)]
+    pub(crate) revision: i64,
+    /// None for the first page.
+    from: Option<Cursor>,
+}
+
+pub(crate) struct Page {
+    pub(crate) kvs: Vec<KeyValue>,
+    /// The number of keys after this page.
+    pub(crate) left: i64,
+    pub(crate) next: Option<Cursor>,
+}
+
+impl Page {
+    /// Makes the page end after `count` keys.
+    pub(crate) fn truncate(&mut self, count: usize) {
+        if let Some(first) = self.kvs.get(count) {
+            self.next = Some(Cursor { key: Key(first.key.clone()), limit: count as i64 });
+            self.left += (self.kvs.len() - count) as i64;
+            self.kvs.truncate(count);
+        }
+    }
+}
+
+/// The first key after `key`.
+pub(crate) fn after(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+impl Scan {
+    /// # Errors
+    /// [`StoreError`].
+    pub(crate) async fn page(&self, store: &Store, with_values: bool) -> Result<Page, StoreError> {
+        let most = if with_values { VALUES_MAX } else { NAMES_MAX };
+        let start = prefix_start(&self.prefix.0);
+        let mut request = pb::RangeRequest {
+            key: self.from.iter().map(|from| from.key.0.clone()).fold(start, Bytes::max),
+            range_end: prefix_end(&self.prefix.0),
+            limit: self.from.as_ref().map_or(FIRST_KEYS, |from| from.limit.clamp(1, most)),
+            revision: self.revision,
+            serializable: true,
+            keys_only: !with_values,
+            ..Default::default()
+        };
+        let answer = loop {
+            // A single value may be as large as the cluster allows.
+            let bytes_max = if request.limit == 1 { usize::MAX } else { PAGE_BYTES_MAX };
+            match store.range_within(request.clone(), bytes_max).await {
+                Err(StoreError::TooLarge) if request.limit > 1 => {
+                    request.limit = (request.limit / 8).max(1)
+                }
+                answer => break answer?,
+            }
+        };
+        let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let fitting = (PAGE_BYTES * answer.kvs.len() / bytes.max(1)) as i64;
+        let limit = fitting.clamp(1, most.min(8 * request.limit));
+        let last = answer.kvs.last().filter(|_| answer.more);
+        let next = last.map(|last| Cursor { key: Key(after(&last.key)), limit });
+        Ok(Page { left: answer.count - answer.kvs.len() as i64, kvs: answer.kvs, next })
+    }
+}

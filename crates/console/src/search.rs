@@ -1,0 +1,79 @@
+//! Finds a text in the names and values of keys. The cluster cannot search, so the console reads the keys page by page.
+//!
+//! The case of ASCII letters does not matter. The texts in an object of Kubernetes are found in its stored bytes.
+
+use bytes::Bytes;
+use memchr::memmem::Finder;
+use serde::{Deserialize, Serialize};
+
+use crate::error::StoreError;
+use crate::keys::Key;
+use crate::scan::{Cursor, Scan};
+use crate::store::Store;
+use crate::view::{is_secret, unzipped};
+
+/// Matches in one answer.
+const MATCHES_MAX: usize = 100;
+/// Bytes of a value that are shown before and after a match.
+const AROUND_BYTES: usize = 40;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Search {
+    #[serde(flatten)]
+    scan: Scan,
+    text: Key,
+    in_values: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Found {
+    matches: Vec<Match>,
+    /// The keys that were searched for this answer, and those after them.
+    searched: usize,
+    left: i64,
+    next: Option<Cursor>,
+}
+
+#[derive(Debug, Serialize)]
+struct Match {
+    key: Key,
+    /// The value around the text, if it has the text. Empty for a Secret.
+    excerpt: Option<String>,
+}
+
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn search(store: &Store, search: &Search) -> Result<Found, StoreError> {
+    if search.text.0.is_empty() {
+        return Err(StoreError::BadRequest("enter a text to search for"));
+    }
+    let text = search.text.0.to_ascii_lowercase();
+    let finder = Finder::new(&text);
+    let mut page = search.scan.page(store, search.in_values).await?;
+    let (mut matches, mut searched) = (Vec::new(), 0);
+    for kv in &page.kvs {
+        if matches.len() == MATCHES_MAX {
+            break;
+        }
+        searched += 1;
+        let excerpt = excerpt(&kv.value, &finder);
+        if excerpt.is_some() || finder.find(&kv.key.to_ascii_lowercase()).is_some() {
+            matches.push(Match { key: Key(Bytes::clone(&kv.key)), excerpt });
+        }
+    }
+    page.truncate(searched);
+    Ok(Found { matches, searched, left: page.left, next: page.next })
+}
+
+fn excerpt(value: &[u8], finder: &Finder<'_>) -> Option<String> {
+    let inner = unzipped(value);
+    let value = inner.as_deref().unwrap_or(value);
+    let start = finder.find(&value.to_ascii_lowercase())?;
+    if is_secret(value) {
+        return Some(String::new());
+    }
+    let end = value.len().min(start + finder.needle().len() + AROUND_BYTES);
+    let text = String::from_utf8_lossy(&value[start.saturating_sub(AROUND_BYTES)..end]);
+    let is_gap = |char: char| char.is_control() || char.is_whitespace() || char == '\u{fffd}';
+    Some(text.split(is_gap).filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
+}

@@ -1,0 +1,99 @@
+//! Turns times into revisions and back. Only a backup knows when a change was made.
+
+use std::collections::BTreeMap;
+
+use etched_backup::{Error, Keys, Millis};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::Backup;
+use crate::error::StoreError;
+use crate::store::Store;
+
+/// Revisions in one request.
+const REVISIONS_MAX: usize = 100;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Time {
+    time: Millis,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Moment {
+    /// None if the backup begins later.
+    revision: Option<i64>,
+    /// When the backup begins, if that is later, or when it ends, if that is earlier.
+    edge: Option<Millis>,
+    /// A time around the wanted one in which the backup did not run, or its clock was wrong.
+    unsure: Option<(Millis, Millis)>,
+}
+
+fn backup(store: &Store) -> Result<&Backup, StoreError> {
+    let text = "the cluster does not store when a change was made. To go to a time, start the console with --backup";
+    store.backup.as_ref().ok_or(StoreError::BadRequest(text))
+}
+
+/// The revision that the cluster had at a time.
+///
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn moment(store: &Store, Time { time }: Time) -> Result<Moment, StoreError> {
+    let find = async move |backup: &etched_backup::Backup, timeline: &etched_backup::Timeline| {
+        // The page shows no other timeline.
+        let backup = backup.clone().only(&timeline.name.to_string())?;
+        let (found, edge) = match backup.at(time).await {
+            Err(Error::BeforeBegin { begin }) => {
+                return Ok(Moment { edge: Some(begin), ..Moment::default() });
+            }
+            Err(Error::AfterEnd { end }) => (backup.at(end).await?, Some(end)),
+            found => (found?, None),
+        };
+        Ok(Moment { revision: Some(found.revision), edge, unsure: found.pause.or(found.doubt) })
+    };
+    Ok(backup(store)?.read(find).await?)
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Revisions {
+    revisions: Vec<i64>,
+}
+
+/// When the backup saw each of these revisions. Those that it has not seen are left out.
+///
+/// # Errors
+/// [`StoreError`].
+pub(crate) async fn times(
+    store: &Store,
+    asked: Revisions,
+) -> Result<BTreeMap<i64, Millis>, StoreError> {
+    let mut revisions = asked.revisions;
+    if revisions.len() > REVISIONS_MAX {
+        return Err(StoreError::BadRequest("these are too many revisions"));
+    }
+    revisions.retain(|revision| *revision > 0);
+    revisions.sort_unstable();
+    let find = async move |backup: &etched_backup::Backup, timeline: &etched_backup::Timeline| {
+        let (mut times, newest) = (BTreeMap::new(), revisions.last().copied().unwrap_or(0));
+        for &first in &revisions {
+            if times.contains_key(&first) {
+                continue;
+            }
+            // One piece may have several of the revisions.
+            let changes = |last| backup.changes(timeline, first..=last, Keys::all());
+            let mut changes = match changes(newest) {
+                Err(Error::NoRevision(missing)) if missing <= first => continue,
+                Err(Error::NoRevision(missing)) => changes(missing - 1)?,
+                changes => changes?,
+            };
+            while let Some(part) = changes.next().await? {
+                let seen = part.changes.iter().map(|change| (change.revision.main, change.time));
+                times
+                    .extend(seen.filter(|(revision, _)| revisions.binary_search(revision).is_ok()));
+                if !part.changes.is_empty() {
+                    break;
+                }
+            }
+        }
+        Ok(times)
+    };
+    Ok(backup(store)?.read(find).await?)
+}

@@ -1,0 +1,178 @@
+//! Brings back the keys with a prefix that existed at a revision and are missing now, page by page.
+//!
+//! The preview and the writes compare the same two revisions, so only what the user has seen is written. No key that
+//! exists is changed. A key gets its old lease. If that has ended, the key stays deleted: without a lease, the key of a lock
+//! would hold it forever.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::KeyValue;
+use serde::{Deserialize, Serialize};
+
+use crate::change::{put_alone, unchanged};
+use crate::cluster::require_leader;
+use crate::error::StoreError;
+use crate::keys::{Key, prefix_start};
+use crate::leases;
+use crate::scan::{Cursor, Scan, after};
+use crate::store::Store;
+
+/// Puts in one transaction, and their bytes. A larger value has a transaction of its own.
+const PUTS_MAX: usize = 100;
+const BYTES_MAX: usize = 1 << 20;
+/// Names of present keys in one read.
+const NAMES_MAX: i64 = 2_000;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Undelete {
+    #[serde(flatten)]
+    scan: Scan,
+    /// The revision of the cluster in the preview; 0 for its first page.
+    #[serde(default)]
+    shown: i64,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Undeleted {
+    /// The keys that would come back, or that have come back.
+    keys: Vec<Key>,
+    /// Keys that stay as they are, because they exist, or because their lease has ended.
+    existing: usize,
+    without_lease: usize,
+    shown: i64,
+    left: i64,
+    next: Option<Cursor>,
+}
+
+/// The next page of the preview. With `write`, its keys are created.
+///
+/// # Errors
+/// [`StoreError`]. Some keys of the page may have been created before.
+pub(crate) async fn undelete(
+    store: &Store,
+    Undelete { scan, shown }: &Undelete,
+    write: bool,
+) -> Result<Undeleted, StoreError> {
+    if scan.revision <= 0 || write && *shown <= 0 {
+        return Err(StoreError::BadRequest("this is no revision"));
+    }
+    require_leader(store).await?;
+    let now = pb::RangeRequest {
+        key: prefix_start(&scan.prefix.0),
+        count_only: true,
+        ..Default::default()
+    };
+    let shown = match *shown {
+        ..=0 => store.range_of_cluster(now).await?.header.unwrap_or_default().revision,
+        shown => shown,
+    };
+    let page = scan.page(store, true).await?;
+    let present = present(store, &page.kvs, shown).await?;
+    let mut done = Undeleted { shown, left: page.left, next: page.next, ..Undeleted::default() };
+    let (mut missing, mut leases) = (Vec::new(), BTreeMap::from([(0, true)]));
+    for kv in page.kvs {
+        if present.contains(&kv.key) {
+            done.existing += 1;
+            continue;
+        }
+        if let Entry::Vacant(unknown) = leases.entry(kv.lease) {
+            unknown.insert(leases::exists(store, kv.lease).await?);
+        }
+        if leases[&kv.lease] { missing.push(kv) } else { done.without_lease += 1 }
+    }
+    if write {
+        create_all(store, &missing, &mut done).await?;
+    } else {
+        done.keys = missing.into_iter().map(|kv| Key(kv.key)).collect();
+    }
+    Ok(done)
+}
+
+/// Those of these keys that exist at a revision.
+async fn present(
+    store: &Store,
+    kvs: &[KeyValue],
+    revision: i64,
+) -> Result<BTreeSet<Bytes>, StoreError> {
+    let (mut found, mut rest) = (BTreeSet::new(), kvs);
+    while let (Some(first), Some(last)) = (rest.first(), rest.last()) {
+        let request = pb::RangeRequest {
+            key: first.key.clone(),
+            range_end: after(&last.key),
+            limit: NAMES_MAX,
+            revision,
+            keys_only: true,
+            ..Default::default()
+        };
+        let answer = store.range_of_cluster(request).await.map_err(|error| match error {
+            StoreError::Compacted => {
+                StoreError::BadRequest("the preview is too old: open it again")
+            }
+            error => error,
+        })?;
+        let end = answer.kvs.last().filter(|_| answer.more);
+        let read = end.map_or(rest.len(), |end| rest.partition_point(|kv| kv.key <= end.key));
+        let is_there = |key: &Bytes| answer.kvs.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
+        found.extend(rest[..read].iter().map(|kv| kv.key.clone()).filter(is_there));
+        rest = &rest[read..];
+    }
+    Ok(found)
+}
+
+async fn create_all(
+    store: &Store,
+    mut kvs: &[KeyValue],
+    done: &mut Undeleted,
+) -> Result<(), StoreError> {
+    let mut most = PUTS_MAX;
+    while !kvs.is_empty() {
+        let mut bytes = 0;
+        let fits = |kv: &&KeyValue| {
+            bytes += 2 * kv.key.len() + kv.value.len();
+            bytes <= BYTES_MAX
+        };
+        let (some, rest) = kvs.split_at(kvs.iter().take(most).take_while(fits).count().max(1));
+        match create(store, some).await {
+            Ok(()) => done.keys.extend(some.iter().map(|kv| Key(kv.key.clone()))),
+            Err(StoreError::Changed | StoreError::TooLarge | StoreError::NoLease)
+                if some.len() > 1 =>
+            {
+                most = some.len() / 2;
+                continue;
+            }
+            Err(StoreError::Changed) => done.existing += 1,
+            Err(StoreError::NoLease) => done.without_lease += 1,
+            Err(error) => return Err(error),
+        }
+        kvs = rest;
+    }
+    Ok(())
+}
+
+/// Creates all of these keys, or none if one of them exists.
+async fn create(store: &Store, kvs: &[KeyValue]) -> Result<(), StoreError> {
+    let put = |kv: &KeyValue| pb::PutRequest {
+        key: kv.key.clone(),
+        value: kv.value.clone(),
+        lease: kv.lease,
+        ..Default::default()
+    };
+    let operation =
+        |kv| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(kv))) };
+    let transaction = pb::TxnRequest {
+        compare: kvs.iter().map(|kv| unchanged(&kv.key, 0)).collect(),
+        success: kvs.iter().map(operation).collect(),
+        failure: Vec::new(),
+    };
+    let write = store.write(|channel| {
+        let transaction = transaction.clone();
+        async move { channel.kv().txn(transaction).await }
+    });
+    match (write.await, kvs) {
+        (Err(StoreError::TooLarge), [only]) => put_alone(store, put(only), 0).await.map(drop),
+        (answer, _) => answer?.succeeded.then_some(()).ok_or(StoreError::Changed),
+    }
+}
