@@ -186,7 +186,7 @@ const tests = {
       while (isLooping)
         await (await sendFrom(looping, "/v3/kv/put", { key: base64("/jobs/retry"), value: base64("again") })).toArray();
     };
-    const ended = loop();
+    const ended = Promise.all(Array.from({ length: 8 }, loop));
     try {
       await rows(page, "Most written keys").first().getByRole("link", { name: "/jobs/retry" }).waitFor();
       await rows(page, "Calls").getByText("Put").waitFor();

@@ -96,9 +96,11 @@ function ofQuorum(members: Member[]): Finding {
       "An election takes a few seconds. If this stays, check the network between the peer URLs, and the disks.";
     return { what: `The cluster has no leader. ${effect}`, next };
   }
+  const names = missing.map(nameOf);
+  const which = needed - there === 1 ? names.join(" or ") : `at least ${needed - there} of ${names.join(", ")}`;
   return {
     what: `The quorum is lost: ${there} of ${voters.length} voting members can be reached, and ${needed} are needed. ${effect}`,
-    next: `Start ${missing.map(nameOf).join(" or ")} again with its data. If that is lost for good, see "The quorum is lost for good" in docs/CLUSTERS.md.`,
+    next: `Start ${which} again. If that is not possible, see "The quorum is lost for good" in docs/CLUSTERS.md.`,
   };
 }
 

@@ -68,7 +68,7 @@ function draw({ at, members }: Sample, available: number): HTMLElement[] {
 }
 
 function plot(lines: Point[][], now: number, width: number): SVGElement {
-  const highest = Math.max(1, ...lines.flat().map(({ millis }) => millis));
+  const highest = Math.max(1, ...lines.flat().map(({ millis }) => millis * 1.1));
   const power = 10 ** Math.floor(Math.log10(highest));
   const most = power * ([1, 2, 4].find((step) => step * power >= highest) ?? 10);
   const span = Math.max(SHORTEST_MILLIS, ...lines.flat().map(({ at }) => now - at));

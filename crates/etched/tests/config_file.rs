@@ -142,3 +142,12 @@ fn no_text_makes_the_reader_panic() {
         let _ = read(text);
     }
 }
+
+#[test]
+fn the_audit_log_has_keys_in_the_file() {
+    let text = "audit-log-outputs: [stdout]\naudit-log-exclude-prefixes: ['/a,b', /c]\n";
+    let values = read(text).unwrap();
+    let audit = logging(&values).unwrap().audit.unwrap();
+    assert_eq!(audit.outputs, [etched::logging::Output::Stdout]);
+    assert_eq!(audit.excluded, ["/a,b", "/c"]);
+}

@@ -223,7 +223,8 @@ async function main() {
     const user = about.user === null ? "" : `${about.user} at `;
     const place = document.getElementById("about");
     const state = element("span");
-    place?.append(element("span", { class: "endpoints" }, `${user}${about.endpoints.join(", ")}`), element("span", { class: about.may_write ? "mode writes" : "mode" }, about.may_write ? "may write" : "read only"), state);
+    const more = about.endpoints.length > 1 ? ` and ${about.endpoints.length - 1} more` : "";
+    place?.append(element("span", { title: about.endpoints.join(", ") }, `${user}${about.endpoints[0]}${more}`), element("span", { class: about.may_write ? "mode writes" : "mode" }, about.may_write ? "may write" : "read only"), state);
     let keys;
     let running = new AbortController();
     const go = (hash) => {
