@@ -41,7 +41,13 @@ func openTerminal(t *testing.T, size size) (ours, theirs *os.File) {
 }
 
 // onTerminal gives the lines that a server writes to a terminal until it serves.
-func onTerminal(t *testing.T, kind Kind, size size, variables ...string) (lines []string) {
+func onTerminal(t *testing.T, kind Kind, size size, variables ...string) []string {
+	t.Helper()
+	return onTerminalUntil(t, "ready to serve client requests", kind, size, variables...)
+}
+
+// onTerminalUntil gives the lines up to the one with this text.
+func onTerminalUntil(t *testing.T, last string, kind Kind, size size, variables ...string) (lines []string) {
 	t.Helper()
 	ours, theirs := openTerminal(t, size)
 	address, peer := "http://"+FreePort(t), "http://"+FreePort(t)
@@ -57,7 +63,7 @@ func onTerminal(t *testing.T, kind Kind, size size, variables ...string) (lines 
 	defer func() { _ = server.Process.Kill(); _ = server.Wait() }()
 	for text := bufio.NewScanner(ours); text.Scan(); {
 		lines = append(lines, text.Text())
-		if strings.Contains(text.Text(), "ready to serve client requests") {
+		if strings.Contains(text.Text(), last) {
 			return lines
 		}
 	}
@@ -82,8 +88,12 @@ func TestATerminalThatNobodyLooksAtGetsJson(t *testing.T) {
 }
 
 func TestAPersonAtATerminalGetsABannerAndReadableLines(t *testing.T) {
-	lines := onTerminal(t, Etched, size{rows: 24, columns: 80}, "NO_COLOR=1")
+	window := size{rows: 24, columns: 80}
+	lines := onTerminalUntil(t, "Ctrl-C", Etched, window, "NO_COLOR=1")
 	if text := strings.Join(lines, "\n"); !strings.Contains(text, "speaks etcd") || strings.Contains(text, "\n{") || strings.Contains(text, "\x1b") {
 		t.Errorf("%s", text)
 	}
+	require.Regexp(t, `(?s)ready to serve client requests.*speaks etcd`, strings.Join(lines, "\n"))
+	quiet := onTerminalUntil(t, "Ctrl-C", Etched, window, "ETCD_LOG_LEVEL=error")
+	require.NotContains(t, strings.Join(quiet, "\n"), "ready to serve")
 }

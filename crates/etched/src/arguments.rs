@@ -1,5 +1,7 @@
 //! Reads command line arguments by the rules of Go's `flag` package.
 
+pub mod hints;
+
 use std::fmt;
 
 use crate::flags::{Flag, Kind, find};
@@ -39,18 +41,20 @@ impl fmt::Display for ArgumentError {
                 match (renamed(name), removed(name)) {
                     (Some(now), _) => write!(formatter, "\nit was etcd 3.5's, and is --{now} now"),
                     (_, Some(why)) => write!(formatter, "\n{why}: remove it"),
-                    _ => Ok(()),
+                    _ => write_hint(formatter, hints::for_flag(name)),
                 }
             }
             Self::NeedsArgument(name) => write!(formatter, "flag needs an argument: -{name}"),
             Self::InvalidValue { flag, value, reason } => {
+                let hint = hints::for_value(flag, value);
                 let (value, name) = (quote(value), flag.name);
                 match flag.kind {
                     Kind::Bool => {
                         write!(formatter, "invalid boolean value {value} for -{name}: {reason}")
                     }
                     _ => write!(formatter, "invalid value {value} for flag -{name}: {reason}"),
-                }
+                }?;
+                write_hint(formatter, hint)
             }
             Self::Encoding(argument) => write!(formatter, "argument is not UTF-8: {argument}"),
             Self::Help => formatter.write_str("flag: help requested"),
@@ -59,6 +63,10 @@ impl fmt::Display for ArgumentError {
 }
 
 impl std::error::Error for ArgumentError {}
+
+fn write_hint(formatter: &mut fmt::Formatter<'_>, hint: Option<String>) -> fmt::Result {
+    hint.map_or(Ok(()), |hint| write!(formatter, "\n{hint}"))
+}
 
 /// Switches of etcd 3.5 that are feature gates since.
 const GATES_OF_3_5: [(&str, &str); 6] = [

@@ -1,10 +1,96 @@
-//! The greeting for a person at a terminal.
+//! The greeting for a person at a terminal. It is printed when the server is ready, after the log lines of its start.
 
-use std::fmt::Write;
+use std::fmt::{Debug, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, SyncSender};
+use std::time::{Duration, Instant};
+
+use tracing::field::Field;
+use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id, Record};
+use tracing::subscriber::Interest;
+use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
 use crate::help::{ETCD_VERSION, ETCHED_VERSION};
 use crate::settings::Settings;
+use crate::terminal::print_err;
 use crate::urls::{Url, join};
+
+/// The line by which scripts, too, know that etcd and etched are ready.
+const READY: &str = "ready to serve client requests";
+/// More lines follow that one. The banner waits for a pause of this length in the log,
+const PAUSE: Duration = Duration::from_millis(200);
+/// but at most this long.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The same log, which also prints this text once the server is ready, whatever its level is.
+pub(crate) fn when_ready(log: Dispatch, text: String) -> Dispatch {
+    // One waiting signal is enough: others are dropped.
+    let (lines, logged) = mpsc::sync_channel(1);
+    std::thread::spawn(move || {
+        if logged.recv().is_ok() {
+            let began = Instant::now();
+            while logged.recv_timeout(PAUSE).is_ok() && began.elapsed() < WAIT_MAX {}
+            print_err(&text);
+        }
+    });
+    Dispatch::new(Greeter { log, is_ready: AtomicBool::new(false), lines })
+}
+
+/// Passes events on to the log. From [`READY`] on, it signals each one.
+struct Greeter {
+    log: Dispatch,
+    is_ready: AtomicBool,
+    lines: SyncSender<()>,
+}
+
+fn may_be_ready(metadata: &Metadata<'_>) -> bool {
+    metadata.is_event() && *metadata.level() == Level::INFO && metadata.fields().len() == 1
+}
+
+impl Subscriber for Greeter {
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        if may_be_ready(metadata) {
+            Interest::always()
+        } else {
+            self.log.register_callsite(metadata)
+        }
+    }
+
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        may_be_ready(metadata) || self.log.enabled(metadata)
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(LevelFilter::DEBUG)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        if self.log.enabled(event.metadata()) {
+            self.log.event(event);
+        }
+        if !self.is_ready.load(Ordering::Relaxed) && may_be_ready(event.metadata()) {
+            event.record(&mut |_: &Field, message: &dyn Debug| {
+                self.is_ready.fetch_or(format!("{message:?}") == READY, Ordering::Relaxed);
+            });
+        }
+        if self.is_ready.load(Ordering::Relaxed) {
+            let _ = self.lines.try_send(());
+        }
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+    fn enter(&self, _: &Id) {}
+
+    fn exit(&self, _: &Id) {}
+}
 
 /// Where the server listens, where its data lies, and how to end it.
 pub fn text(settings: &Settings) -> String {

@@ -12,14 +12,14 @@ use std::process::ExitCode;
 use tracing::dispatcher::{self, Dispatch};
 use tracing::{error, info, warn};
 
-use crate::arguments::{self, ArgumentError};
+use crate::arguments::{self, ArgumentError, hints};
 use crate::environment::{self, Environment, EnvironmentError};
 use crate::go_values::quote;
 use crate::logging::{Level, LogSubscriber, Options, Output};
 use crate::settings::{Logging, Refused, Settings, logging};
 use crate::terminal::{default_format, print_err, print_out};
 use crate::values::Values;
-use crate::{banner, config_file, help, proxies, start, starting, terminal};
+use crate::{banner, config_file, flags, help, proxies, start, starting, terminal, texts};
 
 /// Runs the command of this process to its end.
 pub fn main() -> ExitCode {
@@ -42,13 +42,13 @@ pub fn main() -> ExitCode {
         }
         Plan::Usage(error) => usage_error(&error),
         Plan::Refuse(code) => ExitCode::from(code),
-        Plan::Start { settings, log } => {
+        Plan::Start { settings, mut log } => {
             if let Err(error) = etched_failpoints::start() {
                 print_err(&format!("{error}\n"));
                 return ExitCode::FAILURE;
             }
             if settings.logging.format.is_none() && terminal::has_reader() {
-                print_err(&banner::text(&settings));
+                log = banner::when_ready(log, banner::text(&settings));
             }
             dispatcher::set_global_default(log).expect("nothing else sets the subscriber");
             start::start(*settings)
@@ -86,7 +86,10 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
     let words = match arguments::parse(given, &mut values) {
         Ok(words) => words,
         Err(ArgumentError::Help) => {
-            return Plan::Print { out: help::flags(), err: help::USAGE.to_owned() };
+            return Plan::Print {
+                out: help::flags(),
+                err: [help::USAGE, texts::COMMANDS].concat(),
+            };
         }
         Err(error) => return Plan::Usage(error),
     };
@@ -128,6 +131,18 @@ impl fmt::Display for Failure {
             Self::Environment(error) => error.fmt(out),
             Self::ConfigFile(error) => error.fmt(out),
             Self::Settings(error) => error.fmt(out),
+        }
+    }
+}
+
+impl Failure {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::LeftOver(word) => hints::for_word(word),
+            Self::Environment(EnvironmentError::InvalidValue { variable, value, .. }) => {
+                hints::for_value(flags::all().find(|flag| flag.variable() == *variable)?, value)
+            }
+            _ => None,
         }
     }
 }
@@ -198,7 +213,7 @@ fn warn_of_deprecated(values: &Values) {
 /// Logs why no server starts, as etcd does.
 fn refuse(arguments: &[String], failure: Failure) -> Plan {
     info!(args = ?arguments::without_secrets(arguments), "Running: ");
-    warn!(error = %failure, "failed to verify flags");
+    warn!(error = %failure, hint = failure.hint(), "failed to verify flags");
     match failure {
         Failure::Settings(Refused::AdvertiseClientMissing) => {
             warn!(error = %failure, "advertise client URLs are not set");

@@ -1,6 +1,6 @@
 //! Settings from a YAML or JSON file with etcd's keys.
 //!
-//! When there is a file, arguments and environment count for nothing. Durations are integers in
+//! When there is a file, arguments and environment count for nothing. Flags of the kind duration are integers in
 //! nanoseconds; lists of URLs are one text with commas; `log-outputs`, `cipher-suites` and lists of
 //! names are lists. Keys that nobody knows are accepted, as in etcd, but named in the log.
 
@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use tracing::warn;
 
+use crate::arguments::hints::nearest;
 use crate::flags::{self, Flag, Kind};
 use crate::go_values::{GoDuration, ValueError, io_reason};
 use crate::values::{Value, ValueOrigin, Values, parse_origins, parse_urls, set_of};
@@ -103,27 +104,61 @@ pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
         other => return Err(syntax(format!("it holds {} instead of settings", other.kind()))),
     };
     let mut values = Values::default();
-    let mut known = BTreeSet::new();
     for flag in flags::all() {
         let Some(key) = flag.yaml else { continue };
-        known.extend(key.split('.').next());
         let Some(node) = find(&root, key)? else { continue };
         if let Some(value) = value_of(flag, key, node)? {
             values.put(flag, value, ValueOrigin::File);
         }
     }
-    warn_of_unknown_keys(&root, &known);
+    warn_of_unknown_keys(&root, "");
     Ok(values)
 }
 
-fn warn_of_unknown_keys(root: &Node, known: &BTreeSet<&str>) {
-    let Node::Map(entries) = root else { return };
-    let is_known = |name: &str| known.iter().any(|key| key.eq_ignore_ascii_case(name));
-    let unknown: Vec<&str> =
-        entries.keys().map(String::as_str).filter(|name| !is_known(name)).collect();
+/// Warns of the keys of a map that have no effect. `section` is the key of the map, and empty at the top level.
+fn warn_of_unknown_keys(map: &Node, section: &str) {
+    let Node::Map(entries) = map else { return };
+    let parts = flags::all().filter_map(|flag| flag.yaml).map(section_and_name);
+    let known: BTreeSet<&str> = parts
+        .filter_map(|(its_section, name)| match (section, its_section) {
+            _ if its_section.eq_ignore_ascii_case(section) => Some(name),
+            ("", _) => Some(its_section),
+            _ => None,
+        })
+        .collect();
+    let mut unknown = Vec::new();
+    for (name, node) in entries {
+        if known.iter().any(|key| key.eq_ignore_ascii_case(name)) {
+            if section.is_empty() {
+                warn_of_unknown_keys(node, name);
+            }
+            continue;
+        }
+        let key = if section.is_empty() { name.clone() } else { format!("{section}.{name}") };
+        if let Some(hint) = hint(name, &known) {
+            warn!(key, "a key of the config file has no effect: {hint}");
+        }
+        unknown.push(key);
+    }
     if !unknown.is_empty() {
         warn!(keys = ?unknown, "the config file has keys that stand for no setting");
     }
+}
+
+fn section_and_name(key: &str) -> (&str, &str) {
+    key.split_once('.').unwrap_or(("", key))
+}
+
+/// What to write instead of an unknown key. `known` are the keys of its section.
+fn hint(name: &str, known: &BTreeSet<&str>) -> Option<String> {
+    let Some(flag) = flags::find(name) else {
+        return nearest(name, known.iter().copied()).map(|key| format!("did you mean {key}?"));
+    };
+    Some(match flag.yaml.map(section_and_name) {
+        Some(("", name)) => format!("write {name} at the top level"),
+        Some((section, name)) => format!("write {name} in the section {section}"),
+        None => format!("the flag --{name} has no key"),
+    })
 }
 
 /// The node under a key with dots; none when it is not there or null.

@@ -85,7 +85,8 @@ pub fn etched() -> String {
         .section("OPTIONS")
         .text(
             "Each flag can also be set by a variable: --data-dir by ETCD_DATA_DIR. The server does not start if a \
-             setting has both. With --config-file, all other flags and variables are ignored.",
+             setting has both. With --config-file, all other flags and variables are ignored. In that file, the \
+             settings of TLS are in the sections client-transport-security and peer-transport-security.",
         );
     let page = GROUPS.iter().fold(page, |page, (group, flags)| {
         let Some(title) = help::title(*group) else { return page };

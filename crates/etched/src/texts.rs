@@ -10,11 +10,25 @@ use crate::flags::{self, Group, Kind};
 use crate::terminal::{print_err, print_out};
 use crate::{manual, proxies};
 
+/// The commands other than the server, for `--help`.
+pub(crate) const COMMANDS: &str = "
+Other commands:
+
+  etched gateway start [flags]      Pass TCP connections on to the members of a cluster.
+  etched grpc-proxy start [flags]   Pass gRPC calls on, and share watches between clients.
+  etched completion <shell>         Print a script that completes arguments in a shell.
+  etched man                        Print the manual page.
+  etchedutl                         Back up, restore, migrate, and open the console.
+
+To read and write keys, use etcd's client etcdctl.
+";
+
 /// Prints the text that the arguments ask for, if they do. They start with the program's name.
 pub fn run(arguments: &[String]) -> Option<ExitCode> {
     let words: Vec<&str> = arguments.iter().skip(1).map(String::as_str).collect();
     let text = match words[..] {
         ["man"] => Some(manual::etched()),
+        ["man", "-h" | "--help"] => Some("Usage:\n  etched man | man -l -\n".to_owned()),
         ["completion", shell] => tool().script(shell),
         ["completion", ..] => None,
         _ => return None,

@@ -4,9 +4,9 @@ use etched::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched::completion::{CompletionContext, Tool, Value};
 use etched::manual::Page;
 
-use crate::Failure;
 use crate::output::FORMATS;
 use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
+use crate::{Failure, descriptions};
 
 /// The completion script that the arguments ask for; `usage` is how the command is called.
 ///
@@ -67,7 +67,7 @@ pub(crate) fn manual(root: &Command) -> String {
         .section("SYNOPSIS")
         .lines(&format!("{TOOL} COMMAND [flags]"))
         .section("DESCRIPTION")
-        .text("The commands work on files and data directories. They need no server.")
+        .text("The commands work on snapshots, data directories and backups. Some of them connect to a cluster.")
         .section("COMMANDS");
     let page = root.subcommands.iter().fold(page, |page, command| describe(page, command, ""));
     let page = GLOBAL.iter().fold(page.section("OPTIONS OF ALL COMMANDS"), option);
@@ -80,8 +80,11 @@ fn describe(page: Page, command: &Command, at: &str) -> Page {
         let at = format!("{at}{} ", command.name());
         return command.subcommands.iter().fold(page, |page, below| describe(page, below, &at));
     }
+    let (description, examples) =
+        descriptions::of(&format!("{at}{}", command.name())).unwrap_or((command.about, &[]));
     let page =
-        page.part(&format!("{at}{}", command.usage_line)).text(&format!("{}.", command.about));
+        page.part(&format!("{at}{}", command.usage_line)).text(&description.replace('\n', " "));
+    let page = examples.iter().fold(page, |page, line| page.lines(&format!("{TOOL} {line}")));
     command.flags.iter().fold(page, option)
 }
 

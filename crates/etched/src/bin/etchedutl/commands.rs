@@ -9,7 +9,8 @@ use crate::Failure;
 use crate::output::Format;
 use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
 use crate::{about, backup, console, migrate, offline, recover, restore};
-use etched::cobra::{Flag, ParsedArguments};
+use etched::arguments::hints::nearest;
+use etched::cobra::{ArgumentError, Flag, ParsedArguments};
 use etched::completion::SHELLS;
 
 const STATUS: Command = Command {
@@ -42,7 +43,7 @@ const HASH_KV: Command = Command {
 };
 const DEFRAG: Command = Command {
     usage_line: "defrag",
-    about: "Defragments the storage of the etched",
+    about: "Defragments the data directory of a stopped member",
     flags: &offline::DEFRAG_FLAGS,
     subcommands: &[],
     valid_arguments: &[],
@@ -126,10 +127,17 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     flags.push(HELP_FLAG);
     let given = match ParsedArguments::parse(&rest, &flags) {
         Ok(given) => given,
-        Err(error) => return Err(Failure::Arguments { error, usage }),
+        Err(error) => {
+            let meant = match &error {
+                ArgumentError::Unknown(wrong) => nearest(wrong, flags.iter().map(|flag| flag.name)),
+                _ => None,
+            };
+            let hint = meant.map(|name| format!("Did you mean --{name}?\n")).unwrap_or_default();
+            return Err(Failure::Arguments { error, usage: hint + &usage });
+        }
     };
     if given.is_on("help") {
-        return Ok(usage);
+        return Ok(command.help(&path));
     }
     if path.ends_with(" backup") {
         return backup::run(command.name(), &given, &rest, usage);
@@ -137,6 +145,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     // A mistyped check of a backup must not succeed.
     if let Some(word) = given.words.first().filter(|_| command.name() == backup::BACKUP.name()) {
         return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} backup") });
+    }
+    // etcdutl prints its usage and succeeds, so a script would believe that it has a snapshot.
+    if command.name() == SNAPSHOT.name() && given.words.first().is_some_and(|word| word == "save") {
+        let text = "nothing was saved: use etcdctl snapshot save, or etchedutl backup run";
+        return Err(Failure::Failed(text.to_owned()));
     }
     match command.name() {
         "status" => status(&given),
@@ -200,7 +213,7 @@ fn named(command: &'static Command, word: &str) -> Option<&'static Command> {
 
 fn help(words: &[String]) -> Result<String, Failure> {
     let (command, path, _) = find(words)?;
-    Ok(command.usage(&path))
+    Ok(command.help(&path))
 }
 
 fn version() -> String {
@@ -241,11 +254,30 @@ mod tests {
             etched_server::ETCD_VERSION
         );
         assert!(version.starts_with(&begins));
-        assert_eq!(run_line("snap stat --help").unwrap(), STATUS.usage("etchedutl snapshot"));
+        assert_eq!(run_line("snap stat --help").unwrap(), STATUS.help("etchedutl snapshot"));
         assert_eq!(run_line("-w json snapshot").unwrap(), SNAPSHOT.usage("etchedutl"));
         assert!(STATUS.usage("etchedutl snapshot").starts_with(
             "Usage:\n  etchedutl snapshot status <filename> [flags]\n\nFlags:\n  -h, --help   help"
         ));
+    }
+
+    #[test]
+    fn each_command_has_a_description_and_examples_whose_flags_it_takes() {
+        let mut commands = vec![(&ROOT, String::new())];
+        while let Some((command, name)) = commands.pop() {
+            let below = |below: &'static Command| (below, format!("{name} {}", below.name()));
+            commands.extend(command.subcommands.iter().map(below));
+            let texts = crate::descriptions::of(name.trim());
+            let (description, examples) =
+                texts.unwrap_or_else(|| panic!("{name} has no description"));
+            let help = run_line(&format!("{name} --help")).unwrap();
+            assert!(help.starts_with(description) && !examples.is_empty(), "{help}");
+            for example in examples {
+                assert!(example.starts_with(name.trim()) && help.contains(example), "{example}");
+                // The flags are checked before the help is printed.
+                assert!(run_line(&format!("{example} --help")).is_ok(), "{example}");
+            }
+        }
     }
 
     #[test]
@@ -277,6 +309,12 @@ mod tests {
             ("recover", 128, "Error: recover requires at least one data directory\n"),
             ("recover /nope", 1, "Error: /nope: cannot open /nope: no such file or directory\n"),
             ("recover x --bump-revision 5", 128, "Error: --mark-compacted required"),
+            ("snapshot save x.db", 1, "Error: nothing was saved: use etcdctl snapshot save"),
+            (
+                "defrag --data-dri x",
+                1,
+                "Error: unknown flag: --data-dri\nDid you mean --data-dir?\n",
+            ),
             ("snapshot status", 128, "Error: snapshot status requires exactly one argument\n"),
             ("snapshot status /nope/x", 1, "Error: stat /nope/x: no such file or directory\n"),
             ("snapshot status . -w nope", 4, "Error: unsupported output format\n"),

@@ -9,7 +9,7 @@
 //!                  │    ├──> recover ──> report
 //!                  │    ├──> backup
 //!                  │    └──> about (completion, man)
-//!                  └──> usage
+//!                  └──> usage ──> descriptions
 //! ```
 //! Commands, flags, texts and exit codes are etcdutl's (3.7.1), so that scripts work unchanged. The tool refuses by
 //! name what it does not have.
@@ -19,6 +19,7 @@ mod access;
 mod backup;
 mod commands;
 mod console;
+mod descriptions;
 mod migrate;
 mod offline;
 mod output;

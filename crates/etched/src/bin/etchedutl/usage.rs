@@ -2,6 +2,8 @@
 
 use etched::cobra::{Flag, Kind, list};
 
+use crate::descriptions;
+
 /// A command of the tool.
 #[derive(Debug)]
 pub(crate) struct Command {
@@ -63,6 +65,15 @@ impl Command {
         self.usage_line.split(' ').next().unwrap_or_default()
     }
 
+    /// The text of `--help`: a description, the usage and examples. `path` is as for [`Self::usage`].
+    pub(crate) fn help(&self, path: &str) -> String {
+        let whole = format!("{path} {}", self.name());
+        let below = whole.trim_start().trim_start_matches(TOOL).trim_start();
+        let (description, examples) = descriptions::of(below).unwrap_or((self.about, &[]));
+        let examples: String = examples.iter().map(|line| format!("  {TOOL} {line}\n")).collect();
+        format!("{description}\n\n{}\nExamples:\n{examples}", self.usage(path))
+    }
+
     /// The usage text. `path` has the names of the commands above this one, and is empty for the tool itself.
     pub(crate) fn usage(&self, path: &str) -> String {
         let is_tool = path.is_empty();
@@ -81,7 +92,11 @@ impl Command {
         let own = if is_tool { &[self.flags, &GLOBAL].concat() } else { self.flags };
         text += &format!("\nFlags:\n{}", list(own, Some(name)));
         if !is_tool {
-            text += &format!("\nGlobal Flags:\n{}", list(&GLOBAL, None));
+            // The commands that etcdutl lacks do not show a flag that has no effect.
+            let is_own =
+                path.ends_with(" backup") || matches!(name, "backup" | "console" | "recover");
+            let global: &[Flag] = if is_own { &[WRITE_OUT] } else { &GLOBAL };
+            text += &format!("\nGlobal Flags:\n{}", list(global, None));
         }
         if !self.subcommands.is_empty() {
             text += &format!(

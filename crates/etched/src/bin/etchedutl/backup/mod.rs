@@ -47,7 +47,7 @@ const FROM: Flag = flag(
     "from",
     Kind::Text,
     "",
-    "Required. Place of the backup: a folder, or s3://, gs:// or az://",
+    "Required. Location of the backup: a folder, or s3://, gs:// or az://",
 );
 
 /// Chooses among the histories in a place.
@@ -55,7 +55,7 @@ const TIMELINE: Flag = flag(
     "timeline",
     Kind::Text,
     "",
-    "Use only this timeline of the backup, as \"backup list\" names it. The default is the one that was written last, or at the given moment",
+    "Use only this timeline of the backup, as \"backup list\" names it. The default is the one that was written last, or at the given time",
 );
 
 /// The secret keys of a command that reads a backup.
@@ -73,11 +73,11 @@ const SINGLE: [&str; 7] = ["at", "from", "only-key", "prefix", "revision", "time
 const COMMANDS: [Command; 8] = [
     command(
         "diff <time or revision> [time or revision]",
-        "Shows which keys differ between two moments",
+        "Shows which keys differ between two points in time",
         &diff::FLAGS,
     ),
     command("history <key>", "Shows all changes of a key", &history::FLAGS),
-    command("list", "Shows which revisions and moments can be restored", &[FROM]),
+    command("list", "Shows which revisions and times can be restored", &[FROM]),
     command("prune", "Removes old data from a backup", &prune::FLAGS),
     command(
         "restore",

@@ -14,7 +14,7 @@ pub(super) const AT: Flag = flag(
     "at",
     Kind::Text,
     "",
-    "Moment to restore: 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970. A time without a zone is local. The default is the last one",
+    "Point in time to restore: 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970. A time without a zone is local. The default is the last one",
 );
 pub(super) const REVISION: Flag =
     flag("revision", Kind::Number, "0", "Revision to restore, instead of --at");

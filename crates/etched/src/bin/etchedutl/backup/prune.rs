@@ -11,10 +11,10 @@ pub(super) const HOURLY: Flag = flag(
     "keep-hourly",
     Kind::Number32,
     "48",
-    "Keep all changes of this many last hours, so that each moment in them can be restored",
+    "Keep all changes of this many last hours, so that each point in time in them can be restored",
 );
 pub(super) const DAILY: Flag =
-    flag("keep-daily", Kind::Number32, "30", "Keep one moment of each of this many last days");
+    flag("keep-daily", Kind::Number32, "30", "Keep one state of each of this many last days");
 const DRY_RUN: Flag =
     flag("dry-run", Kind::Switch, "", "Show what would be removed, and remove nothing");
 pub(super) const FLAGS: [Flag; 4] = [FROM, HOURLY, DAILY, DRY_RUN];

@@ -12,8 +12,12 @@ use crate::access::is_given;
 use crate::access::{self, access};
 use crate::usage::joined;
 
-const TO: Flag =
-    flag("to", Kind::Text, "", "Required. Place of the backup: a folder, or s3://, gs:// or az://");
+const TO: Flag = flag(
+    "to",
+    Kind::Text,
+    "",
+    "Required. Location of the backup: a folder, or s3://, gs:// or az://",
+);
 const METRICS: Flag =
     flag("metrics-addr", Kind::Text, "", "Address for /metrics, such as http://127.0.0.1:2390");
 
@@ -24,7 +28,7 @@ const HOURLY: Flag = Flag {
 };
 const DAILY: Flag = Flag {
     default: "",
-    help: "Remove old data each hour, but keep one moment of each of this many last days (30 if only --keep-hourly is given)",
+    help: "Remove old data each hour, but keep one state of each of this many last days (30 if only --keep-hourly is given)",
     ..prune::DAILY
 };
 

@@ -18,7 +18,7 @@ pub(super) const FROM: Flag = Flag {
     short: None,
     kind: Kind::Text,
     default: "",
-    help: "Place of a backup by \"etchedutl backup run\": says whether it is newer than the directories",
+    help: "Location of a backup by \"etchedutl backup run\": says whether it is newer than the directories",
 };
 
 /// The end of a backup.

@@ -1,0 +1,120 @@
+//! Hints for common slips in settings. They follow etcd's error, which stays as it is.
+
+use crate::flags::{self, Flag, Group, Kind};
+use crate::go_values::GoDuration;
+
+/// The name that is nearest to a misspelt one, if any is near.
+pub fn nearest<'n>(wrong: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+    let wrong = wrong.to_ascii_lowercase().replace('_', "-");
+    let limit = (wrong.len() / 4).min(3);
+    let near = names.into_iter().filter(|name| name.len().abs_diff(wrong.len()) <= limit);
+    let near = near.map(|name| (edits(wrong.as_bytes(), name.as_bytes()), name));
+    near.filter(|(edits, _)| *edits <= limit).min().map(|(_, name)| name)
+}
+
+/// The number of bytes that must be inserted, removed or replaced to make one text of the other.
+fn edits(from: &[u8], to: &[u8]) -> usize {
+    let mut row: Vec<usize> = (0..=to.len()).collect();
+    for (done, old) in from.iter().enumerate() {
+        let mut diagonal = std::mem::replace(&mut row[0], done + 1);
+        for (at, new) in to.iter().enumerate() {
+            let best = (diagonal + usize::from(old != new)).min(row[at] + 1).min(row[at + 1] + 1);
+            diagonal = std::mem::replace(&mut row[at + 1], best);
+        }
+    }
+    row[to.len()]
+}
+
+/// For a flag that the server does not have.
+pub(crate) fn for_flag(wrong: &str) -> Option<String> {
+    let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
+    nearest(wrong, shown.map(|flag| flag.name)).map(|name| format!("did you mean --{name}?"))
+}
+
+/// For a value that a flag has refused.
+pub(crate) fn for_value(flag: &Flag, value: &str) -> Option<String> {
+    match flag.kind {
+        Kind::Urls => {
+            let bare = value.split(',').find(|url| !url.is_empty() && !url.contains(":/"))?;
+            let host = if bare.starts_with(':') { "0.0.0.0" } else { "" };
+            let port = if bare.contains(':') { "" } else { ":PORT" };
+            Some(format!(
+                "a URL needs a scheme: write http://{host}{bare}{port}, or https:// for TLS"
+            ))
+        }
+        Kind::Duration if value.parse::<u64>().is_ok() => {
+            Some(format!("a duration needs a unit, as in {value}s, {value}m or {value}h"))
+        }
+        _ if matches!(flag.name, "heartbeat-interval" | "election-timeout") => {
+            let milliseconds = GoDuration::parse(value).ok()?.0 / 1_000_000;
+            (milliseconds > 0).then(|| format!("write milliseconds without a unit: {milliseconds}"))
+        }
+        _ if flag.name.ends_with("-bytes") => {
+            let bytes = size(value)?;
+            Some(format!("write bytes without a unit: {bytes}"))
+        }
+        _ => None,
+    }
+}
+
+/// The bytes of a size such as `8GB` or `1.5 Mi`. The units are powers of 1024, as in etcd's own limits.
+fn size(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic())?);
+    let unit = unit.to_ascii_lowercase();
+    let unit = unit.trim_end_matches('b').trim_end_matches('i');
+    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == unit)?;
+    let bytes = number.trim().parse::<f64>().ok()? * (1_u64 << (10 * power)) as f64;
+    (1.0..1e18).contains(&bytes).then_some(bytes as u64)
+}
+
+/// For a word among the flags.
+pub(crate) fn for_word(word: &str) -> Option<String> {
+    Some(match word {
+        "help" | "version" => format!("use etched --{word}"),
+        "true" | "false" => format!("write the value of a switch after =, as in --pre-vote={word}"),
+        "backup" | "console" | "migrate" | "recover" | "hashkv" => format!("use etchedutl {word}"),
+        "snapshot" | "defrag" => {
+            format!("use etcdctl {word} for a running server, and etchedutl {word} for files")
+        }
+        "put" | "get" | "del" | "watch" | "lease" | "member" | "endpoint" => {
+            format!("use etcdctl {word}")
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_flag_gets_the_nearest_one_and_a_strange_one_gets_none() {
+        for (wrong, right) in [
+            ("data-dri", "data-dir"),
+            ("data_dir", "data-dir"),
+            ("listen-client-url", "listen-client-urls"),
+            ("Name", "name"),
+        ] {
+            assert_eq!(for_flag(wrong), Some(format!("did you mean --{right}?")));
+        }
+        assert_eq!(["nosuch", "x", ""].map(for_flag), [None, None, None]);
+    }
+
+    #[test]
+    fn a_value_gets_the_form_that_its_flag_takes() {
+        for (flag, value, ends) in [
+            ("quota-backend-bytes", "8GB", Some(": 8589934592")),
+            ("max-request-bytes", "1.5Mi", Some(": 1572864")),
+            ("quota-backend-bytes", "lots", None),
+            ("election-timeout", "2s", Some(": 2000")),
+            ("corrupt-check-time", "5", Some("5s, 5m or 5h")),
+            ("listen-peer-urls", "http://a:1,b:2", Some("http://b:2, or https:// for TLS")),
+            ("listen-peer-urls", ":2", Some("http://0.0.0.0:2, or https:// for TLS")),
+            ("listen-peer-urls", "ftp://a:1", None),
+        ] {
+            let hint = for_value(flags::find(flag).unwrap(), value);
+            assert_eq!(hint.is_some(), ends.is_some(), "{value}");
+            assert!(hint.unwrap_or_default().ends_with(ends.unwrap_or_default()), "{value}");
+        }
+    }
+}

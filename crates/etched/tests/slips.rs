@@ -1,0 +1,85 @@
+//! What the server tells somebody who has made a common mistake, or looks for a command.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
+
+use std::process::Command;
+
+fn stderr(arguments: &[&str], variables: &[(&str, &str)]) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_etched"));
+    let output = command.args(arguments).env_clear().envs(variables.iter().copied()).output();
+    String::from_utf8(output.unwrap().stderr).unwrap()
+}
+
+#[test]
+fn a_hint_follows_the_line_of_etcd() {
+    for (argument, lines) in [
+        ("--data-dri=x", "flag provided but not defined: -data-dri\ndid you mean --data-dir?\n"),
+        ("--quota-backend-bytes=8GB", "parse error\nwrite bytes without a unit: 8589934592\n"),
+        (
+            "--listen-client-urls=127.0.0.1:1",
+            "colon\na URL needs a scheme: write http://127.0.0.1:1,",
+        ),
+        ("console", r#""error":"\"console\" is not a valid flag","hint":"use etchedutl console""#),
+    ] {
+        let said = stderr(&[argument], &[]);
+        assert!(said.contains(lines), "{said}");
+    }
+    let said = stderr(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "8GB")]);
+    assert!(said.contains(r#""hint":"write bytes without a unit: 8589934592""#), "{said}");
+}
+
+#[test]
+fn the_help_names_the_other_commands() {
+    let said = stderr(&["--help"], &[]);
+    for command in
+        ["etched gateway", "etched grpc-proxy", "etched completion", "etched man", "etchedutl"]
+    {
+        assert!(said.contains(&format!("\n  {command}")), "{command}: {said}");
+    }
+}
+
+/// The log of a server with this config file. A last key keeps it from starting.
+fn log_with(config: &str) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("{config}\nauto-compaction-mode: never\n")).unwrap();
+    let said = stderr(&["--config-file", file.path().to_str().unwrap()], &[]);
+    assert!(said.contains("loaded server configuration") && said.contains("never"), "{said}");
+    said
+}
+
+#[test]
+fn a_key_in_the_wrong_section_of_a_config_file_is_told_its_right_one() {
+    for (config, hint) in [
+        ("cert-file: x", "write cert-file in the section client-transport-security"),
+        ("peer-key-file: x", "write key-file in the section peer-transport-security"),
+        (
+            "peer-transport-security: {peer-key-file: x}",
+            "write key-file in the section peer-transport-security",
+        ),
+        (
+            "client-transport-security: {tls-min-version: x}",
+            "write tls-min-version at the top level",
+        ),
+        ("client-transport-security: {cert-fiel: x}", "did you mean cert-file?"),
+        ("data-dri: x", "did you mean data-dir?"),
+    ] {
+        let said = log_with(config);
+        assert!(said.contains(hint), "{said}");
+    }
+}
+
+#[test]
+fn each_key_of_the_sample_has_an_effect() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/etched.yaml");
+    let sample = std::fs::read_to_string(path).unwrap();
+    // A comment has one space after its sign.
+    let is_comment =
+        |line: &&str| *line == "#" || line.starts_with("# ") && !line.starts_with("#  ");
+    let keys = sample.lines().filter(|line| !is_comment(line));
+    let all = keys.map(|line| line.trim_start_matches('#')).collect::<Vec<_>>().join("\n");
+    assert!(all.contains("\n  cert-file: "));
+    for config in [sample.as_str(), &all] {
+        let said = log_with(config);
+        assert!(!said.contains("no setting") && !said.contains("no effect"), "{said}");
+    }
+}
