@@ -5,15 +5,11 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 
 	"etched.local/compat-tests/collector"
 	"etched.local/compat-tests/harness"
 )
-
-// recorded names a file for the spans of one request, as `cargo xtask trace` draws them.
-const recorded = "ETCHED_RECORD_TRACE"
 
 const tracing = `apiVersion: apiserver.config.k8s.io/v1
 kind: TracingConfiguration
@@ -53,11 +49,6 @@ func TestATraceLeadsFromTheApiserverToTheDisk(t *testing.T) {
 		if len(collector.Named(trace, "fdatasync")) != 1 {
 			c.Errorf("it does not lead to the disk:\n%s", collector.Tree(trace, ""))
 		}
-		if file := os.Getenv(recorded); file != "" {
-			if err := os.WriteFile(file, []byte(table(trace, way[0], way[0], 0)), 0o600); err != nil {
-				c.Fatal(err)
-			}
-		}
 	})
 }
 
@@ -76,17 +67,4 @@ func wayTo(all []collector.Span, fits func(collector.Span) bool) []collector.Spa
 		way = slices.Insert(way, 0, all[at])
 	}
 	return way
-}
-
-// table has a line for a span and for each below it: depth, service, name, start and duration in microseconds.
-func table(trace []collector.Span, root, span collector.Span, depth int) string {
-	lines := strings.Builder{}
-	fmt.Fprintf(&lines, "%d\t%s\t%s\t%d\t%d\n", depth, strings.Trim(span.Resource["service.name"], `"`), span.Name,
-		span.Start.Sub(root.Start).Microseconds(), span.End.Sub(span.Start).Microseconds())
-	for _, below := range trace {
-		if below.Parent == span.ID {
-			lines.WriteString(table(trace, root, below, depth+1))
-		}
-	}
-	return lines.String()
 }

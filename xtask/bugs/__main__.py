@@ -5,7 +5,7 @@
 The bugs of `bugs.toml` are written into a copy of the repository, which is built once. The variable KNOWN_BUG switches
 one of them on. A test that fails runs again without the bug, and must then pass.
 With `--members`, only the simulation of whole members is built, optimised, and only its tests look for the bugs.
-The output is a table for docs/RELIABILITY.md.
+The output is a table.
 """
 
 import json

@@ -1,7 +1,8 @@
 //! The project's own commands.
 //!
 //! ```text
-//! cargo xtask test     every test, or the stages named
+//! cargo xtask test     every test, the stages named, or the `quick` ones
+//! cargo xtask compare  parts of compat-tests, or single tests, on etcd and on etched
 //! cargo xtask bench    etched beside etcd
 //! cargo xtask fuzz     decoders under libFuzzer
 //! cargo xtask sim      clusters under faults, for longer than the tests do
@@ -9,10 +10,9 @@
 //! cargo xtask bugs     whether the tests find known bugs
 //! cargo xtask dist     archives, packages, an image and a wheel for a release
 //! cargo xtask compat   the tables of docs/COMPAT.md from docs/compat.tsv
-//! cargo xtask trace    docs/trace.svg from docs/trace.tsv
 //! cargo xtask tidy     the rules that no compiler holds
 //! cargo xtask etcd-version   the number of the etcd release that etched speaks as, in every file that names it
-//! cargo codegen        crates/proto/src/generated from proto/
+//! cargo xtask codegen  crates/proto/src/generated from proto/
 //! ```
 //! This is a library with an example that runs it, because `cargo install --git` refuses a repository in which several
 //! packages have programs.
@@ -30,7 +30,6 @@ mod sim;
 mod test;
 mod tidy;
 mod tools;
-mod trace;
 
 use std::process::ExitCode;
 
@@ -42,9 +41,13 @@ pub fn main() -> ExitCode {
     let outcome = match command {
         #[cfg(feature = "codegen")]
         "codegen" => codegen::run(),
+        // The alias builds this program again, with the compiler for protobuf.
+        #[cfg(not(feature = "codegen"))]
+        "codegen" => tools::run(tools::cargo(&["codegen"])),
         "bench" => bench::run(arguments),
         "bugs" => bugs::run(arguments),
         "compat" => compat::run(),
+        "compare" => test::compare(arguments),
         "dist" => dist::run(arguments),
         "etcd-version" => etcd_version::run(),
         "fuzz" => fuzz::run(arguments),
@@ -52,9 +55,8 @@ pub fn main() -> ExitCode {
         "sim" => sim::run(arguments),
         "test" => test::run(arguments),
         "tidy" => tidy::run(),
-        "trace" => trace::run(),
         _ => Err(format!(
-            "unknown command {command:?}; known: test, fuzz, sim, mutants, bugs, bench, dist, compat, trace, tidy, etcd-version, codegen (by `cargo codegen`)"
+            "unknown command {command:?}; known: test, compare, fuzz, sim, mutants, bugs, bench, dist, compat, tidy, etcd-version, codegen"
         )),
     };
     match outcome {

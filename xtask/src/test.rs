@@ -1,8 +1,8 @@
 //! `cargo xtask test [STAGE...]`: every test of the project, by one command.
 //!
 //! ```text
-//! rust    format, clippy with warnings denied, cargo test of the workspace
-//! macos   cargo check of the programs and the library for macOS
+//! rust    format, clippy and rustdoc with warnings denied, cargo test of the workspace
+//! systems cargo check for macOS on arm64, and the message of a build for Windows
 //! lint    gofmt, go vet, ruff and mypy, for new files           (xtask/lint)
 //! publish the workflow files, deny.toml, the packages of the crates
 //! compat  Go and python clients on etched and on real etcd      (compat-tests/run)
@@ -13,21 +13,26 @@
 //! console the page of `etchedutl console` in Chromium           (compat-tests/console)
 //! kube    a real kube-apiserver on both servers, Helm, kubeadm  (compat-tests/kube)
 //! ```
+//! Two more run only when they are named: `quick`, a part of `rust` and of `compat` without a release build, and
+//! `macos-amd64`, a check with a Rust that is older than the project's.
+//!
 //! Stages named on the command line are the only ones that run. Tests of servers mostly wait, and the release build
 //! uses one processor for minutes, so stages run side by side:
 //!
 //! ```text
-//! rust, macos, lint, publish              compat
-//! build    the release build       ──>    crash, robust, dist    ──>    common, console, kube
+//! rust                                compat
+//! build    the release build    ──>   crash, robust, dist, lint, publish, systems   ──>   common, console, kube
 //! oracles  etcd and Kubernetes
 //! ```
 //! A stage's totals are read from what its programs print; the last line printed is the sum. A stage goes on after a
-//! failure, and so do the others.
+//! failure, and so do the others. A skipped test counts as failed, unless `xtask/skips.txt` allows it.
 
 mod failures;
 mod lanes;
+mod skips;
 mod tally;
 
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
@@ -54,22 +59,34 @@ enum Lane {
     First,
     /// Beside `First`, with the processor time that this one leaves.
     Second,
+    /// After `Second`, with the lowest priority. It needs no server.
+    Spare,
     /// After all others. Tests of `common` and `kube` fail if a request takes seconds. Chromium raises its own priority,
     /// so it would delay the tests that measure time.
     Alone,
+    /// Like `Sources`, but only if it is named.
+    Named,
 }
 
-const STAGES: [Stage; 11] = [
+const STAGES: [Stage; 13] = [
     Stage { name: "rust", lane: Lane::Sources, needs: &[], parts: &[], commands: rust },
-    Stage { name: "macos", lane: Lane::Sources, needs: &[], parts: &[], commands: macos },
+    Stage {
+        name: "quick",
+        lane: Lane::Named,
+        needs: &[&tools::GO, &tools::PYTHON],
+        parts: &[],
+        commands: quick,
+    },
+    Stage { name: "macos-amd64", lane: Lane::Named, needs: &[], parts: &[], commands: macos_amd64 },
     Stage {
         name: "lint",
-        lane: Lane::Sources,
+        lane: Lane::Spare,
         needs: &[&tools::GO, &tools::PYTHON],
         parts: &[],
         commands: || vec![tools::command(".", "python3", &["-B", "xtask/lint"])],
     },
-    Stage { name: "publish", lane: Lane::Sources, needs: &[], parts: &[], commands: publish },
+    Stage { name: "publish", lane: Lane::Spare, needs: &[], parts: &[], commands: publish },
+    Stage { name: "systems", lane: Lane::Spare, needs: &[], parts: &[], commands: systems },
     Stage {
         name: "compat",
         lane: Lane::First,
@@ -122,23 +139,83 @@ const STAGES: [Stage; 11] = [
 ];
 
 fn rust() -> Vec<Command> {
-    vec![
+    // The package `etchedutl` is empty, and its pages would have the name of the program's.
+    let mut doc = tools::cargo(&["doc", "--workspace", "--exclude=etchedutl", "--no-deps"]);
+    doc.args(["--document-private-items", "--keep-going"]).env("RUSTDOCFLAGS", "-D warnings");
+    let mut commands = vec![
         tools::cargo(&["fmt", "--all", "--check"]),
         tools::cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]),
-        // The feature adds the tests of the generated sources. They need a compiler that other builds do without.
-        tools::cargo(&["test", "--workspace", "--no-fail-fast", "--features", "xtask/codegen"]),
-    ]
+        doc,
+    ];
+    // The feature adds the tests of the generated sources. They need a compiler that other builds do without.
+    let mut tests =
+        tools::cargo(&["test", "--workspace", "--no-fail-fast", "--features", "xtask/codegen"]);
+    for (variable, shell) in [("ZSH_BIN", tools::ZSH), ("FISH_BIN", tools::FISH)] {
+        if let Some(installation) = shell.installation() {
+            commands.extend(installation);
+            tests.env(variable, shell.program());
+        }
+    }
+    commands.push(tests);
+    commands
 }
 
-/// A check links nothing. So it needs no C compiler for macOS, and `true` takes the place of one in the build scripts.
-fn macos() -> Vec<Command> {
-    let rust = tools::RUST_FOR_MACOS;
-    let mut commands =
-        rust.run(&["check", "--locked", "--package=etched", "--target=aarch64-apple-darwin"]);
-    let check = commands.last_mut().expect("the last command runs the program");
-    check.env("RUSTC", rust.program().with_file_name("rustc"));
-    check.env("CC_aarch64_apple_darwin", "true").env("AR_aarch64_apple_darwin", "true");
+/// The unit tests, among them those of `tidy`. One test of the programs is named too, so that the same build makes them.
+/// Then the main calls of the API, on etcd and on that build.
+fn quick() -> Vec<Command> {
+    let tests = ["test", "--workspace", "--no-fail-fast", "--lib", "--test=command_line"];
+    let mut compare = tools::command("compat-tests", "./run", &["core", "--server"]);
+    compare.arg(debug_server());
+    vec![tools::cargo(&["fmt", "--all", "--check"]), tools::cargo(&tests), compare]
+}
+
+fn debug_server() -> PathBuf {
+    tools::target().join("debug").join("etched")
+}
+
+/// `cargo xtask compare`: builds the programs without optimisation, and passes its arguments to `compat-tests/run`. A
+/// `--server` among them names another build.
+pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
+    tools::require(&[&tools::GO, &tools::PYTHON])?;
+    let mut compare = Command::new(crate::root().join("compat-tests/run"));
+    if !arguments.iter().any(|word| word.starts_with("--server") || word == "--help") {
+        tools::run(tools::cargo(&["build", "--package=etched"]))?;
+        compare.arg("--server").arg(debug_server());
+    }
+    compare.args(arguments);
+    tools::run(compare)
+}
+
+fn systems() -> Vec<Command> {
+    let rust = tools::RUST_FOR_OTHER_SYSTEMS;
+    let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
+    let windows = check_for(&rust, "x86_64-pc-windows-msvc");
+    commands.push(check_for(&rust, "aarch64-apple-darwin"));
+    commands.push(through(&["sh", "xtask/src/test/windows.sh"], &windows));
     commands
+}
+
+fn macos_amd64() -> Vec<Command> {
+    let rust = tools::RUST_FOR_MACOS_AMD64;
+    let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
+    let mut check = check_for(&rust, "x86_64-apple-darwin");
+    check.arg("--ignore-rust-version");
+    commands.push(check);
+    commands
+}
+
+/// A check links nothing. So it needs no C compiler for the other system, and `true` takes the place of one in the build
+/// scripts. It has its own folder, so that it does not lock that of the tests that run at the same time.
+fn check_for(rust: &tools::Conda, target: &str) -> Command {
+    let mut check = tools::command(".", &rust.program().to_string_lossy(), &["check", "--locked"]);
+    check.args(["--package=etched", "--keep-going", "--message-format=short", "--target", target]);
+    let built = std::env::var_os("CARGO_BUILD_BUILD_DIR").map_or_else(tools::target, PathBuf::from);
+    check.env("CARGO_TARGET_DIR", tools::target().join("systems"));
+    check.env("CARGO_BUILD_BUILD_DIR", built.join("systems"));
+    check.env("RUSTC", rust.program().with_file_name("rustc"));
+    let target = target.replace('-', "_");
+    check.env(format!("CC_{target}"), "true").env(format!("AR_{target}"), "true");
+    check
 }
 
 /// The advisories are left out: their database is not in a package registry, and it changes without a commit.
@@ -222,14 +299,19 @@ pub(crate) fn run(names: &[String]) -> Result<(), String> {
     }
     let chosen: Vec<&Stage> = STAGES
         .iter()
-        .filter(|stage| names.is_empty() || names.iter().any(|name| name == stage.name))
+        .filter(|stage| match names {
+            [] => stage.lane != Lane::Named,
+            names => names.iter().any(|name| name == stage.name),
+        })
         .collect();
     for stage in &chosen {
         tools::require(stage.needs)?;
     }
     let began = Instant::now();
     let mut outcomes = lanes::run(builds(&chosen));
-    outcomes.extend(lanes::run([Lane::First, Lane::Second].map(|lane| jobs(&chosen, lane)).into()));
+    let mut second = jobs(&chosen, Lane::Second);
+    second.extend(jobs(&chosen, Lane::Spare));
+    outcomes.extend(lanes::run(vec![jobs(&chosen, Lane::First), second]));
     outcomes.extend(lanes::run(vec![jobs(&chosen, Lane::Alone)]));
     let sum = outcomes.iter().fold(Totals::default(), |sum, outcome| sum.plus(outcome.totals));
     for outcome in outcomes.iter().filter(|outcome| outcome.totals.failed > 0) {
@@ -247,8 +329,9 @@ pub(crate) fn run(names: &[String]) -> Result<(), String> {
 
 /// What runs first: the tests that need no server, and all programs that the others need.
 fn builds(chosen: &[&Stage]) -> Vec<Vec<Job>> {
-    let mut lanes = vec![jobs(chosen, Lane::Sources)];
-    let server_is_needed = chosen.iter().any(|stage| stage.lane != Lane::Sources);
+    let mut lanes = vec![jobs(chosen, Lane::Sources), jobs(chosen, Lane::Named)];
+    let server_is_needed =
+        chosen.iter().any(|stage| matches!(stage.lane, Lane::First | Lane::Second | Lane::Alone));
     if server_is_needed && std::env::var_os("ETCHED_BIN").is_none() {
         let release = tools::cargo(&["build", "--release", "--package", "etched"]);
         lanes.push(vec![Job { name: "build", commands: vec![release] }]);
@@ -267,18 +350,25 @@ fn jobs(chosen: &[&Stage], lane: Lane) -> Vec<Job> {
     let stages = chosen.iter().filter(|stage| stage.lane == lane);
     let commands = |stage: &Stage| {
         let commands = (stage.commands)();
-        if lane == Lane::Second { commands.into_iter().map(gently).collect() } else { commands }
+        let nice =
+            |by| commands.iter().map(|command| through(&["nice", "-n", by], command)).collect();
+        match lane {
+            Lane::Second => nice("10"),
+            Lane::Spare => nice("19"),
+            _ => commands,
+        }
     };
     stages.map(|stage| Job { name: stage.name, commands: commands(stage) }).collect()
 }
 
-/// The same command with a lower priority.
-fn gently(command: Command) -> Command {
-    let mut gentle = Command::new("nice");
-    gentle.arg(command.get_program()).args(command.get_args());
-    gentle.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+/// The same command as the last arguments of another one.
+fn through(outer: &[&str], command: &Command) -> Command {
+    let mut whole = Command::new(outer[0]);
+    whole.args(&outer[1..]);
+    whole.arg(command.get_program()).args(command.get_args());
+    whole.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     if let Some(folder) = command.get_current_dir() {
-        gentle.current_dir(folder);
+        whole.current_dir(folder);
     }
-    gentle
+    whole
 }

@@ -83,7 +83,7 @@ pub(crate) struct Conda {
     version: &'static str,
     /// The program that the tests run.
     program: &'static str,
-    /// The packages of the same version that it needs. If there are some, no other dependencies are installed.
+    /// The standard libraries that a Rust needs. If there are some, no other dependencies are installed.
     parts: &'static [&'static str],
 }
 
@@ -96,12 +96,25 @@ pub(crate) const CARGO_DENY: Conda =
 /// kubeadm, with the kube-apiserver of its version.
 pub(crate) const KUBEADM: Conda =
     Conda { name: "kubernetes-server", version: "1.34.3", program: "kubeadm", parts: &[] };
-/// A Rust with the standard library for macOS. conda-forge lacks that library for the project's own version.
-pub(crate) const RUST_FOR_MACOS: Conda = Conda {
+/// The shell zsh, for its completion script.
+pub(crate) const ZSH: Conda = Conda { name: "zsh", version: "5.9", program: "zsh", parts: &[] };
+/// The shell fish, for its completion script.
+pub(crate) const FISH: Conda =
+    Conda { name: "fish", version: "4.6.0", program: "fish", parts: &[] };
+/// A Rust with the standard libraries for macOS on arm64 and for Windows. conda-forge lacks the first one for the
+/// project's own version.
+pub(crate) const RUST_FOR_OTHER_SYSTEMS: Conda = Conda {
     name: "rust",
     version: "1.96.0",
     program: "cargo",
-    parts: &[RUST_STD_HOST, "rust-std-aarch64-apple-darwin"],
+    parts: &[RUST_STD_HOST, "rust-std-aarch64-apple-darwin", "rust-std-x86_64-pc-windows-msvc"],
+};
+/// The last Rust for which conda-forge has the standard library for macOS on amd64.
+pub(crate) const RUST_FOR_MACOS_AMD64: Conda = Conda {
+    name: "rust",
+    version: "1.94.0",
+    program: "cargo",
+    parts: &[RUST_STD_HOST, "rust-std-x86_64-apple-darwin"],
 };
 const RUST_STD_HOST: &str = if cfg!(target_arch = "aarch64") {
     "rust-std-aarch64-unknown-linux-gnu"
@@ -121,7 +134,11 @@ impl Conda {
 
     /// The commands that install the package: none if it is there. `None` if it cannot be installed on this machine.
     pub(crate) fn installation(&self) -> Option<Vec<Command>> {
-        if self.program().exists() {
+        let has = |part: &&str| {
+            let target = part.trim_start_matches("rust-std-");
+            self.folder().join("lib/rustlib").join(target).exists()
+        };
+        if self.program().exists() && self.parts.iter().all(has) {
             return Some(Vec::new());
         }
         Command::new("micromamba").arg("--version").output().ok()?;
@@ -136,7 +153,7 @@ impl Conda {
     /// The commands that install the program and run it. Without micromamba, one that counts as a skipped test.
     pub(crate) fn run(&self, arguments: &[&str]) -> Vec<Command> {
         let Some(mut commands) = self.installation() else {
-            let skip = format!("--- SKIP: {} needs micromamba", self.program);
+            let skip = format!("--- SKIP: {}: it needs micromamba", self.program);
             return vec![command(".", "echo", &[&skip])];
         };
         commands.push(command(".", &self.program().to_string_lossy(), arguments));

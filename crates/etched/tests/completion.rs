@@ -1,4 +1,5 @@
-//! The scripts in the shells they are for. bash is everywhere; another shell is asked where it is installed.
+//! The scripts in the shells they are for. bash is everywhere; `cargo xtask test` installs the others, and
+//! names them in `ZSH_BIN` and `FISH_BIN`.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -24,8 +25,18 @@ fn folder(shell: &str) -> (tempfile::TempDir, PathBuf) {
     (kept, path)
 }
 
-fn is_there(shell: &str) -> bool {
-    Command::new(shell).arg("--version").output().is_ok_and(|output| output.status.success())
+/// The program of a shell. If there is none, it reports that this test is skipped.
+fn program(shell: &str, test: &str) -> Option<String> {
+    let program =
+        std::env::var(format!("{}_BIN", shell.to_uppercase())).unwrap_or(shell.to_owned());
+    if Command::new(&program).arg("--version").output().is_ok_and(|output| output.status.success())
+    {
+        return Some(program);
+    }
+    // The harness would hide what `println!` prints.
+    let report = format!("\n--- SKIP: {test}: {program} cannot be run\n");
+    std::io::stdout().write_all(report.as_bytes()).unwrap();
+    None
 }
 
 fn run(folder: &Path, shell: &str, arguments: &[&str]) -> Output {
@@ -104,31 +115,25 @@ fn a_tab_in_bash_completes() {
 
 #[test]
 fn a_tab_in_zsh_completes() {
-    if !is_there("zsh") {
-        eprintln!("zsh is not there: its script is not tried");
-        return;
-    }
+    let Some(zsh) = program("zsh", "a_tab_in_zsh_completes") else { return };
     let (_kept, folder) = folder("zsh");
-    assert_eq!(text(&run(&folder, "zsh", &["-n", "script"])), "");
+    assert_eq!(text(&run(&folder, &zsh, &["-n", "script"])), "");
     let keys = format!(
         "autoload -U compinit; compinit -u -D\nsource ./script\n{ECHO}\
          etchedutl sna\tsta\tsnap\t\netchedutl def\t--da\tda\t\nexit\n"
     );
-    let shown = typed(&folder, "zsh -f -i", &keys);
+    let shown = typed(&folder, &format!("'{zsh}' -f -i"), &keys);
     assert!(shown.contains("called:snapshot;called:status;called:snapshot one;"), "{shown}");
     assert!(shown.contains("called:defrag;called:--data-dir;called:data dir"), "{shown}");
 }
 
 #[test]
 fn fish_is_offered_what_can_come() {
-    if !is_there("fish") {
-        eprintln!("fish is not there: its script is not tried");
-        return;
-    }
+    let Some(fish) = program("fish", "fish_is_offered_what_can_come") else { return };
     let (_kept, folder) = folder("fish");
     let offered = |line: &str| {
         let program = format!("source ./script; complete -C '{line}'");
-        let output = text(&run(&folder, "fish", &["--no-config", "-c", &program]));
+        let output = text(&run(&folder, &fish, &["--no-config", "-c", &program]));
         let words = output.lines().map(|line| line.split('\t').next().unwrap_or_default());
         words.collect::<Vec<_>>().join(" ")
     };

@@ -3,6 +3,7 @@
 //! ```text
 //! lane ──> stage ──> command ──> line ──┬──> output, with the name of the stage if other lanes run too
 //!                                       ├──> Tally
+//!                                       ├──> skips
 //!                                       └──> Failures
 //! ```
 
@@ -11,6 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::failures::Failures;
+use super::skips;
 use super::tally::{Tally, Totals};
 
 /// The commands of one stage.
@@ -47,7 +49,7 @@ impl Job {
         let began = Instant::now();
         let mut failures = Failures::default();
         let totals =
-            self.commands.into_iter().map(|command| counted(command, &label, &mut failures));
+            self.commands.into_iter().map(|command| counted(name, command, &label, &mut failures));
         let totals = totals.fold(Totals::default(), Totals::plus);
         let spent = began.elapsed();
         println!("== {name}: {:.1} s", spent.as_secs_f64());
@@ -56,8 +58,8 @@ impl Job {
 }
 
 /// Runs a command, lets its output through, and counts what it says. A command that fails without
-/// counting a failure is one failure.
-fn counted(command: Command, label: &str, failures: &mut Failures) -> Totals {
+/// counting a failure is one failure. So is each skipped test that is not allowed.
+fn counted(stage: &str, command: Command, label: &str, failures: &mut Failures) -> Totals {
     println!("{label}-- {}", shown(&command));
     let (mut child, output) = match start(command, label) {
         Ok(started) => started,
@@ -69,12 +71,14 @@ fn counted(command: Command, label: &str, failures: &mut Failures) -> Totals {
     let mut tally = Tally::default();
     let mut output = BufReader::new(output);
     let mut line = Vec::new();
+    let mut skipped = Vec::new();
     while output.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
         let text = String::from_utf8_lossy(&line);
         let text = text.trim_end();
         println!("{label}{text}");
         tally.line(text);
         failures.line(text);
+        skipped.extend(skips::reported(text).map(str::to_owned));
         line.clear();
     }
     let succeeded = child.wait().is_ok_and(|status| status.success());
@@ -82,7 +86,25 @@ fn counted(command: Command, label: &str, failures: &mut Failures) -> Totals {
     if !succeeded && totals.failed == 0 {
         totals.failed = 1;
     }
+    for test in unlisted(stage, skipped, totals.skipped) {
+        let text = format!("FAIL {test} was skipped, and xtask/skips.txt does not allow that");
+        println!("{label}{text}");
+        failures.line(&text);
+        totals.failed += 1;
+    }
     totals
+}
+
+/// The skipped tests that are not allowed. `count` is the runner's own number of skipped tests.
+fn unlisted(stage: &str, mut skipped: Vec<String>, count: u64) -> Vec<String> {
+    // The runner of etcd's suite prints no names. It fails by itself for a case that its lists do not name.
+    if stage != "common" && count > skipped.len() as u64 {
+        skipped.push("a test without a name".to_owned());
+    }
+    skipped.sort();
+    skipped.dedup();
+    skipped.retain(|test| !skips::is_allowed(stage, test));
+    skipped
 }
 
 /// Starts a command. Its errors go the same way as its output if both need a label; otherwise they go to the terminal,
@@ -113,7 +135,7 @@ mod tests {
     }
 
     fn count(command: Command) -> Totals {
-        counted(command, "", &mut Failures::default())
+        counted("compat", command, "", &mut Failures::default())
     }
 
     #[test]
@@ -125,6 +147,20 @@ mod tests {
     fn a_failing_command_keeps_its_own_count() {
         let loud = shell("echo '1 passed, 2 failed, 0 skipped'; exit 1");
         assert_eq!(count(loud), Totals { passed: 1, failed: 2, skipped: 0 });
+    }
+
+    #[test]
+    fn a_skipped_test_fails_unless_the_list_names_it() {
+        let measures = std::env::var_os("BACKUP_COST").is_some();
+        for (said, failed) in [
+            ("--- SKIP: TestNew (0.00s)", 1),
+            ("SKIP TestNew\n--- SKIP: TestNew (0.00s)\n0 passed, 0 failed, 1 skipped", 1),
+            ("0 passed, 0 failed, 1 skipped", 1),
+            ("--- SKIP: TestABackupCostsNoMoreThanAWatcher (0.00s)", u64::from(measures)),
+        ] {
+            let totals = count(shell(&format!("echo '{said}'")));
+            assert_eq!(totals, Totals { passed: 0, failed, skipped: 1 }, "{said}");
+        }
     }
 
     #[test]
