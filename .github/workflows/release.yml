@@ -22,23 +22,35 @@ jobs:
     needs: version
     uses: ./.github/workflows/gate.yml
 
+  macos:
+    needs: version
+    uses: ./.github/workflows/macos.yml
+
   advisories:
     needs: version
     uses: ./.github/workflows/advisories.yml
 
   files:
-    needs: version
+    needs: [gate, macos, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The images take their C library from the Debian that builds them.
-    container: rust:1.95-bookworm
+    # The images take their C library from the Debian that builds them. The check needs root and namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: ./.github/actions/tools
-      - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+          micromamba-binary-path: /usr/local/bin/micromamba
+      - run: >
+          apt-get update && apt-get install --yes --no-install-recommends
+          python3-venv openssl debootstrap systemd-container rpm qemu-user
       - run: rustup target add aarch64-unknown-linux-gnu
-      - run: cargo xtask dist
+      - run: cargo xtask dist --check
       - uses: actions/upload-artifact@v4
         with:
           name: files
@@ -46,7 +58,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: [gate, advisories, files]
+    needs: files
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
