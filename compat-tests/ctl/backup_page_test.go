@@ -1,0 +1,79 @@
+package ctl
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/harness"
+)
+
+var (
+	shellBlock   = regexp.MustCompile("(?s)```sh\n(.*?)```")
+	pointInTime  = regexp.MustCompile(`--at ("[^"]*"|\S+)`)
+	agePublicKey = regexp.MustCompile(`age1\w+`)
+)
+
+// Only paths, the bucket, the endpoint, the key and the times differ from the page. The transcript of an accident has a
+// test of its own.
+func TestTheCommandsOfTheBackupPageWork(t *testing.T) {
+	t.Parallel()
+	page, err := os.ReadFile(filepath.Join("..", "..", "docs", "BACKUP.md"))
+	require.NoError(t, err)
+	from := caseOn(t, harness.Start(t, harness.Etched))
+	from.Put("/shop/color", "green")
+	plain, bucket := inFolder(t), inFolder(t)
+	at, ran := "", 0
+	for _, section := range strings.Split(string(page), "\n#") {
+		block := shellBlock.FindStringSubmatch(section)
+		if block == nil {
+			continue
+		}
+		heading, _, _ := strings.Cut(strings.TrimLeft(section, "# "), "\n")
+		t.Run(heading, func(t *testing.T) {
+			ran++
+			if _, err := exec.LookPath("age-keygen"); err != nil && strings.Contains(block[1], "age-keygen") {
+				t.Skip("the tool age-keygen is not installed")
+			}
+			folder, key := t.TempDir(), ""
+			for _, printed := range strings.Split(strings.TrimSpace(block[1]), "\n") {
+				line := strings.NewReplacer("etchedutl ", `exec "$TOOL" `, "http://127.0.0.1:2379", from.Server.URL(),
+					"/var/backups/etcd", plain.place, "s3://bucket/etcd", bucket.place, "/var/lib/etcd", "restored",
+					"age1...", key).Replace(pointInTime.ReplaceAllString(printed, "--at "+at))
+				require.NotRegexp(t, ` /var/(lib|backups)| (s3|gs|az)://`, line)
+				command := exec.Command("sh", "-c", line)
+				command.Dir, command.SysProcAttr = folder, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+				command.Env = []string{"PATH=" + os.Getenv("PATH"), "TOOL=" + harness.Binary("etchedutl"),
+					"ETCDCTL_ENDPOINTS=" + from.Server.URL()}
+				if !strings.Contains(printed, "backup run") {
+					said, err := command.CombinedOutput()
+					require.NoError(t, err, "%s\n%s", printed, said)
+					key = agePublicKey.FindString(string(said))
+					continue
+				}
+				running, b := follow(t, command), plain
+				if strings.Contains(line, bucket.place) {
+					b = bucket
+				}
+				running.says("stored a base", 1)
+				b.reaches(t, from)
+				at = time.Now().UTC().Format(time.RFC3339Nano)
+				b.reaches(t, from)
+				stop(t, running)
+			}
+			if strings.Contains(block[1], "backup restore") {
+				stores, _ := filepath.Glob(filepath.Join(folder, "restored", "member", "snap", "db"))
+				snapshots, _ := filepath.Glob(filepath.Join(folder, "*.db"))
+				require.Len(t, append(stores, snapshots...), 1)
+			}
+		})
+	}
+	require.Len(t, shellBlock.FindAllString(string(page), -1), ran)
+}
