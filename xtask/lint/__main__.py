@@ -83,8 +83,8 @@ def checks() -> Iterator[tuple[str, str]]:
     if python := new_files(".py"):
         install_tools()
         yield "ruff", complaints(TOOLS / "bin" / "ruff", "check", "--no-cache", *python)
-    mypy = (TOOLS / "bin" / "mypy", f"--cache-dir={TOOLS / 'cache'}", "--disallow-untyped-defs", "--disallow-incomplete-defs",
-            "--follow-imports=silent", "--ignore-missing-imports")
+    mypy = (TOOLS / "bin" / "python", "-m", "mypy", f"--cache-dir={TOOLS / 'cache'}", "--disallow-untyped-defs",
+            "--disallow-incomplete-defs", "--follow-imports=silent", "--ignore-missing-imports")
     for folder, files in by_folder([file for file in python if not is_test(file)]):
         yield f"mypy {folder.relative_to(ROOT)}", complaints(*mypy, *files, folder=folder)
 

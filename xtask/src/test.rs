@@ -141,7 +141,9 @@ const STAGES: [Stage; 13] = [
 fn rust() -> Vec<Command> {
     // The package `etchedutl` is empty, and its pages would have the name of the program's.
     let mut doc = tools::cargo(&["doc", "--workspace", "--exclude=etchedutl", "--no-deps"]);
-    doc.args(["--document-private-items", "--keep-going"]).env("RUSTDOCFLAGS", "-D warnings");
+    // Private items have pages too, so links to them work.
+    doc.args(["--document-private-items", "--keep-going"]);
+    doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private_intra_doc_links");
     let mut commands = vec![
         tools::cargo(&["fmt", "--all", "--check"]),
         tools::cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]),
@@ -189,8 +191,9 @@ pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
 fn systems() -> Vec<Command> {
     let rust = tools::RUST_FOR_OTHER_SYSTEMS;
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
-    let windows = check_for(&rust, "x86_64-pc-windows-msvc");
-    commands.push(check_for(&rust, "aarch64-apple-darwin"));
+    // The crate with the message. The C libraries of other crates need a compiler for Windows.
+    let windows = check_for(&rust, "etched-proto", "x86_64-pc-windows-msvc");
+    commands.push(check_for(&rust, "etched", "aarch64-apple-darwin"));
     commands.push(through(&["sh", "xtask/src/test/windows.sh"], &windows));
     commands
 }
@@ -198,7 +201,7 @@ fn systems() -> Vec<Command> {
 fn macos_amd64() -> Vec<Command> {
     let rust = tools::RUST_FOR_MACOS_AMD64;
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
-    let mut check = check_for(&rust, "x86_64-apple-darwin");
+    let mut check = check_for(&rust, "etched", "x86_64-apple-darwin");
     check.arg("--ignore-rust-version");
     commands.push(check);
     commands
@@ -206,9 +209,9 @@ fn macos_amd64() -> Vec<Command> {
 
 /// A check links nothing. So it needs no C compiler for the other system, and `true` takes the place of one in the build
 /// scripts. It has its own folder, so that it does not lock that of the tests that run at the same time.
-fn check_for(rust: &tools::Conda, target: &str) -> Command {
+fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
     let mut check = tools::command(".", &rust.program().to_string_lossy(), &["check", "--locked"]);
-    check.args(["--package=etched", "--keep-going", "--message-format=short", "--target", target]);
+    check.args(["--package", package, "--message-format=short", "--target", target]);
     let built = std::env::var_os("CARGO_BUILD_BUILD_DIR").map_or_else(tools::target, PathBuf::from);
     check.env("CARGO_TARGET_DIR", tools::target().join("systems"));
     check.env("CARGO_BUILD_BUILD_DIR", built.join("systems"));
