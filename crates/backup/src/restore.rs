@@ -324,7 +324,7 @@ fn give_pairs(
     Ok(())
 }
 
-/// Two fields of a [`KeyValue`]. Decoding them passes over the value.
+/// Two fields of a `KeyValue`. Decoding them passes over the value.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Attachment {
     #[prost(bytes = "bytes", tag = "1")]

@@ -132,7 +132,7 @@ pub struct ClusterIsNewer {
     pub cluster: String,
 }
 
-/// Parses the version in a [`ClusterVersionSetRequest`].
+/// Parses the version in a `ClusterVersionSetRequest`.
 ///
 /// # Errors
 /// This server cannot be a member of such a cluster. etcd panics then.

@@ -393,7 +393,7 @@ impl Node {
     }
 
     /// Starts a round of ReadIndex, and returns its id. The round covers all reads that were requested before, and ends
-    /// with a [`ReadState`] of this id. None if there is no leader. A round can be lost; after some time, the caller
+    /// with a `ReadState` of this id. None if there is no leader. A round can be lost; after some time, the caller
     /// starts another one.
     pub fn read_index(&mut self) -> Option<u64> {
         if self.raw.raft.leader_id == raft::INVALID_ID {

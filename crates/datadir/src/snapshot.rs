@@ -65,7 +65,7 @@ pub fn write(view: &View, mut send: impl FnMut(Part) -> io::Result<()>) -> Resul
 /// Stops when `goes_on` returns false.
 ///
 /// # Errors
-/// As [`write`].
+/// As [`write()`].
 pub fn database<F: FnMut(Vec<u8>) -> io::Result<()>>(
     view: &View,
     goes_on: &dyn Fn() -> bool,

@@ -47,7 +47,7 @@ pub(crate) fn spawn_permanent(
 }
 
 /// Threads for single jobs. Each of them regularly checks whether the member is stopping, and the stop waits for all of
-/// them. So when [`Handle::stop`](etched_server::Handle::stop) returns, none of them uses the store any more.
+/// them. So when `Handle::stop` returns, none of them uses the store any more.
 #[derive(Default)]
 pub struct Threads {
     running: Mutex<Vec<JoinHandle<()>>>,

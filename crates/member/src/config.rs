@@ -148,7 +148,7 @@ impl fmt::Debug for RootPassword {
     }
 }
 
-/// All settings of [`etched_server::run`]. [`Config::default`] has etcd's defaults, and listens on loopback only.
+/// All settings of `etched_server::run`. [`Config::default`] has etcd's defaults, and listens on loopback only.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Name of this member.

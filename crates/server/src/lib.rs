@@ -3,7 +3,7 @@
 //! ```text
 //! client ──> listen ──> tls_accept ──> etched_api (requests) ──> etched_member (raft, store)
 //! ```
-//! The command calls [`run`], which serves until SIGTERM or SIGINT. It raises the limit of open files for the process.
+//! The command calls [`run()`], which serves until SIGTERM or SIGINT. It raises the limit of open files for the process.
 //!
 //! Another program, such as a test, calls [`start`] and keeps the [`Handle`]. The member stops when the handle is dropped:
 //!

@@ -3,7 +3,7 @@
 //! The CRC of a record proves its contents, but not that no record is missing: a flipped byte in a page's header can
 //! hide rows. So every block of 4096 bytes is summed when it is written, or when it is read for the first time, and
 //! verified at each later read from the medium. What was damaged before the first read is found by the full scan at the
-//! start, which counts, or by the [`BlockChecksums`](crate::Sums) of the writer. This costs 4 bytes of memory for each block and
+//! start, which counts, or by the `BlockChecksums` of the writer. This costs 4 bytes of memory for each block and
 //! about 0.2 us for each read.
 //!
 //! This module also syncs written data in small pieces. Otherwise a checkpoint or the end of a defragmentation would

@@ -172,7 +172,7 @@ impl MessageReader {
     /// The next message. None after the last one.
     ///
     /// # Errors
-    /// The status that ends the call; [`tonic::Code::Canceled`] if the client has left.
+    /// The status that ends the call; [`tonic::Code::Cancelled`] if the client has left.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.permit = MemoryPermit::default();
         // If thousands of messages wait in one stream, other tasks get their turn after some of them.

@@ -7,10 +7,10 @@
 //! ```
 //! An answer in key order is never in memory as a whole, unless its records are scattered in storage (see
 //! `etched_mvcc`). Then one answer at a time may have a window with nearly all of it. In all cases, the memory of all
-//! answers above [`LARGE_BYTES`] is at most [`WINDOWS_BYTES`] and [`WHOLE_BYTES`], and the memory of one request that
+//! answers above [`LARGE_BYTES`] is at most `WINDOWS_BYTES` and [`WHOLE_BYTES`], and the memory of one request that
 //! is not in key order.
 //!
-//! A client loses its window if it has had it for [`HOLD`], has read nothing for a [`TICK`], and others wait. When it
+//! A client loses its window if it has had it for `HOLD`, has read nothing for a [`TICK`], and others wait. When it
 //! continues, the window is read again as soon as there is memory. An answer that is not in key order cannot be read in
 //! parts, so it ends with an error then. An old revision is kept for [`PIN`]. After that, a compaction above it ends
 //! the answer with an error. Then the message is shorter than its announced length, so no client takes it for an

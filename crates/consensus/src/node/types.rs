@@ -1,4 +1,4 @@
-//! What a [`Node`](super::Node) takes and returns.
+//! What a [`Node`] takes and returns.
 
 use etched_proto::raftpb;
 use etched_wal::{Entry, HardState, SnapshotMark};

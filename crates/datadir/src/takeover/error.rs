@@ -158,7 +158,7 @@ pub enum TakeOverError {
     /// An entry that waits in the log.
     #[error("{0}")]
     Entry(String),
-    /// The last step is done, but nobody knows whether the disk has it: see [`StartError::TakenOver`].
+    /// The last step is done, but nobody knows whether the disk has it: see `StartError::TakenOver`.
     #[error("it is taken over, but that may not be on disk: {0}")]
     NotSynced(io::Error),
     /// The operating system refused something.

@@ -106,7 +106,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Advances raft until nothing more follows. The log thread writes the appends. Everything that has to wait for an
-    /// append comes in the output after its [`Event::Persisted`].
+    /// append comes in the output after its `Event::Persisted`.
     pub(super) fn advance_with_others(&mut self) -> Result<(), Fatal> {
         loop {
             if self.node.syncs_inline() {
