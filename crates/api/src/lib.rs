@@ -12,4 +12,5 @@ pub mod grpc;
 pub mod http;
 pub mod http2;
 pub mod state;
+mod turns;
 pub mod v3rpc;

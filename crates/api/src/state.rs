@@ -6,6 +6,7 @@ pub(crate) mod large_answers;
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Instant;
 
 use etched_apply::answer::Answer;
@@ -16,6 +17,7 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use crate::grpc::{Method, MethodCounters};
+use crate::turns::writes::Writes;
 use crate::v3rpc::slow_reads::SlowReads;
 
 use clients::Clients;
@@ -29,6 +31,10 @@ const SNAPSHOTS_MAX: usize = 8;
 /// The state of the services, and the member behind them.
 pub struct Api {
     member: Arc<MemberState>,
+    /// Proposals of clients go through this queue.
+    pub(super) writes: Writes,
+    /// Number of open watch streams.
+    pub(super) watch_streams: AtomicUsize,
     /// The memory for large answers.
     pub(super) large: LargeAnswers,
     /// Keys that calls of Lock and Campaign use.
@@ -60,6 +66,8 @@ impl Api {
     /// Makes the services of a new member.
     pub fn new(member: Arc<MemberState>) -> Self {
         Self {
+            writes: Writes::new(Arc::clone(&member)),
+            watch_streams: AtomicUsize::new(0),
             member,
             large: LargeAnswers::default(),
             held_keys: HeldKeys::default(),

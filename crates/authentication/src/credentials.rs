@@ -8,9 +8,10 @@ const FINGERPRINT_BYTES: usize = 6;
 
 /// The credentials of a call. They are checked when they are needed, and again for each message of a stream, because a
 /// token can expire.
-#[derive(Default)]
+#[derive(Default, Hash)]
 pub struct Credentials(pub(super) Option<Box<CredentialFields>>);
 
+#[derive(Hash)]
 pub(super) struct CredentialFields {
     pub(super) token: Option<HeaderValue>,
     pub(super) common_name: Option<String>,
@@ -58,6 +59,12 @@ impl Credentials {
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
+    }
+
+    /// The user that the certificate names, unless a token counts before it.
+    pub fn user_of_certificate(&self) -> Option<&str> {
+        let fields = self.0.as_ref()?;
+        fields.common_name.as_deref().filter(|_| fields.token.is_none() && !fields.through_gateway)
     }
 
     /// The token, for a request to another member.

@@ -43,7 +43,7 @@ impl Passwords {
                 COST_DEFAULT
             }
         };
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let cores = etched_budgets::cores();
         // Half of the cores in any case. The others serve requests first, and help when there are none.
         let own = (cores / 2).max(1);
         let workers = Workers::new("passwords", own, cores - own);

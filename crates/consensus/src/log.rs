@@ -30,6 +30,10 @@ pub(crate) struct Log {
     before: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// [`KEEP_BYTES_MAX`] or less.
+    pub(crate) keep_bytes_max: usize,
+    /// Entries for a follower that gets a snapshot never take more.
+    pub(crate) retained_bytes_max: usize,
     /// As at the start. raft-rs asks for these two only then.
     hard_state: HardState,
     conf_state: ConfState,
@@ -53,6 +57,8 @@ impl Log {
             before: term,
             entries: VecDeque::new(),
             bytes: 0,
+            keep_bytes_max: KEEP_BYTES_MAX,
+            retained_bytes_max: usize::MAX,
             hard_state,
             conf_state,
             snapshots: RefCell::default(),
@@ -121,10 +127,12 @@ impl Log {
         assert!(applied <= self.last(), "entry {applied} is applied, but not in the log");
         while self.first <= applied {
             let applied_kept = (applied - self.first + 1) as usize;
-            if applied_kept <= keep && self.bytes <= KEEP_BYTES_MAX {
+            if applied_kept <= keep && self.bytes <= self.keep_bytes_max {
                 return;
             }
-            if held.is_some_and(|held| self.first > held.above && self.bytes <= held.bytes_max) {
+            let fits =
+                |held: RetainedEntries| self.bytes <= held.bytes_max.min(self.retained_bytes_max);
+            if held.is_some_and(|held| self.first > held.above && fits(held)) {
                 return;
             }
             let Some(entry) = self.entries.pop_front() else { return };

@@ -1,12 +1,16 @@
-//! Authenticates callers, and checks their permissions.
+//! Authenticates callers, and checks their permissions: when a request begins, and for as long as a watch lasts.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use etched_apply::error::Error;
+use etched_apply::raft_request::AuthRequest;
 use etched_apply::state::each_key;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
+use etched_proto::etcdserverpb::WatchCreateRequest;
+use etched_watch::{Stream, WatchCreateError};
 
 use crate::clock;
 use crate::member_state::MemberState;
@@ -77,6 +81,67 @@ impl MemberState {
             return Err(Error::AuthOldRevision);
         }
         Ok(())
+    }
+}
+
+/// The reason for a watch that is refused or ended. It has the form of a gRPC status of Go, because etcd's clients read
+/// it.
+pub fn watch_refusal(error: Error) -> String {
+    let (code, text) = error.status();
+    format!("rpc error: code = {code:?} desc = {text}")
+}
+
+impl MemberState {
+    /// Creates a watch that lasts as long as its user may read its keys. The token is checked only now. As in etcd, an
+    /// invalid start revision is refused first. `seen` is that of [`Stream::create_after`].
+    ///
+    /// # Errors
+    /// Why the caller has no permission. The stream has no answer then. It has one for the inner error.
+    pub fn create_watch(
+        &self,
+        stream: &Stream,
+        credentials: &Credentials,
+        seen: i64,
+        create: &WatchCreateRequest,
+    ) -> Result<Result<i64, WatchCreateError>, Error> {
+        if create.start_revision < 0 {
+            return Ok(stream.create_after(seen, create));
+        }
+        let caller = self.caller(credentials)?;
+        let user = match caller.username.as_str() {
+            // Authentication may be enabled later.
+            "" => credentials.user_of_certificate().unwrap_or_default(),
+            user => user,
+        };
+        stream.create_for(user, seen, create, || {
+            self.auth.authorize(&caller, Action::Watch(create), self)
+        })
+    }
+
+    /// Called after `change` of users or roles is applied, and before any later entry is.
+    pub(crate) fn end_forbidden_watches(&self, change: &AuthRequest) {
+        let may_forbid = matches!(
+            change,
+            AuthRequest::AuthEnable(_)
+                | AuthRequest::AuthUserDelete(_)
+                | AuthRequest::AuthUserRevokeRole(_)
+                | AuthRequest::AuthRoleDelete(_)
+                | AuthRequest::AuthRoleRevokePermission(_)
+                // It replaces an older permission for the same keys.
+                | AuthRequest::AuthRoleGrantPermission(_)
+        );
+        if !may_forbid || !self.auth.is_enabled() {
+            return;
+        }
+        let mut caller = Caller::default();
+        let refusal = |user: &str, key: Bytes, range_end: Bytes| {
+            user.clone_into(&mut caller.username);
+            // A watch without a user gets the same reason as a new one, so that its client logs in.
+            caller.revision = if user.is_empty() { 0 } else { self.auth.revision() };
+            let watch = WatchCreateRequest { key, range_end, ..Default::default() };
+            self.auth.authorize(&caller, Action::Watch(&watch), self).err().map(watch_refusal)
+        };
+        self.wakes.wake(self.hub.cancel_where(refusal));
     }
 }
 

@@ -23,8 +23,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Most bytes that are kept during a turn. With more, they are written before the end of the turn.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 /// Most bytes that are read in one turn. After that, the connection's streams can take their data. So little data waits
-/// in the HTTP library, where a small frame needs much more memory than its bytes.
-const READ_BYTES_MAX: usize = 256 << 10;
+/// in the HTTP library, where a small frame needs much more memory than its bytes. And other connections wait for only
+/// about a hundred requests of this one.
+const READ_BYTES_MAX: usize = 32 << 10;
 /// Buffers that a thread keeps for the next turn of any of its connections.
 const SPARE_BUFFERS_MAX: usize = 4;
 

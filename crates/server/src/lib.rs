@@ -35,6 +35,7 @@ mod join_cluster;
 mod limits;
 mod listen;
 mod member_error;
+mod memory_limit;
 #[cfg(target_os = "linux")]
 mod memory_lock;
 mod repair;

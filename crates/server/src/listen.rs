@@ -290,7 +290,13 @@ pub(crate) async fn serve(
 ) {
     let info = |local, remote: Option<SocketAddr>| {
         let requests = shared.clients.count_of(remote.map(|remote| remote.ip()));
-        Rc::new(v3rpc::ConnectionInfo { local, remote, requests, stop })
+        Rc::new(v3rpc::ConnectionInfo {
+            local,
+            remote,
+            requests,
+            origins: v3rpc::Origins::default(),
+            stop,
+        })
     };
     let result = match stream {
         AcceptedStream::Tcp(stream) => match TcpStream::from_std(stream) {

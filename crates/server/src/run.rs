@@ -43,7 +43,7 @@ use crate::listen::{
 use crate::repair::{Briefing, Repairs};
 use crate::service::Service;
 use crate::tls_accept::TlsSettings;
-use crate::{chosen_ports, join_cluster, limits, systemd};
+use crate::{chosen_ports, join_cluster, limits, memory_limit, systemd};
 
 mod embed;
 mod restart;
@@ -55,8 +55,6 @@ use restart::Restart;
 pub use restart::report_damage_on_panic;
 use span_exporter::SpanSender;
 
-/// Threads that answer large reads, per network thread.
-const READ_THREADS: usize = 4;
 /// The reason in the log when a removed member ends, with etcd's text.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// How long a removed member still serves, as in etcd.
@@ -280,6 +278,7 @@ pub(crate) fn start_on<D: Disk>(
         let action = action.to_owned();
         move |source| StartError::Io { action, source }
     };
+    let config = memory_limit::adopt(config);
     let has_log = etched_wal::exists(&disk, &config.paths().wal)?;
     if !has_log {
         root_user::check(&config).map_err(StartError::Bootstrap)?;
@@ -306,6 +305,7 @@ pub(crate) fn start_on<D: Disk>(
         listen::bind_all(&config, &sides, &rooms, ports)?
     };
     let threads = network_threads(&config);
+    memory_limit::report(&config, threads);
     let tokens = TokenProvider::new(&config.auth).map_err(StartError::AuthToken)?;
     let (storage, etcds) = open_storage(&config, &disk, &Storage::open, received)?;
     limits::defragment(&config, &storage.storage)?;
@@ -475,15 +475,15 @@ fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
 /// Half of the cores, because the raft thread, the flusher and the kernel need the rest. Each thread has open files of
 /// its own, so there are fewer threads under a low limit.
 fn network_threads(config: &Config) -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let cores = etched_budgets::cores();
     let most = usize::try_from(limits::descriptors() / 64).unwrap_or(usize::MAX);
     config.network_threads.unwrap_or(most.min(cores / 2)).max(1)
 }
 
-pub(crate) fn runtime() -> std::io::Result<Runtime> {
+fn runtime() -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(READ_THREADS)
+        .max_blocking_threads(etched_api::v3rpc::READ_THREADS)
         .build()
 }
 
@@ -638,6 +638,7 @@ fn spawn_network<D: Disk>(
                 });
                 local.spawn_local(compare::run(Arc::clone(shared), files, stopped.clone()));
                 local.spawn_local(promote_self(Arc::clone(shared), stopped.clone()));
+                local.spawn_local(memory_limit::watch_keys(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(auto::run(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(corruption::watch_store(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(corruption::watch_compactions(

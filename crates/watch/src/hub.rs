@@ -6,6 +6,7 @@ mod stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use etched_mvcc::{Record, RecordsError, Revision};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
@@ -83,6 +84,8 @@ pub(super) struct Inner {
 #[derive(Debug)]
 pub(super) struct StreamState {
     pub(super) outbox: Arc<Outbox>,
+    /// The user of its watchers. Empty if there is none.
+    pub(super) user: String,
     /// By watch id.
     pub(super) watchers: BTreeMap<i64, Id>,
     /// The next id to try for a watcher whose client gave none.
@@ -123,6 +126,7 @@ impl Hub {
         }
         let id = inner.streams.insert(StreamState {
             outbox: Arc::clone(&outbox),
+            user: String::new(),
             watchers: BTreeMap::new(),
             next_watch_id: 0,
             parked: FxHashMap::default(),
@@ -174,6 +178,24 @@ impl Hub {
     pub fn compacted(&self, revision: i64) -> Wakes {
         let mut wakes = Wakes::default();
         self.lock().raise_compact_revision(revision, &mut wakes);
+        wakes
+    }
+
+    /// Cancels the watchers for whose user, key and range end `refusal` gives a reason. They get no further event.
+    pub fn cancel_where(
+        &self,
+        mut refusal: impl FnMut(&str, Bytes, Bytes) -> Option<String>,
+    ) -> Wakes {
+        let (mut wakes, mut inner) = (Wakes::default(), self.lock());
+        let active = inner.watchers.iter().filter(|(_, watcher)| watcher.state != State::Compacted);
+        let refused = active.filter_map(|(_, watcher)| {
+            let stream = inner.streams.get(watcher.stream).expect("a watcher has a stream");
+            let (key, range_end) = watcher.span.as_requested();
+            Some((watcher.stream, watcher.watch_id, refusal(&stream.user, key, range_end)?))
+        });
+        for (stream, watch_id, reason) in refused.collect::<Vec<_>>() {
+            inner.cancel(stream, watch_id, &reason, &mut wakes);
+        }
         wakes
     }
 
@@ -329,6 +351,17 @@ impl Inner {
             ..WatchResponse::default()
         };
         watcher.outbox.push(Item::Control(0, Box::new(head)), wakes);
+    }
+
+    /// Removes a watcher of a stream, and queues the answer. Returns false if there is no such watcher.
+    fn cancel(&mut self, stream: Id, watch_id: i64, reason: &str, wakes: &mut Wakes) -> bool {
+        let stream = self.streams.get_mut(stream).expect("an open stream is in the hub");
+        let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
+        let cancel_reason = reason.to_owned();
+        let head = WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
+        stream.outbox.push(Item::Control(self.current, Box::new(head)), wakes);
+        self.remove_watcher(watcher);
+        true
     }
 
     /// Removes a watcher.

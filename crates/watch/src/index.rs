@@ -12,6 +12,18 @@ pub(super) enum Span {
     Range(Interval),
 }
 
+impl Span {
+    /// The key and the range end, as a request has them.
+    pub(super) fn as_requested(&self) -> (Bytes, Bytes) {
+        match self {
+            Self::Key(key) => (key.clone(), Bytes::new()),
+            Self::Range(Interval { start, end }) => {
+                (start.clone(), end.clone().unwrap_or(Bytes::from_static(b"\0")))
+            }
+        }
+    }
+}
+
 /// Items by their spans. The items of one span are in a list, and an item is removed by its place there.
 #[derive(Debug)]
 pub(super) struct Index<T> {

@@ -18,7 +18,8 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 34] = [
+const ROOMS: [Room; 35] = [
+    Room { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
     Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
@@ -69,7 +70,7 @@ const ROOMS: [Room; 34] = [
     Room { name: "etched-audit", may_use: &["etched-proto", "etched-apply"], must_not_reach: &NET },
     Room {
         name: "etched-authentication",
-        may_use: &["etched-auth-store", "etched-tls", "etched-apply"],
+        may_use: &["etched-auth-store", "etched-budgets", "etched-tls", "etched-apply"],
         must_not_reach: &["hyper", "h2", "tonic"],
     },
     Room {
@@ -148,6 +149,7 @@ const ROOMS: [Room; 34] = [
         name: "etched-member",
         may_use: &[
             "etched-audit",
+            "etched-budgets",
             "etched-failpoints",
             "etched-bolt",
             "etched-proto",
@@ -172,6 +174,7 @@ const ROOMS: [Room; 34] = [
         name: "etched-api",
         may_use: &[
             "etched-audit",
+            "etched-budgets",
             "etched-failpoints",
             "etched-proto",
             "etched-mvcc",
@@ -193,6 +196,7 @@ const ROOMS: [Room; 34] = [
         name: "etched-server",
         may_use: &[
             "etched-audit",
+            "etched-budgets",
             "etched-bolt",
             "etched-proto",
             "etched-mvcc",

@@ -23,7 +23,7 @@ pub(super) const TEXT_FACTOR: usize = 8;
 pub(super) struct Limits {
     /// Bytes of the largest message.
     message: usize,
-    /// Bytes of this thread's memory budget for large messages.
+    /// Bytes of the memory budget for large messages.
     share: usize,
 }
 

@@ -141,7 +141,7 @@ pub struct MessageReader {
     encoding: Encoding,
     limit: usize,
     ended: bool,
-    /// Bytes of this thread's memory budget for large messages.
+    /// Bytes of the memory budget for large messages.
     share: usize,
     /// The part of the budget for the present or the last message.
     permit: MemoryPermit,
@@ -234,7 +234,12 @@ impl MessageReader {
                 return self.message(flag, length).map(Some);
             }
             // The buffer grows with the received bytes. An announced length alone costs nothing.
-            self.permit.grow_to(waiting.len(), self.share)?;
+            let received = waiting.len();
+            self.permit.grow_to(received, self.share)?;
+            if !self.buffer.is_empty() && received >= length / 4 {
+                // Otherwise the buffer would double for the last bytes.
+                self.buffer.reserve(PREFIX + length - received);
+            }
         }
         if !self.chunk.is_empty() {
             self.buffer.extend_from_slice(&std::mem::take(&mut self.chunk));

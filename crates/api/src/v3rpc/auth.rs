@@ -34,7 +34,7 @@ async fn ask(
     field: Field,
     body: &[u8],
 ) -> Result<(pb::ResponseHeader, AuthAnswer), Status> {
-    let outcome = shared.propose(credentials, field, body).await?;
+    let outcome = shared.writes.propose(credentials, field, body, 0).await?;
     match shared.answer(outcome.result)? {
         Answer::Auth(answer) => Ok((shared.header(outcome.revision), *answer)),
         _ => Err(mismatch()),

@@ -21,12 +21,14 @@ use tonic::{Code, Status};
 
 use super::blocking::on_read_pool;
 use super::ending::Ending;
-use super::large_range;
 use super::slow::{PendingRequest, SlowRequest};
+use super::whole_answer;
 use crate::grpc::{
     self, Body, Encoding, Framed, GrpcRequestBody, MemoryPermit, MessageReader, Method,
 };
 use crate::state::{Api, RequestCount};
+use crate::turns::CallerId;
+use crate::turns::origin::{Origin, Origins};
 
 /// Answers up to this size are compressed on the network thread.
 const GZIP_INLINE_BYTES: usize = 64 << 10;
@@ -46,6 +48,8 @@ pub struct ConnectionInfo {
     pub remote: Option<SocketAddr>,
     /// Counts the requests of its client.
     pub requests: RequestCount,
+    /// Finds the callers of its calls.
+    pub origins: Origins,
     /// Becomes true when the server stops.
     pub stop: watch_channel::Receiver<bool>,
 }
@@ -61,6 +65,7 @@ pub(super) async fn stopped(connection: ConnectionRef) {
 pub(super) struct Call {
     pub(super) shared: Arc<Api>,
     pub(super) connection: ConnectionRef,
+    pub(super) caller: CallerId,
     pub(super) method: Method,
     pub(super) encoding: Encoding,
     /// When the client gives up.
@@ -69,6 +74,20 @@ pub(super) struct Call {
 }
 
 impl Call {
+    /// The same call, as one of the user with these credentials.
+    pub(super) fn of(mut self, credentials: &Credentials) -> Self {
+        // These streams take no turns.
+        if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive) {
+            self.caller = self.connection.origins.caller(&self.shared, credentials);
+        }
+        self
+    }
+
+    pub(super) fn origin(&self) -> Origin {
+        let compresses = self.encoding == Encoding::Gzip;
+        Origin { caller: self.caller, compresses, ..self.connection.origins.anonymous() }
+    }
+
     /// Runs a unary method: reads the one message, calls the handler, answers.
     pub(super) fn unary<M, F>(
         self,
@@ -145,7 +164,7 @@ impl Call {
     {
         let reader = self.reader(request);
         Box::pin(async move {
-            let result = self.in_time(self.answer_one(reader, handler)).await;
+            let result = self.origin().scope(self.in_time(self.answer_one(reader, handler))).await;
             self.finish(result)
         })
     }
@@ -158,7 +177,7 @@ impl Call {
     where
         F: Future<Output = Result<Framed, Status>>,
     {
-        // The message uses the memory budget until it is answered, because it waits for the raft thread until then.
+        // The message uses the memory budget until it is answered, because it waits for its turn and for apply.
         let (body, _permit) = self.only_body(reader).await?;
         let request = PendingRequest::begin(body.clone());
         let result = match handler(Arc::clone(&self.shared), body).await {
@@ -171,7 +190,7 @@ impl Call {
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
             (message, Encoding::Gzip) if message.is_large() => {
-                Box::pin(large_range::gzip(message)).await
+                Box::pin(whole_answer::gzip(Arc::clone(&self.shared), message)).await
             }
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
             (message, Encoding::Gzip) => on_read_pool(move || message.gzip()).await,
@@ -253,6 +272,13 @@ impl Call {
             Ok(message) => {
                 self.shared.sent(self.method, 1, message.len());
                 self.ending.with(Code::Ok);
+                let message = match message {
+                    Framed::Whole(bytes) => {
+                        self.connection.origins.memory().answers.count(bytes).into()
+                    }
+                    // Its pieces are counted when they are made.
+                    large @ Framed::Large(_) => large,
+                };
                 grpc::unary(message, self.encoding, self.deadline)
             }
             Err(status) => {

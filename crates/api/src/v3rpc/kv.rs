@@ -1,13 +1,11 @@
 //! `etcdserverpb.KV`: checks each request, then reads the store or proposes the write.
 
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Instant;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use etched_apply::answer::{Answer, Outcome};
+use bytes::Bytes;
+use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
 use etched_apply::quota;
 use etched_apply::raft_request::Field;
@@ -15,22 +13,23 @@ use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
 use etched_member::{compaction, spans};
 use etched_metrics::TimedRequest;
-use etched_mvcc::{Chunk, RangeAnswer, RangeStream, check};
+use etched_mvcc::{RangeAnswer, check};
 use etched_proto::as_go::Malformed;
-use etched_proto::raw::{RangeReply, Wire};
+use etched_proto::raw::{RangeReply, TxnReply};
 use etched_proto::{etcdserverpb as pb, txn};
-use http::{Request, Response};
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
-use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::blocking::{AbortOnDrop, on_read_pool};
-use super::call::{Call, as_etcd_reads, malformed};
-use super::large_range;
+use super::blocking::{on_read_pool, read_bytes};
+use super::call::{as_etcd_reads, malformed};
+use super::estimate::{Estimate, Estimator};
+use super::large_range::{self, LARGE_BYTES};
 use super::reply::reply;
-use crate::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, push_frame};
+use super::whole_answer;
+use super::write::Write;
+use crate::grpc::{Framed, Method};
 use crate::state::Api;
-use crate::v3rpc::reply::mismatch;
+use crate::state::large_answers::Share;
+use crate::turns::origin::Origin;
 
 /// Ranges up to this number of keys are answered on the network thread. Larger ones use the read pool, so that other
 /// requests of the thread do not wait for them.
@@ -59,13 +58,14 @@ pub(super) async fn range(
     let metrics = Arc::clone(&shared);
     let result = if is_small(&request)
         && !shared.slow_reads.are_recent(started)
+        && !Origin::has_unsent_answers()
         && let Some(small) = range_at_once(&shared, &request).transpose()
     {
         shared.slow_reads.note(started);
         small
     } else {
         // Boxed, because the future of a small read should be small.
-        Box::pin(range_beside(shared, request)).await
+        Box::pin(range_on_pool(shared, request)).await
     };
     let still = metrics.still_allowed(allowed);
     let took = started.elapsed();
@@ -88,17 +88,16 @@ fn is_small(request: &pb::RangeRequest) -> bool {
 }
 
 /// Answers a slow range on the read pool, unless the answer is large.
-async fn answer_beside(
+async fn answer_on_pool(
     shared: &Arc<Api>,
     request: pb::RangeRequest,
 ) -> Result<(pb::RangeRequest, RangeAnswer, i64), Status> {
-    let reading = Arc::clone(shared);
+    let (reading, origin) = (Arc::clone(shared), Origin::current());
+    let _slot = origin.memory.answers.slot().await;
     on_read_pool(move || {
         let started = Instant::now();
-        let (answer, revision) = reading
-            .reader
-            .answer(&request, large_range::LARGE_BYTES)
-            .map_err(|error| reading.failed(&error))?;
+        let (answer, revision) =
+            reading.reader.answer(&request, LARGE_BYTES).map_err(|error| reading.failed(&error))?;
         if request.range_end.is_empty() {
             reading.slow_reads.note(started);
         }
@@ -108,8 +107,8 @@ async fn answer_beside(
 }
 
 /// Answers a range that may be slow or large.
-async fn range_beside(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Framed, Status> {
-    let (request, answer, revision) = answer_beside(&shared, request).await?;
+async fn range_on_pool(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Framed, Status> {
+    let (request, answer, revision) = answer_on_pool(&shared, request).await?;
     match answer {
         RangeAnswer::Reply(mut answer) => {
             answer.header = Some(shared.header(revision));
@@ -117,26 +116,53 @@ async fn range_beside(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Fra
         }
         RangeAnswer::Large(range) => large_range::by_windows(shared, range, revision).await,
         RangeAnswer::LargeUnordered => {
-            let make = move |shared: &Api| range_now(shared, &request).map(Framed::into_bytes);
-            large_range::as_a_whole(shared, make).await
+            let (answer, share) = read_large(&shared, request).await?;
+            whole_answer::send(shared, share, answer).await
         }
     }
 }
 
+/// Reads the whole answer to a range. Also returns its share of the memory, if it is large.
+pub(super) async fn read_whole(
+    shared: &Arc<Api>,
+    request: pb::RangeRequest,
+) -> Result<(RangeReply, Option<Share>), Status> {
+    match answer_on_pool(shared, request).await? {
+        (_, RangeAnswer::Reply(small), revision) => {
+            Ok((RangeReply { header: Some(shared.header(revision)), ..small }, None))
+        }
+        (request, large, _) => {
+            // It would delay compactions while this waits.
+            drop(large);
+            read_large(shared, request).await
+        }
+    }
+}
+
+async fn read_large(
+    shared: &Arc<Api>,
+    request: pb::RangeRequest,
+) -> Result<(RangeReply, Option<Share>), Status> {
+    let reader = shared.reader.clone();
+    let (estimate, request) =
+        on_read_pool(move || Ok((Estimator::exact(&reader).range(&request), request))).await?;
+    let share = whole_answer::share(shared, estimate.answer, 0).await?;
+    let shared = Arc::clone(shared);
+    read_bytes(estimate.work, move || {
+        let (answer, revision) =
+            shared.reader.range(&request).map_err(|error| shared.failed(&error))?;
+        Ok((RangeReply { header: Some(shared.header(revision)), ..answer }, share))
+    })
+    .await
+}
+
 fn range_at_once(shared: &Api, request: &pb::RangeRequest) -> Result<Option<Framed>, Status> {
-    let answer = shared.reader.range_at_once(request, large_range::LARGE_BYTES);
+    let answer = shared.reader.range_at_once(request, LARGE_BYTES);
     let Some((mut answer, revision)) = answer.map_err(|error| shared.failed(&error))? else {
         return Ok(None);
     };
     answer.header = Some(shared.header(revision));
     reply(&answer).map(Some)
-}
-
-fn range_now(shared: &Api, request: &pb::RangeRequest) -> Result<Framed, Status> {
-    let (mut answer, revision) =
-        shared.reader.range(request).map_err(|error| shared.failed(&error))?;
-    answer.header = Some(shared.header(revision));
-    reply(&answer)
 }
 
 /// The decoded message is checked before the future is made, so that the future does not need it.
@@ -148,12 +174,10 @@ pub(super) fn put<W: HasCredentials>(
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
     let checked = check::put(request).map_err(status);
     let admitted = checked.and_then(|()| Ok(shared.admit(quota::put_cost(request))?));
+    let estimate = Estimator::quick(&shared.reader).put(request);
     async move {
         admitted?;
-        let outcome = shared.propose(credentials, Field::Put, &body).await?;
-        let Answer::Put(mut answer) = shared.answer(outcome.result)? else { return mismatch() };
-        answer.header = Some(shared.header(outcome.revision));
-        reply(&answer)
+        Write { field: Field::Put, body, estimate }.run(shared, credentials).await
     }
 }
 
@@ -164,16 +188,12 @@ pub(super) async fn delete_range(
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
     check::delete_range(&request).map_err(status)?;
+    let estimate = Estimator::quick(&shared.reader).delete(&request);
     let _turn = match shared.admit_deletion(&request)? {
         true => Some(Box::pin(shared.measure_deletions(vec![request])).await?),
         false => None,
     };
-    let outcome = shared.propose(credentials, Field::DeleteRange, &body).await?;
-    let Answer::DeleteRange(mut answer) = shared.answer(outcome.result)? else {
-        return mismatch();
-    };
-    answer.header = Some(shared.header(outcome.revision));
-    reply(&answer)
+    Write { field: Field::DeleteRange, body, estimate }.run(shared, credentials).await
 }
 
 /// Decodes a transaction. One that is nested too deeply is refused as in etcd, because each level needs at least one
@@ -197,17 +217,16 @@ pub(super) fn txn<W: HasCredentials>(
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
     let checked = check_txn(&shared, &mut body);
     async move {
-        let _turn = match checked? {
+        let (_turn, estimate) = match checked? {
             Checked::Reads(request) => {
                 return Box::pin(read_only_txn(shared, request, credentials)).await;
             }
-            Checked::DeletesMany(keys) => Some(Box::pin(shared.measure_deletions(keys)).await?),
-            Checked::Writes => None,
+            Checked::DeletesMany(keys, estimate) => {
+                (Some(Box::pin(shared.measure_deletions(keys)).await?), estimate)
+            }
+            Checked::Writes(estimate) => (None, estimate),
         };
-        let outcome = shared.propose(credentials, Field::Txn, &body).await?;
-        let Answer::Txn(mut answer) = shared.answer(outcome.result)? else { return mismatch() };
-        answer.header = Some(shared.header(outcome.revision));
-        reply(&answer)
+        Write { field: Field::Txn, body, estimate }.run(shared, credentials).await
     }
 }
 
@@ -215,8 +234,8 @@ pub(super) fn txn<W: HasCredentials>(
 enum Checked {
     Reads(Box<pb::TxnRequest>),
     /// It has deletions that have to be measured first.
-    DeletesMany(Vec<pb::DeleteRangeRequest>),
-    Writes,
+    DeletesMany(Vec<pb::DeleteRangeRequest>, Estimate),
+    Writes(Estimate),
 }
 
 /// Checks a transaction, also against the quota.
@@ -234,7 +253,12 @@ fn check_txn(shared: &Api, body: &mut Bytes) -> Result<Checked, Status> {
         }
         Ok::<_, Error>(())
     })?;
-    Ok(if many.is_empty() { Checked::Writes } else { Checked::DeletesMany(many) })
+    let estimate = Estimator::quick(&shared.reader).txn(&request);
+    Ok(if many.is_empty() {
+        Checked::Writes(estimate)
+    } else {
+        Checked::DeletesMany(many, estimate)
+    })
 }
 
 async fn read_only_txn(
@@ -248,16 +272,37 @@ async fn read_only_txn(
     }
     let allowed = shared.require(credentials.credentials(), Action::Txn(&request))?;
     let (started, metrics) = (Instant::now(), Arc::clone(&shared));
-    let result = on_read_pool(move || {
-        let (mut answer, revision) =
-            shared.reader.txn_read_only(&request).map_err(|error| shared.failed(&error))?;
-        shared.still_allowed(allowed)?;
-        answer.header = Some(shared.header(revision));
-        reply(&answer)
-    })
-    .await;
+    let result = answer_read_only(shared, request, allowed).await;
     metrics.metrics.requested(TimedRequest::ReadonlyTxn, result.is_ok(), started.elapsed());
     result
+}
+
+/// Answers a transaction that only reads. `allowed` is the revision of the auth store at its check.
+async fn answer_read_only(
+    shared: Arc<Api>,
+    request: Box<pb::TxnRequest>,
+    allowed: u64,
+) -> Result<Framed, Status> {
+    let (quick, reader) = (Estimator::quick(&shared.reader).txn(&request), shared.reader.clone());
+    let (estimate, request) = match quick.is_rough {
+        true => {
+            on_read_pool(move || Ok((Estimator::exact(&reader).txn(&request), request))).await?
+        }
+        false => (quick, request),
+    };
+    let share = whole_answer::share(&shared, estimate.answer, estimate.compared).await?;
+    let (reading, origin) = (Arc::clone(&shared), Origin::current());
+    // With a share, this must not wait for the client, because others may wait for the share.
+    let slot = if share.is_none() { Some(origin.memory.answers.slot().await) } else { None };
+    let (answer, share) = read_bytes(estimate.work, move || {
+        let (answer, revision) =
+            reading.reader.txn_read_only(&request).map_err(|error| reading.failed(&error))?;
+        reading.still_allowed(allowed)?;
+        Ok((TxnReply { header: Some(reading.header(revision)), ..answer }, share))
+    })
+    .await?;
+    drop(slot);
+    whole_answer::send(shared, share, answer).await
 }
 
 pub(super) async fn compact(
@@ -272,209 +317,7 @@ pub(super) async fn compact(
     reply(&pb::CompactionResponse { header: Some(shared.header(revision)) })
 }
 
-/// Streams a range: the next chunk is read while the one before is sent.
-pub(super) async fn range_stream(
-    call: Call,
-    request: Request<GrpcRequestBody>,
-    credentials: Credentials,
-) -> Response<Body> {
-    let open = async {
-        let message: pb::RangeRequest = call.only_message(request).await?;
-        check::range_stream(&message).map_err(status)?;
-        spans::range_stream(&message);
-        if !message.serializable {
-            call.shared.wait_for_linearizable_read().await?;
-        }
-        let allowed = call.shared.require(&credentials, Action::Range(&message))?;
-        call.shared.metrics.mvcc_range.inc();
-        let reading = if message.sort_target == 0 {
-            let limit = call.shared.config.max_request_bytes;
-            let stream = call.shared.reader.range_stream(&message, limit);
-            stream.map(Reading::Idle).map_err(|error| call.shared.failed(&error))?
-        } else {
-            sorted(Arc::clone(&call.shared), message).await?
-        };
-        // All chunks are read at one revision, so this check is enough.
-        call.shared.still_allowed(allowed)?;
-        Ok(reading)
-    };
-    match call.in_time(open).await {
-        Ok(state) => {
-            let Call { shared, encoding, deadline, ending, .. } = call;
-            ending.stream(Chunks { shared, state }, encoding, deadline)
-        }
-        Err(status) => call.finish(Err(status)),
-    }
-}
-
-/// Answers a range that is not in key order. The whole answer is made at once and then sent in parts.
-async fn sorted(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Reading, Status> {
-    let (request, answer, revision) = answer_beside(&shared, request).await?;
-    let (whole, revision, share) = match answer {
-        RangeAnswer::Reply(small) => (small, revision, None),
-        RangeAnswer::Large(_) | RangeAnswer::LargeUnordered => {
-            let read = move |shared: &Api| {
-                shared.reader.range(&request).map_err(|error| shared.failed(&error))
-            };
-            let ((whole, revision), share) = large_range::hold(&shared, read).await?;
-            (whole, revision, Some(share))
-        }
-    };
-    let (to, pieces) = mpsc::channel(1);
-    tokio::task::spawn_local(async move {
-        let (mut sent, mut done) = (0, false);
-        let next = move || {
-            if done {
-                return None;
-            }
-            let mut reply = next_piece(&whole, sent, shared.config.max_request_bytes);
-            sent += reply.kvs.len();
-            done = sent == whole.kvs.len();
-            reply.header = done.then(|| shared.header(revision));
-            let mut out = BytesMut::new();
-            push_frame(&StreamResponse(reply), &mut out);
-            Some(out.freeze())
-        };
-        let all = large_range::send_held(&to, share.as_ref(), next).await;
-        drop(share);
-        // Empty bytes mark the end. Without them, the answer counts as incomplete. The client may be gone.
-        let _ = to.send(all.map(|()| Bytes::new())).await;
-    });
-    Ok(Reading::Whole(pieces))
-}
-
-/// The next part of a complete answer: about `bytes` of keys, and at least one key if any are left.
-fn next_piece(whole: &RangeReply, sent: usize, bytes: usize) -> RangeReply {
-    let mut room = bytes;
-    let piece = whole.kvs[sent..].iter().take_while(|kv| {
-        let fits = room > 0;
-        room = room.saturating_sub(kv.len());
-        fits
-    });
-    let kvs: Vec<Bytes> = piece.cloned().collect();
-    let last = sent + kvs.len() == whole.kvs.len();
-    let (more, count) = if last { (whole.more, whole.count) } else { (false, 0) };
-    RangeReply { header: None, kvs, more, count }
-}
-
-/// Most bytes before the keys in a message of a stream: two lengths, and a header with four numbers.
-const START_BYTES: usize = 64;
-
-struct Chunks {
-    shared: Arc<Api>,
-    state: Reading,
-}
-
-type ChunkResult = Result<Option<Chunk>, etched_mvcc::Error>;
-
-enum Reading {
-    Idle(RangeStream),
-    Whole(mpsc::Receiver<Result<Bytes, Status>>),
-    Busy(AbortOnDrop<(RangeStream, ChunkResult)>),
-    Ended,
-}
-
-impl Chunks {
-    fn end(&mut self, status: Option<Status>) -> Poll<Option<Result<Bytes, Status>>> {
-        self.state = Reading::Ended;
-        Poll::Ready(status.map(Err))
-    }
-}
-
-impl ChunkSource for Chunks {
-    fn poll_chunk(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Bytes, Status>>> {
-        loop {
-            match std::mem::replace(&mut self.state, Reading::Ended) {
-                Reading::Ended => return Poll::Ready(None),
-                Reading::Whole(mut pieces) => {
-                    let Poll::Ready(piece) = pieces.poll_recv(cx) else {
-                        self.state = Reading::Whole(pieces);
-                        return Poll::Pending;
-                    };
-                    return match piece.unwrap_or_else(|| Err(Error::Stopped.into())) {
-                        Ok(piece) if piece.is_empty() => self.end(None),
-                        Ok(piece) => {
-                            self.state = Reading::Whole(pieces);
-                            self.shared.sent(Method::RangeStream, 1, piece.len());
-                            Poll::Ready(Some(Ok(piece)))
-                        }
-                        Err(status) => self.end(Some(status)),
-                    };
-                }
-                Reading::Idle(mut stream) => {
-                    self.state =
-                        Reading::Busy(AbortOnDrop(tokio::task::spawn_blocking(move || {
-                            let chunk = stream.next_chunk(START_BYTES);
-                            (stream, chunk)
-                        })));
-                }
-                Reading::Busy(mut reading) => {
-                    let Poll::Ready(read) = Pin::new(&mut reading).poll(cx) else {
-                        self.state = Reading::Busy(reading);
-                        return Poll::Pending;
-                    };
-                    let Ok((stream, chunk)) = read else {
-                        return self.end(Some(Error::Stopped.into()));
-                    };
-                    match chunk {
-                        Err(error) => {
-                            let status = self.shared.failed(&error);
-                            return self.end(Some(status));
-                        }
-                        Ok(None) => return self.end(None),
-                        Ok(Some(chunk)) => {
-                            self.state = Reading::Idle(stream);
-                            let chunk = self.around(chunk);
-                            return Poll::Ready(Some(Ok(chunk)));
-                        }
-                    }
-                }
-            }
-        }
-    }
-}
-
-impl Chunks {
-    /// Writes the rest of the message around the encoded keys, without moving them.
-    fn around(&self, Chunk { kvs: mut out, more, count, last, .. }: Chunk) -> Bytes {
-        let header = last.map(|revision| self.shared.header(revision));
-        RangeReply { more, count, ..RangeReply::default() }.write(&mut out);
-        let head = RangeReply { header, ..RangeReply::default() };
-        let body = out.len() - START_BYTES + head.wire_len();
-        let mut start = BytesMut::with_capacity(START_BYTES);
-        start.put_u8(0);
-        start.put_u32((key_len(1) + encoded_len_varint(body as u64) + body) as u32);
-        encode_key(1, WireType::LengthDelimited, &mut start);
-        encode_varint(body as u64, &mut start);
-        head.write(&mut start);
-        let room = START_BYTES - start.len();
-        out[room..START_BYTES].copy_from_slice(&start);
-        out.advance(room);
-        self.shared.sent(Method::RangeStream, 1, out.len());
-        out.freeze()
-    }
-}
-
-/// `etcdserverpb.RangeStreamResponse`: the answer in field 1.
-struct StreamResponse(RangeReply);
-
-impl Wire for StreamResponse {
-    fn wire_len(&self) -> usize {
-        let body = self.0.wire_len();
-        key_len(1) + encoded_len_varint(body as u64) + body
-    }
-
-    fn write(&self, out: &mut BytesMut) {
-        encode_key(1, WireType::LengthDelimited, out);
-        encode_varint(self.0.wire_len() as u64, out);
-        self.0.write(out);
-    }
-}
-
 /// The status for an error of the request checks.
-fn status(error: etched_mvcc::Error) -> Status {
+pub(super) fn status(error: etched_mvcc::Error) -> Status {
     Error::from_mvcc(&error).map_or_else(|| Status::unknown(error.to_string()), Status::from)
 }

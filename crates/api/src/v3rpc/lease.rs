@@ -15,12 +15,16 @@ use prost::Message;
 use tonic::Status;
 
 use super::blocking::on_read_pool;
+use super::estimate::{DELETE_COST, KEY_BYTES};
 use super::reply::{mismatch, reply};
+use super::whole_answer;
 use crate::grpc::Framed;
 use crate::state::Api;
 
 /// A longer list of leases is sorted and encoded on the read pool. So is a list whose keys have to be checked.
 const INLINE_LEASES_MAX: usize = 1000;
+/// Bytes of memory for each lease of a list.
+const LISTED_BYTES: usize = 16;
 
 pub(super) async fn grant(
     shared: Arc<Api>,
@@ -34,7 +38,7 @@ pub(super) async fn grant(
         request.id = free_id(&shared);
         body = request.encode_to_vec().into();
     }
-    let outcome = shared.propose(&credentials, Field::LeaseGrant, &body).await?;
+    let outcome = shared.writes.propose(&credentials, Field::LeaseGrant, &body, 0).await?;
     let Answer::LeaseGranted { id, ttl } = shared.answer(outcome.result)? else {
         return mismatch();
     };
@@ -60,7 +64,8 @@ pub(super) async fn revoke(
     credentials: Credentials,
 ) -> Result<Framed, Status> {
     let _turn = shared.admit_revocation(request.id).await?;
-    let outcome = shared.propose(&credentials, Field::LeaseRevoke, &body).await?;
+    let work = shared.lessor.lock().key_count(request.id) * DELETE_COST;
+    let outcome = shared.writes.propose(&credentials, Field::LeaseRevoke, &body, work).await?;
     shared.answer(outcome.result)?;
     reply(&pb::LeaseRevokeResponse { header: Some(shared.header(outcome.revision)) })
 }
@@ -75,6 +80,7 @@ pub(super) async fn time_to_live(
         true => shared.require_of_store(&credentials, Action::ReadLease(request.id))?,
         false => 0,
     };
+    let share = whole_answer::share(&shared, keys_bytes(&shared, &request), 0).await?;
     let here = match shared.is_leader() {
         true => time_here(&shared, &request).await,
         false => Err(Error::LeaderChanged),
@@ -92,7 +98,17 @@ pub(super) async fn time_to_live(
     if shared.auth.is_enabled() {
         shared.still_allowed(allowed)?;
     }
-    reply(&response)
+    whole_answer::send(shared, share, response).await
+}
+
+/// About the bytes of the keys in the answer.
+fn keys_bytes(shared: &Api, request: &pb::LeaseTimeToLiveRequest) -> usize {
+    if !request.keys {
+        return 0;
+    }
+    let lessor = shared.lessor.lock();
+    let mean = lessor.attached_bytes().checked_div(lessor.attached_count()).unwrap_or_default();
+    lessor.key_count(request.id) * (mean + KEY_BYTES)
 }
 
 /// The lease as the lessor of this leader has it. None if there is no such lease.
@@ -119,6 +135,8 @@ pub(super) async fn leases(
     _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
+    let count = shared.lessor.lock().lease_count();
+    let share = whole_answer::share(&shared, count * LISTED_BYTES, 0).await?;
     let listing = shared.lessor.lock().listing();
     let header = Some(shared.header(shared.reader.current_revision()));
     let check = match shared.auth.is_enabled() {
@@ -126,13 +144,15 @@ pub(super) async fn leases(
         false => None,
     };
     let is_short = check.is_none() && listing.count() <= INLINE_LEASES_MAX;
+    let checking = Arc::clone(&shared);
     let answer = move || {
         let ids = listing.ids();
-        check.map_or(Ok(()), |check| check.every(&shared, &ids))?;
+        check.map_or(Ok(()), |check| check.every(&checking, &ids))?;
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
-        reply(&pb::LeaseLeasesResponse { header, leases })
+        Ok(pb::LeaseLeasesResponse { header, leases })
     };
-    if is_short { answer() } else { on_read_pool(answer).await }
+    let answer = if is_short { answer() } else { on_read_pool(answer).await }?;
+    whole_answer::send(shared, share, answer).await
 }
 
 /// Checks the permission to list leases. A user other than root must be able to read all keys of each lease. There may

@@ -8,11 +8,14 @@ mod cluster;
 mod commit;
 mod concurrency;
 mod ending;
+mod estimate;
 mod health;
 mod kv;
 mod large_range;
 mod lease;
 mod maintenance;
+mod pieces;
+mod range_stream;
 mod renewals;
 mod reply;
 mod require_leader;
@@ -21,6 +24,8 @@ pub(crate) mod slow_reads;
 mod snapshot;
 mod traced;
 mod watch;
+mod whole_answer;
+mod write;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,6 +42,8 @@ use tonic::Status;
 use crate::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
 use crate::state::Api;
 
+pub use crate::turns::origin::Origins;
+pub use blocking::READ_THREADS;
 use call::Call;
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
 use concurrency::{election, lock};
@@ -73,7 +80,8 @@ pub fn serve(
     let lacks_leader = head.wants_leader && shared.leader() == 0;
     let answer = move || match begun {
         Ok((encoding, deadline)) => {
-            let call = Call { shared, connection, method, encoding, deadline, ending };
+            let caller = connection.origins.connection();
+            let call = Call { shared, connection, caller, method, encoding, deadline, ending };
             let dispatch = if lacks_leader { dispatch_with_leader } else { dispatch_for };
             of_type(answer_type, dispatch(call, request, credentials))
         }
@@ -113,10 +121,10 @@ fn dispatch_for(
     } else if call.shared.is_ahead(&credentials) {
         Box::pin(async move {
             call.shared.catch_up_with(&credentials).await;
-            dispatch(call, request, credentials).await
+            dispatch(call.of(&credentials), request, credentials).await
         })
     } else {
-        dispatch(call, request, credentials)
+        dispatch(call.of(&credentials), request, credentials)
     }
 }
 
@@ -172,7 +180,9 @@ where
 {
     match call.method {
         Method::Range => call.unary(request, |shared, m, _| kv::range(shared, m, credentials)),
-        Method::RangeStream => Box::pin(kv::range_stream(call, request, credentials.into())),
+        Method::RangeStream => {
+            Box::pin(range_stream::range_stream(call, request, credentials.into()))
+        }
         Method::Put => {
             call.unary(request, |shared, m, body| kv::put(shared, &m, body, credentials))
         }

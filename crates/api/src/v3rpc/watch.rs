@@ -6,20 +6,21 @@
 //! All answers of the stream go through one queue. While that queue is full, the task that takes requests waits. So a
 //! client that only sends requests cannot fill the memory.
 
-use std::future::{Future as _, poll_fn};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_failpoints::{Failpoint, hit_without_sleeping};
+use etched_member::callers::watch_refusal;
 use etched_member::{network_thread, spans};
 use etched_proto::etcdserverpb as pb;
-use etched_proto::raw::WatchReply;
+use etched_proto::raw::{WatchReply, Wire};
 use etched_watch::{Limits, Stream};
 use http::{Request, Response};
 use tokio::task::JoinHandle;
@@ -29,11 +30,14 @@ use tonic::Status;
 use super::call::{Call, decode_streamed};
 use crate::grpc::{Body, ChunkSource, GrpcRequestBody, MessageReader, Method, push_frame};
 use crate::state::Api;
+use crate::turns::origin::{UNSENT_BYTES_MIN, Unsent};
 
 use pb::watch_request::RequestUnion;
 
 /// If more bytes wait for a slow client, its watchers read from the store later.
 const OUTBOX_BYTES: usize = 1 << 20;
+/// Under a memory limit, a new stream gets its part of the budget instead, but at least this.
+const OUTBOX_BYTES_MIN: usize = 8 << 10;
 /// Bytes of one chunk for the connection.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -43,8 +47,10 @@ pub(super) fn watch(
     credentials: Credentials,
 ) -> Response<Body> {
     let shared = Arc::clone(&call.shared);
+    let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
+    let outbox_bytes = etched_budgets::get().events.map_or(OUTBOX_BYTES, |all| all / streams);
     let stream = Arc::new(shared.hub.open_stream(Limits {
-        outbox_bytes: OUTBOX_BYTES,
+        outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
         fragment_bytes: shared.config.message_limit(),
         group: network_thread::current(),
     }));
@@ -62,6 +68,8 @@ pub(super) fn watch(
         requests_ended: false,
         replies: Vec::new(),
         delay: None,
+        unsent: Arc::clone(&call.connection.origins.memory().messages),
+        unread: None,
     };
     ending.stream(replies, encoding, deadline)
 }
@@ -80,14 +88,15 @@ async fn take_requests(
         poll_fn(|cx| stream.poll_room(cx)).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                if let Err(refused) = may_watch(&shared, &credentials, &create).await {
-                    watching.refused(&shared, &credentials, create, refused);
-                    stream.refuse(&refusal(refused));
-                    continue;
-                }
-                // If the watch is refused, the answer is in the stream.
-                if let Ok(id) = stream.create_after(shared.reader.current_revision(), &create) {
-                    spans::watch(id, &create);
+                let seen = shared.reader.current_revision();
+                match shared.create_watch(&stream, &credentials, seen, &create) {
+                    Ok(Ok(id)) => spans::watch(id, &create),
+                    // The answer is in the stream.
+                    Ok(Err(_)) => {}
+                    Err(refused) => {
+                        watching.refused(&shared, &credentials, create, refused);
+                        stream.refuse(&watch_refusal(refused));
+                    }
                 }
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
@@ -99,25 +108,6 @@ async fn take_requests(
         }
     }
     Ok(())
-}
-
-/// Whether the caller may watch these keys. This is checked only once, when the watch begins. As in etcd, an invalid
-/// start revision is refused first.
-async fn may_watch(
-    shared: &Api,
-    credentials: &Credentials,
-    create: &pb::WatchCreateRequest,
-) -> Result<(), Error> {
-    if shared.auth.is_enabled() && create.start_revision >= 0 {
-        shared.require(credentials, Action::Watch(create))?;
-    }
-    Ok(())
-}
-
-/// The text of a refusal, in the form of a gRPC status of Go, because etcd's clients read it.
-fn refusal(error: Error) -> String {
-    let (code, text) = error.status();
-    format!("rpc error: code = {code:?} desc = {text}")
 }
 
 /// Sends progress notifications. Each interval is up to a tenth longer, so that streams do not all send at the same
@@ -145,6 +135,9 @@ struct Replies {
     replies: Vec<WatchReply>,
     /// Set while a failpoint holds `replies` back.
     delay: Option<Pin<Box<Sleep>>>,
+    unsent: Arc<Unsent>,
+    /// Set while `replies` wait for the client to read other messages of its connection.
+    unread: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl ChunkSource for Replies {
@@ -157,7 +150,7 @@ impl ChunkSource for Replies {
             this.shared.metrics.stream_failed("receive", "watch");
             return Poll::Ready(Some(Err(status)));
         }
-        if this.delay.is_none() {
+        if this.replies.is_empty() {
             let header = this.shared.header(0);
             if !ready!(this.stream.poll_replies(cx, &header, CHUNK_BYTES, &mut this.replies)) {
                 // The hub closes streams only when the server stops.
@@ -170,11 +163,26 @@ impl ChunkSource for Replies {
             ready!(delay.as_mut().poll(cx));
             this.delay = None;
         }
+        ready!(this.poll_client(cx));
         Poll::Ready(Some(Ok(this.encode())))
     }
 }
 
 impl Replies {
+    /// Each stream sends its own copy of an event. So a connection with many streams must not get all copies at once.
+    fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let bytes = || self.replies.iter().map(Wire::wire_len).sum::<usize>();
+        if self.unread.is_none() && self.unsent.is_full() && bytes() >= UNSENT_BYTES_MIN {
+            let unsent = Arc::clone(&self.unsent);
+            self.unread = Some(Box::pin(async move { unsent.pace().await }));
+        }
+        if let Some(unread) = &mut self.unread {
+            ready!(unread.as_mut().poll(cx));
+            self.unread = None;
+        }
+        Poll::Ready(())
+    }
+
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Option<Status> {
         if self.requests_ended {
             return None;
@@ -200,7 +208,7 @@ impl Replies {
         }
         self.time(started.elapsed().as_secs_f64(), events);
         self.shared.sent(Method::Watch, count, out.len());
-        out.freeze()
+        self.unsent.count(out.freeze())
     }
 }
 
@@ -219,6 +227,7 @@ impl Replies {
 
 impl Drop for Replies {
     fn drop(&mut self) {
+        self.shared.watch_streams.fetch_sub(1, Ordering::Relaxed);
         self.requests.abort();
         self.ticker.abort();
     }

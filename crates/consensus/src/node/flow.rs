@@ -145,6 +145,15 @@ impl InFlight {
 }
 
 impl Node {
+    /// Lowers the bytes of entries that are kept for slow followers and that are on their way to one of them. Also
+    /// limits the entries that are kept for a follower that gets a snapshot.
+    pub fn limit_memory(&mut self, bytes: usize, bytes_for_snapshot: usize) {
+        self.flow.limits.bytes = self.flow.limits.bytes.min(bytes);
+        let log = self.raw.mut_store();
+        log.keep_bytes_max = log.keep_bytes_max.min(bytes);
+        log.retained_bytes_max = bytes_for_snapshot;
+    }
+
     /// Sends more entries to followers whose answers have opened their window.
     pub(crate) fn send_after_answers(&mut self) {
         let raft = &mut self.raw.raft;

@@ -9,6 +9,7 @@
 //! ([`thread`]).
 
 mod compactions;
+mod long_requests;
 mod slow;
 pub(crate) mod thread;
 
@@ -39,6 +40,9 @@ use compactions::PendingCompactions;
 
 /// Most bytes of entries whose changes go to the flusher together. A start may have to apply the whole log.
 const BATCH_BYTES_MAX: usize = 8 << 20;
+
+/// A batch ends after this time. Its clients then get their answers.
+const BATCH_TIME: Duration = Duration::from_millis(20);
 
 /// The state of apply.
 pub(crate) struct Apply {
@@ -92,29 +96,34 @@ impl Apply {
         }
     }
 
-    /// Applies entries that are no membership changes, and answers their clients. With `batch_time`, a batch ends after
-    /// this time, so that early entries do not wait for slow later ones. Once `ends` is true, no further batch begins.
+    /// Applies entries that are no membership changes, and answers their clients. Early entries do not wait for slow
+    /// later ones: a batch ends after [`BATCH_TIME`], and before an entry that may take long. Once `ends` is true, no
+    /// further batch begins. `by_others` is false for a single member.
     pub(crate) fn apply(
         &mut self,
         entries: &[Entry],
-        batch_time: Option<Duration>,
+        by_others: bool,
         ends: impl Fn() -> bool,
     ) -> Result<(), Fatal> {
-        self.shared.timings.committed(batch_time.is_some());
-        let mut batch_ends = batch_time.map(|time| clock::now() + time);
+        self.shared.timings.committed(by_others);
+        let mut batch_ends = clock::now() + BATCH_TIME;
         for (at, entry) in entries.iter().enumerate() {
             assert_eq!(entry.kind, EntryKind::Normal, "raft must see a membership change");
             hit(Failpoint::BeforeApplyOneEntryNormal);
-            let ended = self.quietly_in_replay(entry, |apply| {
-                with_decoded(entry, |decoded| apply.apply_request(entry, decoded))
+            let ended = with_decoded(entry, |decoded| {
+                let request = decoded.as_ref().and_then(|decoded| decoded.request.as_ref());
+                if self.batch_bytes > 0 && request.is_some_and(|request| self.is_long(request)) {
+                    self.finish_batch()?;
+                }
+                self.quietly_in_replay(entry, |apply| apply.apply_request(entry, decoded))
             })?;
-            let is_late = batch_ends.is_some_and(|end| ended >= end);
-            if is_late || self.batch_bytes >= BATCH_BYTES_MAX || at + 1 == entries.len() {
+            let is_last = at + 1 == entries.len();
+            if ended >= batch_ends || self.batch_bytes >= BATCH_BYTES_MAX || is_last {
                 self.finish_batch()?;
-                if ends() {
+                if is_last || ends() {
                     break;
                 }
-                batch_ends = batch_time.map(|time| clock::now() + time);
+                batch_ends = clock::now() + BATCH_TIME;
             }
         }
         for job in self.applier.take_hash_jobs() {
@@ -357,6 +366,9 @@ impl Apply {
             Notice::LeaseRevoked { .. } => {}
             Notice::Auth { request, changed } => {
                 self.shared.auth.after_apply(request, *changed, now);
+                if *changed {
+                    self.shared.end_forbidden_watches(request);
+                }
             }
         }
     }

@@ -15,7 +15,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use etched_apply::fatal::Fatal;
 use etched_consensus::Entry;
@@ -26,9 +25,6 @@ use super::Apply;
 use crate::background::spawn_permanent;
 use crate::raft::event::Event;
 use crate::raft::inbox::Inbox;
-
-/// On the apply thread, a batch ends after this time. Its clients then get their answers.
-const BATCH_TIME: Duration = Duration::from_millis(20);
 
 /// A job of the apply thread.
 pub(crate) enum Job {
@@ -163,7 +159,7 @@ impl Queue {
                 Job::Sweep => apply.compactions.paused_until = None,
             }
         }
-        apply.apply(&entries, Some(BATCH_TIME), || self.ends.load(Ordering::Acquire))?;
+        apply.apply(&entries, true, || self.ends.load(Ordering::Acquire))?;
         fence(Ordering::SeqCst);
         if self.reports.swap(false, Ordering::Relaxed) {
             apply.shared.inbox.push(Event::Wake);

@@ -6,10 +6,8 @@ use etched_proto::raftpb::Message;
 use prost::Message as _;
 
 /// Most messages of other members that may wait for the raft thread. Further ones are dropped, and the members send
-/// them again.
+/// them again. So are messages beyond the budget of bytes, unless no other message waits.
 pub const WAITING_MAX: usize = 16 << 10;
-/// Most bytes of these messages.
-pub(super) const WAITING_BYTES_MAX: usize = 256 << 20;
 
 /// Counts the messages of other members that wait for the raft thread.
 #[derive(Debug, Default)]
@@ -22,8 +20,10 @@ impl MessageBudget {
     /// Counts a message that is about to wait. Returns false if too many wait already.
     pub(super) fn try_add(&self, message: &Message) -> bool {
         let bytes = message.encoded_len();
-        let is_full = self.messages.load(Ordering::Relaxed) >= WAITING_MAX
-            || self.bytes.load(Ordering::Relaxed).saturating_add(bytes) > WAITING_BYTES_MAX;
+        let (messages, waiting) =
+            (self.messages.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed));
+        let is_full = messages >= WAITING_MAX
+            || messages > 0 && waiting.saturating_add(bytes) > etched_budgets::get().peer_messages;
         if !is_full {
             self.messages.fetch_add(1, Ordering::Relaxed);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);

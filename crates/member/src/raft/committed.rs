@@ -48,7 +48,7 @@ impl<D: Disk> RaftThread<D> {
 
     fn apply_requests(&self, entries: Vec<Entry>) -> Result<(), Fatal> {
         if self.starting || self.node.syncs_inline() {
-            return self.apply.drain()?.apply.apply(&entries, None, || false);
+            return self.apply.drain()?.apply.apply(&entries, false, || false);
         }
         self.apply.push(Job::Entries(entries));
         Ok(())

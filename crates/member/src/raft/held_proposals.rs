@@ -10,9 +10,6 @@ use prost::Message as _;
 
 use crate::peers::message_budget::WAITING_MAX;
 
-/// Most bytes of waiting proposals. Further ones are dropped: raft messages may get lost.
-const BYTES_MAX: usize = 64 << 20;
-
 #[derive(Debug, Default)]
 pub(super) struct HeldProposals {
     /// Oldest first.
@@ -22,10 +19,11 @@ pub(super) struct HeldProposals {
 
 impl HeldProposals {
     /// Holds a proposal. `since` is the earliest time at which its client may have sent it. Returns false if too many
-    /// wait already.
+    /// wait already. The proposal is dropped then: raft messages may get lost.
     pub(super) fn hold(&mut self, message: Message, since: Instant) -> bool {
         let bytes = self.bytes + message.encoded_len();
-        let fits = self.messages.len() < WAITING_MAX && bytes <= BYTES_MAX;
+        let fits =
+            self.messages.len() < WAITING_MAX && bytes <= etched_budgets::get().held_proposals;
         if fits {
             self.bytes = bytes;
             self.messages.push((since, message));
@@ -72,7 +70,7 @@ mod tests {
             ..Message::default()
         };
         held.hold(message(1), now);
-        held.hold(message(BYTES_MAX), now);
+        held.hold(message(etched_budgets::get().held_proposals), now);
         held.hold(message(2), now + timeout);
         let taken = held.take(now + timeout, timeout);
         assert_eq!(taken, [message(2)]);

@@ -117,13 +117,15 @@ pub struct RaftThread<D: Disk> {
 impl<D: Disk> RaftThread<D> {
     /// Makes the state of a raft thread whose store is at `applied`.
     pub(crate) fn new(
-        node: Node,
+        mut node: Node,
         disk: D,
         writer: Writer<D>,
         applier: Applier,
         shared: Arc<MemberState>,
         applied: Applied,
     ) -> Self {
+        let budgets = etched_budgets::get();
+        node.limit_memory(budgets.log, budgets.log_for_snapshot);
         let (now, waiters) = (clock::now(), Arc::<Waiters>::default());
         let apply = Apply::new(applier, Arc::clone(&shared), Arc::clone(&waiters), applied);
         Self {

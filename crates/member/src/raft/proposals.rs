@@ -20,6 +20,7 @@ use etched_wal::disk::Disk;
 use super::dropped::Reason;
 use super::{Fatal, RaftThread};
 use crate::clock;
+use crate::member_state::MemberState;
 
 /// Most bytes of proposals in one batch. The others wait for the next one. Otherwise a few hundred large values would
 /// be in memory twice, and the first of them would wait for the last.
@@ -29,8 +30,26 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 const UNAPPLIED_MAX: u64 = 5_000;
 
 /// Entries of other members are not taken when so many times
-/// [`waiting_bytes_max`](crate::flush::queue::FlushQueue::waiting_bytes_max) wait for apply and the flusher.
+/// [`MemberState::unstored_bytes_max`] wait for apply and the flusher.
 const FOREIGN_MEMORY_TIMES: usize = 4;
+
+impl MemberState {
+    /// Bytes of the committed changes that are not in the store's file yet.
+    fn unstored_bytes(&self) -> usize {
+        self.raft_status.unapplied_bytes.load(Ordering::Acquire) + self.reader.memory_bytes()
+    }
+
+    /// Above so many of these bytes, proposals with new data wait for the flusher.
+    fn unstored_bytes_max(&self) -> usize {
+        self.flush.waiting_bytes_max().min(etched_budgets::get().unstored)
+    }
+
+    /// Whether proposals with new data will soon have to wait for the flusher. Callers that write much should wait
+    /// now, so that the others need not. On a full disk nobody waits, because these proposals are refused.
+    pub fn flusher_is_behind(&self) -> bool {
+        self.unstored_bytes() >= self.unstored_bytes_max() / 4 * 3 && !self.disk_is_full()
+    }
+}
 
 impl<D: Disk> RaftThread<D> {
     pub(super) fn propose_own(&mut self, field: Field, message: &impl prost::Message) {
@@ -126,22 +145,21 @@ impl<D: Disk> RaftThread<D> {
 
     /// Bytes of the committed changes that are not in the store's file yet.
     pub(super) fn unstored_bytes(&self) -> usize {
-        let unapplied = self.shared.raft_status.unapplied_bytes.load(Ordering::Acquire);
-        unapplied + self.shared.reader.memory_bytes()
+        self.shared.unstored_bytes()
     }
 
     /// Bytes of records that may still be added to those that wait for the flusher.
     pub(super) fn memory_left(&self) -> usize {
-        self.shared.flush.waiting_bytes_max().saturating_sub(self.unstored_bytes())
+        self.shared.unstored_bytes_max().saturating_sub(self.unstored_bytes())
     }
 
     /// Whether so much waits for apply and the flusher that this member takes no entries of other members.
     pub(super) fn store_is_behind(&self) -> bool {
-        self.unstored_bytes() >= FOREIGN_MEMORY_TIMES * self.shared.flush.waiting_bytes_max()
+        self.unstored_bytes() >= FOREIGN_MEMORY_TIMES * self.shared.unstored_bytes_max()
     }
 
     /// Called while the disk is full. Proposals without new data go on. Clients of the others get the error of
-    /// [`MemberState::admit`](crate::member_state::MemberState::admit): alarm NOSPACE is about to be raised, so apply
+    /// [`MemberState::admit`]: alarm NOSPACE is about to be raised, so apply
     /// would refuse these proposals, and in the log they would take the space that deletions need.
     fn refuse_new_data(&mut self) {
         let grows = |data: &Bytes| {

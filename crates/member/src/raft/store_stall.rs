@@ -1,8 +1,8 @@
 //! Transfers the leadership when the leader's store hangs.
 //!
-//! The log of such a leader still works, so nobody starts an election. But it takes no more writes when its memory is
-//! full, and answers none while apply waits. It goes on leading until another member takes over, because the stores of
-//! all members may hang.
+//! The log of such a leader still works, so nobody starts an election. But it holds writes back when its memory is
+//! nearly full, and answers none while apply waits. It goes on leading until another member takes over, because the
+//! stores of all members may hang.
 
 use std::time::{Duration, Instant};
 
@@ -54,10 +54,7 @@ impl<D: Disk> RaftThread<D> {
         } else if network >= timeout {
             // It waits for the store's file, and no lease expires until it runs again.
             "a network thread"
-        } else if flusher >= DISK_STALL_MAX
-            && self.memory_left() == 0
-            && !self.shared.disk_is_full()
-        {
+        } else if flusher >= DISK_STALL_MAX && self.shared.flusher_is_behind() {
             "the store's disk"
         } else {
             return;

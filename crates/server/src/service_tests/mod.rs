@@ -2,6 +2,7 @@
 
 mod concurrency;
 mod renewals;
+mod turns;
 
 use etched_apply::raft_request::Field;
 use etched_proto::etcdserverpb as pb;

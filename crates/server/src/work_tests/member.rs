@@ -40,6 +40,7 @@ const TURNS_TO_REST: usize = 50;
 
 pub(crate) struct Member {
     pub(crate) shared: Arc<MemberState>,
+    api: Arc<Api>,
     raft_thread: RaftThread<CountedDisk>,
     flusher: Flusher,
 }
@@ -70,7 +71,8 @@ impl Member {
         let booted = booted.expect("a fresh member");
         let MemberParts { shared, mut raft_thread, flusher, .. } = booted;
         raft_thread.start().expect("a fresh member");
-        Self { shared, raft_thread, flusher: flusher.expect("nobody took it") }
+        let api = Arc::new(Api::new(Arc::clone(&shared)));
+        Self { shared, api, raft_thread, flusher: flusher.expect("nobody took it") }
     }
 
     /// Waits until that many proposals wait for the raft thread, then lets it take them as one batch.
@@ -115,6 +117,20 @@ impl Member {
         self.load(Field::AuthUserGrantRole, [grant]);
     }
 
+    /// Opens a further connection.
+    pub(crate) async fn connect(&self) -> Client {
+        let (own, other) = tokio::net::UnixStream::pair().expect("two sockets");
+        let (api, (stop, stopped)) = (Arc::clone(&self.api), watch::channel(false));
+        let own = AcceptedStream::Unix(own.into_std().expect("a socket"));
+        tokio::task::spawn_local(async move {
+            listen::serve(api, endpoint(), own, stopped).await;
+            drop(stop);
+        });
+        let (requests, connection) = h2::client::handshake(other).await.expect("an HTTP/2 server");
+        tokio::task::spawn_local(connection);
+        Client(requests)
+    }
+
     /// Writes everything to the store's file.
     pub(super) fn flush(&mut self) {
         self.flusher.commit_waiting().expect("a working disk");
@@ -124,7 +140,7 @@ impl Member {
     }
 
     /// Lets the raft thread handle all waiting events.
-    pub(super) fn turn(&mut self) {
+    pub(crate) fn turn(&mut self) {
         let mut events = Vec::new();
         self.shared.inbox.take(&mut events);
         if !events.is_empty() {
@@ -135,6 +151,10 @@ impl Member {
     pub(crate) fn round(&mut self, events: &mut Vec<Event>) {
         charge(Account::Raft, || self.raft_thread.handle_events(events)).expect("a working disk");
     }
+}
+
+fn endpoint() -> Arc<ListenEndpoint> {
+    Arc::new(ListenEndpoint { service: Service::Grpc, plain: true, tls: None })
 }
 
 /// Lets the network thread finish its work.
@@ -156,9 +176,8 @@ pub(crate) fn with_member<T>(work: impl AsyncFnOnce(&mut Member, &mut Client) ->
         socket.set_nonblocking(true).expect("a socket");
     }
     let (_stop, stopped) = watch::channel(false);
-    let api = Arc::new(Api::new(Arc::clone(&member.shared)));
-    let endpoint = Arc::new(ListenEndpoint { service: Service::Grpc, plain: true, tls: None });
-    local.spawn_local(listen::serve(api, endpoint, AcceptedStream::Unix(own), stopped));
+    let api = Arc::clone(&member.api);
+    local.spawn_local(listen::serve(api, endpoint(), AcceptedStream::Unix(own), stopped));
     let client = async {
         let socket = tokio::net::UnixStream::from_std(other).expect("a socket");
         let mut builder = h2::client::Builder::new();

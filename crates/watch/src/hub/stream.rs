@@ -1,5 +1,6 @@
 //! One watch stream: the calls for the requests and answers of its client.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -101,9 +102,30 @@ impl Stream {
         seen: i64,
         request: &WatchCreateRequest,
     ) -> Result<i64, WatchCreateError> {
+        let Ok(result) = self.create_for("", seen, request, || Ok::<_, Infallible>(()));
+        result
+    }
+
+    /// As [`Self::create_after`], for `user`. `authorize` runs under the hub's lock, so that a [`Hub::cancel_where`]
+    /// cannot come between the check and the creation.
+    ///
+    /// # Errors
+    /// The error of `authorize`. No answer is queued then.
+    pub fn create_for<E>(
+        &self,
+        user: &str,
+        seen: i64,
+        request: &WatchCreateRequest,
+        authorize: impl FnOnce() -> Result<(), E>,
+    ) -> Result<Result<i64, WatchCreateError>, E> {
         let mut wakes = Wakes::default();
         let result = {
             let mut inner = self.hub.lock();
+            authorize()?;
+            if !user.is_empty() {
+                let stream = inner.streams.get_mut(self.id).expect("an open stream is in the hub");
+                user.clone_into(&mut stream.user);
+            }
             let result = inner.create(self.id, seen, request, &mut wakes);
             if let Err(refusal) = &result {
                 self.push_refusal(&inner, &refusal.to_string(), &mut wakes);
@@ -112,7 +134,7 @@ impl Stream {
             result
         };
         wakes.wake_all();
-        result
+        Ok(result)
     }
 
     /// Queues the answer for a watcher that the caller refuses, for example for lack of permission.
@@ -125,16 +147,9 @@ impl Stream {
     /// Cancels a watcher and queues the answer. If there is no watcher with this id, returns false and queues nothing.
     pub fn cancel(&self, watch_id: i64) -> bool {
         let mut wakes = Wakes::default();
-        {
-            let mut inner = self.hub.lock();
-            let stream = inner.streams.get_mut(self.id).expect("an open stream is in the hub");
-            let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
-            inner.remove_watcher(watcher);
-            let head = WatchResponse { watch_id, canceled: true, ..WatchResponse::default() };
-            self.outbox.push(Item::Control(inner.current, Box::new(head)), &mut wakes);
-        }
+        let existed = self.hub.lock().cancel(self.id, watch_id, "", &mut wakes);
         wakes.wake_all();
-        true
+        existed
     }
 
     /// Answers a progress request with one answer for the whole stream. There is none if the stream is full or has no

@@ -57,8 +57,10 @@ pub(super) async fn lease_of(shared: &Client, named: i64) -> Result<i64, Status>
     shared.require(&shared.credentials, Action::SignedIn)?;
     let id = shared.ids.next_lease();
     let request = pb::LeaseGrantRequest { ttl: SESSION_TTL, id };
-    let outcome =
-        shared.propose(&*shared.credentials, Field::LeaseGrant, &request.encode_to_vec()).await?;
+    let outcome = shared
+        .writes
+        .propose(&*shared.credentials, Field::LeaseGrant, &request.encode_to_vec(), 0)
+        .await?;
     shared.answer(outcome.result)?;
     Ok(id)
 }
@@ -116,7 +118,8 @@ pub(super) async fn transact(
         return Err(refused(error).unwrap_or_else(|| Status::unknown(text)));
     }
     shared.admit(quota::txn_cost(txn))?;
-    let outcome = shared.propose(&*shared.credentials, Field::Txn, &txn.encode_to_vec()).await?;
+    let outcome =
+        shared.writes.propose(&*shared.credentials, Field::Txn, &txn.encode_to_vec(), 0).await?;
     match shared.answer(outcome.result)? {
         Answer::Txn(reply) => Ok((reply, outcome.revision)),
         _ => Err(broken()),

@@ -55,8 +55,10 @@ async fn release(shared: Client, request: UnlockRequest) -> Result<Framed, Statu
     if delete.key.is_empty() {
         return Err(Error::EmptyKey.into());
     }
-    let outcome =
-        shared.propose(&*shared.credentials, Field::DeleteRange, &delete.encode_to_vec()).await?;
+    let outcome = shared
+        .writes
+        .propose(&*shared.credentials, Field::DeleteRange, &delete.encode_to_vec(), 0)
+        .await?;
     shared.answer(outcome.result)?;
     reply(&UnlockResponse { header: Some(shared.header(outcome.revision)) })
 }

@@ -5,7 +5,6 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_member::network_thread;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
@@ -72,14 +71,14 @@ impl KeyWatch {
                 filters: filters.clone(),
                 ..Default::default()
             };
-            shared.require(&shared.credentials, Action::Watch(&create))?;
-            // If the watch is refused, the stream ends.
-            let _ = stream.create(&create);
+            // If the hub refuses the watch, the stream ends.
+            let _ = shared.create_watch(&stream, &shared.credentials, 0, &create)?;
         }
         Ok(Self { shared: Arc::clone(&shared.shared), stream, replies: VecDeque::new() })
     }
 
-    /// The next events. None if a watch has ended because its revision is compacted.
+    /// The next events. None if a watch has ended because its revision is compacted, or because its user has lost
+    /// the permission.
     ///
     /// # Errors
     /// [`Error::Stopped`].

@@ -1,0 +1,204 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/authpb"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	. "etched.local/compat-tests/harness"
+)
+
+func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
+	OnBoth(t, func(c *Case) {
+		a := nobody(c)
+		watch := func(as asker) *Stream {
+			s := c.OpenWatch(as.context())
+			s.Create("created", &pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l")})
+			return s
+		}
+		anonymous := watch(a)
+		root := a.enable()
+		// after notes whether the watch gets the next value, and checks that etched does as it should.
+		after := func(change string, s *Stream, reason string) {
+			done(root, "put", c.KV.Put, &pb.PutRequest{Key: []byte("k"), Value: []byte(change)})
+			answer := s.Take(change)
+			c.Notef("after "+change, "canceled: %v", answer.Canceled)
+			require.Equal(c, reason != "" && !c.Server.Real(), answer.Canceled, change)
+			if answer.Canceled {
+				require.Empty(c, answer.Events)
+				require.Equal(c, reason, answer.CancelReason)
+			}
+			s.End()
+		}
+		after("authentication is enabled", anonymous, "rpc error: code = InvalidArgument desc = etcdserver: user name is empty")
+		const denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+		user := func(name string) *Stream {
+			done(root, "role", a.auth.RoleAdd, &pb.AuthRoleAddRequest{Name: name})
+			root.permit(name, read, "k", "l")
+			root.addUser(name, name)
+			return watch(a.logIn(name, "pw-"+name))
+		}
+		s := user("a")
+		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "a"})
+		after("the user is deleted", s, denied)
+		s = user("b")
+		done(root, "change", a.auth.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "b", Role: "b"})
+		after("the role is revoked", s, denied)
+		s = user("c")
+		done(root, "change", a.auth.RoleDelete, &pb.AuthRoleDeleteRequest{Role: "c"})
+		after("the role is deleted", s, denied)
+		s = user("d")
+		root.permit("d", read, "k", "")
+		done(root, "change", a.auth.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "d", Key: []byte("k"), RangeEnd: []byte("l")})
+		after("a part of the range is revoked", s, denied)
+		s = user("e")
+		root.permit("e", authpb.Permission_WRITE, "k", "l")
+		after("reading is replaced by writing", s, denied)
+		s = user("f")
+		done(root, "change", a.auth.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "f", Password: "new"})
+		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "e"})
+		after("the token has ended, and another user is deleted", s, "")
+	}, cheap...)
+}
+
+func TestObservingAnElectionEndsWithThePermission(t *testing.T) {
+	NeedsEtched(t)
+	OnBoth(t, func(c *Case) {
+		c.Put("a/1", "leader")
+		alice, _, root := keys(nobody(c))
+		leaders, err := v3electionpb.NewElectionClient(c.Conn).Observe(alice.context(), &v3electionpb.LeaderRequest{Name: []byte("a")})
+		require.NoError(c, err)
+		_, err = leaders.Recv()
+		require.NoError(c, err)
+		done(root, "delete", root.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "alice"})
+		done(root, "put", c.KV.Put, &pb.PutRequest{Key: []byte("a/1"), Value: []byte("secret")})
+		if !c.Server.Real() {
+			answer, err := leaders.Recv()
+			require.Error(c, err, "it got %v", answer)
+			require.NotEqual(c, codes.DeadlineExceeded, status.Code(err))
+		}
+	}, cheap...)
+}
+
+// limited starts etched with a limit of memory, and with so many keys of 100 KB. Other writes come between them, so
+// their records are scattered.
+func limited(t *testing.T, limit string, count int) (*Server, pb.KVClient) {
+	NeedsEtched(t)
+	t.Parallel()
+	server := StartIn(t, Etched, []string{"GOMEMLIMIT=" + limit, "GOMAXPROCS=1"})
+	kv := pb.NewKVClient(server.Dial(t))
+	for n := range count {
+		_, err := kv.Txn(t.Context(), then(put(fmt.Sprintf("p/%03d", n), strings.Repeat(fmt.Sprintf("%04d", n), 25_000))))
+		require.NoError(t, err)
+		for range 5 {
+			_, err = kv.Put(t.Context(), &pb.PutRequest{Key: []byte("other")})
+			require.NoError(t, err)
+		}
+	}
+	return server, kv
+}
+
+func below(order pb.RangeRequest_SortOrder) *pb.RangeRequest {
+	return &pb.RangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), SortOrder: order}
+}
+
+func TestTheStartLogsTheBudgetsThatFollowFromTheLimits(t *testing.T) {
+	server, _ := limited(t, "256MiB", 0)
+	line := regexp.MustCompile(".*chose budgets.*").FindString(server.Log())
+	for _, field := range []string{`"memory-limit-bytes":268435456`, `"memory-limit-source":"GOMEMLIMIT"`, `"cores":1`,
+		`"network-threads":1`, `"requests-bytes":83886080`, `"cache-bytes":8388608`} {
+		require.Contains(t, line, field)
+	}
+}
+
+func TestKeysThatDoNotFitIntoTheLimitAreWarnedOf(t *testing.T) {
+	server, kv := limited(t, "1MiB", 0)
+	const warning = "the keys alone need more than the memory limit"
+	require.NotContains(t, server.Log(), "the keys alone")
+	var puts []*pb.RequestOp
+	for n := range 120 {
+		puts = append(puts, put(fmt.Sprint(n, strings.Repeat("k", 10_000)), ""))
+	}
+	_, err := kv.Txn(t.Context(), then(puts...))
+	require.NoError(t, err)
+	Eventually(t, warning, func() bool { return strings.Contains(server.Log(), warning) })
+}
+
+// stalled asks for an answer on a connection of its own, and reads only its headers. The result reads all the rest.
+func stalled[A proto.Message](t *testing.T, server *Server, path string, request proto.Message, answer A) func() A {
+	// A window of a fixed size: the client takes nothing more until the test asks for the message.
+	conn := server.Dial(t, grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10))
+	stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, path)
+	require.NoError(t, err)
+	require.NoError(t, stream.SendMsg(request))
+	require.NoError(t, stream.CloseSend())
+	_, err = stream.Header()
+	require.NoError(t, err)
+	return func() A {
+		require.NoError(t, stream.RecvMsg(answer))
+		return answer
+	}
+}
+
+// With this limit, each of these answers takes all the memory for its kind.
+func TestSlowReadersHoldNobodyUpAndStillGetTheirAnswers(t *testing.T) {
+	const count = 90
+	server, kv := limited(t, "64MiB", count)
+	ctx, cancel := context.WithTimeout(t.Context(), 8*Deadline)
+	defer cancel()
+	inOrder, err := kv.Range(ctx, below(pb.RangeRequest_NONE))
+	require.NoError(t, err)
+	require.Len(t, inOrder.Kvs, count)
+	sorted, err := kv.Range(ctx, below(pb.RangeRequest_DESCEND))
+	require.NoError(t, err)
+	reads := then(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}})
+
+	scattered := stalled(t, server, rangePath, below(pb.RangeRequest_NONE), &pb.RangeResponse{})
+	descending := stalled(t, server, rangePath, below(pb.RangeRequest_DESCEND), &pb.RangeResponse{})
+	inTxn := stalled(t, server, "/etcdserverpb.KV/Txn", reads, &pb.TxnResponse{})
+	compressed, err := kv.Range(ctx, below(pb.RangeRequest_DESCEND), grpc.UseCompressor(gzip.Name))
+	require.NoError(t, err)
+	require.Equal(t, digest(sorted), digest(compressed))
+	deleted, err := kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true})
+	require.NoError(t, err)
+	require.Len(t, deleted.PrevKvs, count)
+
+	require.Equal(t, digest(inOrder), digest(scattered()))
+	require.Equal(t, digest(sorted), digest(descending()))
+	require.Equal(t, digest(inOrder), digest(inTxn().Responses[0].GetResponseRange()))
+}
+
+func TestAnAnswerThatCannotFitIntoTheLimitIsRefusedBeforeAnythingIsWritten(t *testing.T) {
+	const count = 40
+	_, kv := limited(t, "8MiB", count)
+	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
+	refused := func(_ proto.Message, err error) {
+		t.Helper()
+		require.Equal(t, codes.ResourceExhausted, status.Code(err))
+		require.ErrorContains(t, err, "does not fit into the server's memory limit")
+	}
+	refused(kv.Range(t.Context(), below(pb.RangeRequest_DESCEND)))
+	refused(kv.Txn(t.Context(), then(list)))
+	refused(kv.Txn(t.Context(), then(put("p/new", ""), nested(then(list)))))
+	refused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
+	filtered := below(pb.RangeRequest_DESCEND)
+	filtered.MaxModRevision = 2
+	first, err := kv.Txn(t.Context(), then(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: filtered}}))
+	require.NoError(t, err)
+	require.Len(t, first.Responses[0].GetResponseRange().Kvs, 1)
+	all, err := kv.Range(t.Context(), below(pb.RangeRequest_NONE))
+	require.NoError(t, err)
+	require.Len(t, all.Kvs, count)
+}

@@ -1,0 +1,386 @@
+//! A fair queue: callers are served in turn, by the cost of their requests.
+//!
+//! The requests of one caller stay in order. Its first one has a tag: the virtual time at which it would be done if
+//! all callers got an equal part of the work. The lowest tag is served first. So a cheap request of a quiet caller
+//! passes the queue of a busy one, and an expensive request still gets its turn, because the virtual time goes on.
+//!
+//! A request waits, then is admitted, then runs. It begins to run only after the earlier ones of its caller, so their
+//! order does not depend on the order in which their tasks wake up. This module has no lock and no clock.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::task::Waker;
+
+/// Whose request it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum CallerId {
+    /// The number of a connection.
+    Connection(u64),
+    /// A hash of the name of a user.
+    User(u64),
+}
+
+/// What a request needs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Claim {
+    /// Its part of the capacity while it runs.
+    pub(crate) size: usize,
+    /// Its work, in bytes or in their equivalent. This decides the order.
+    pub(crate) cost: usize,
+    /// Whether it is a write with new data.
+    pub(crate) adds_data: bool,
+}
+
+impl Claim {
+    /// A claim whose size is its cost.
+    pub(crate) const fn of(bytes: usize) -> Self {
+        Self { size: bytes, cost: bytes, adds_data: false }
+    }
+}
+
+/// The sizes of the admitted and running requests.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Used {
+    pub(crate) by_all: usize,
+    pub(crate) by_caller: usize,
+}
+
+/// What happens to the request that is next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Admit,
+    /// It waits, and the next caller is tried.
+    Skip,
+    /// It waits, and so do all after it.
+    Stop,
+}
+
+/// Decides how much may run at the same time.
+pub(crate) trait Rule: Send + 'static {
+    fn judge(&mut self, claim: Claim, used: Used) -> Verdict;
+
+    /// Whether a request runs at once and takes no capacity. Its caller has none that waits, and `running` others.
+    fn is_free(&self, _claim: Claim, _running: usize) -> bool {
+        false
+    }
+}
+
+/// The size of a request that runs.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Admission {
+    pub(super) size: usize,
+    /// Whether no capacity was in use when it was admitted.
+    pub(super) was_first: bool,
+}
+
+#[derive(Debug)]
+struct Request {
+    number: u64,
+    claim: Claim,
+    waker: Option<Waker>,
+    admission: Option<Admission>,
+}
+
+/// A caller is forgotten when it has no request.
+#[derive(Debug, Default)]
+struct Caller {
+    /// The admitted requests, then those that wait.
+    requests: VecDeque<Request>,
+    admitted: usize,
+    running: usize,
+    used: usize,
+    /// The virtual time at which its admitted requests are done.
+    done_at: u64,
+    /// Its key in [`FairQueue::next`].
+    place: Option<Place>,
+}
+
+/// The tag and number of the first waiting request of a caller.
+type Place = (u64, u64, CallerId);
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct FairQueue<R> {
+    pub(super) rule: R,
+    callers: HashMap<CallerId, Caller>,
+    next: BTreeSet<Place>,
+    time: u64,
+    used: usize,
+    waiting: usize,
+    numbers: u64,
+}
+
+impl<R: Rule> FairQueue<R> {
+    pub(super) fn new(rule: R) -> Self {
+        let (callers, next) = Default::default();
+        Self { rule, callers, next, time: 0, used: 0, waiting: 0, numbers: 0 }
+    }
+
+    /// Number of requests that wait.
+    pub(super) const fn waiting(&self) -> usize {
+        self.waiting
+    }
+
+    pub(super) fn waiting_of(&self, id: CallerId) -> usize {
+        self.callers.get(&id).map_or(0, |caller| caller.requests.len())
+    }
+
+    /// Lets a request run at once, unless it would pass another one or the rule is against it.
+    pub(super) fn try_run(&mut self, id: CallerId, claim: Claim) -> Option<Admission> {
+        let known = self.callers.get(&id);
+        if known.is_some_and(|caller| !caller.requests.is_empty()) {
+            return None;
+        }
+        let (running, by_caller) = known.map_or((0, 0), |caller| (caller.running, caller.used));
+        let used = Used { by_all: self.used, by_caller };
+        if self.rule.is_free(claim, running) {
+            Some(self.run(id, 0))
+        } else if self.next.is_empty() && self.rule.judge(claim, used) == Verdict::Admit {
+            Some(self.run(id, claim.size))
+        } else {
+            None
+        }
+    }
+
+    /// Lets a request run, whatever the rule says.
+    pub(super) fn run(&mut self, id: CallerId, size: usize) -> Admission {
+        let admission = Admission { size, was_first: self.used == 0 };
+        let caller = self.callers.entry(id).or_default();
+        caller.running += 1;
+        caller.used += size;
+        self.used += size;
+        admission
+    }
+
+    /// Adds a request. Returns its number.
+    pub(super) fn push(&mut self, id: CallerId, claim: Claim) -> u64 {
+        self.numbers += 1;
+        self.waiting += 1;
+        let request = Request { number: self.numbers, claim, waker: None, admission: None };
+        self.callers.entry(id).or_default().requests.push_back(request);
+        self.update(id);
+        self.admit();
+        self.numbers
+    }
+
+    /// Lets a request run if it is admitted and the first of its caller. Otherwise `waker` is woken when it may be.
+    pub(super) fn poll(&mut self, id: CallerId, number: u64, waker: &Waker) -> Option<Admission> {
+        let (caller, at) = self.find(id, number);
+        let Some(admission) = caller.requests[at].admission.filter(|_| at == 0) else {
+            caller.requests[at].waker = Some(waker.clone());
+            return None;
+        };
+        caller.requests.pop_front();
+        (caller.admitted, caller.running) = (caller.admitted - 1, caller.running + 1);
+        caller.wake_first();
+        Some(admission)
+    }
+
+    /// Removes a request that does not run yet.
+    pub(super) fn cancel(&mut self, id: CallerId, number: u64) {
+        let (caller, at) = self.find(id, number);
+        let request = caller.requests.remove(at).expect("it was found");
+        if let Some(admission) = request.admission {
+            (caller.admitted, caller.running) = (caller.admitted - 1, caller.running + 1);
+            caller.wake_first();
+            return self.end(id, admission.size);
+        }
+        if let Some(place) = caller.place.take_if(|place| place.1 == number) {
+            self.next.remove(&place);
+        }
+        self.waiting -= 1;
+        self.update(id);
+        self.admit();
+    }
+
+    /// Changes the size of a running request.
+    pub(super) fn resize(&mut self, id: CallerId, from: usize, to: usize) {
+        let caller = self.callers.get_mut(&id).expect("its request runs");
+        caller.used = caller.used - from + to;
+        self.used = self.used - from + to;
+        self.admit();
+    }
+
+    /// Adds to the cost of a running request, when its work is known.
+    pub(super) fn charge(&mut self, id: CallerId, cost: usize) {
+        let callers = self.callers.len() as u64;
+        let caller = self.callers.get_mut(&id).expect("its request runs");
+        caller.done_at = caller.done_at.max(self.time) + cost as u64;
+        self.time += cost as u64 / callers;
+    }
+
+    /// Ends a running request.
+    pub(super) fn end(&mut self, id: CallerId, size: usize) {
+        let caller = self.callers.get_mut(&id).expect("its request runs");
+        caller.running -= 1;
+        caller.used -= size;
+        self.used -= size;
+        self.update(id);
+        self.admit();
+    }
+
+    /// Admits requests for as long as the rule allows it.
+    pub(super) fn admit(&mut self) {
+        while let Some(place @ (tag, _, id)) = self.choose() {
+            self.next.remove(&place);
+            let callers = self.next.len() as u64 + 1;
+            let caller = self.callers.get_mut(&id).expect("its request waits");
+            let request = &mut caller.requests[caller.admitted];
+            let Claim { size, cost, .. } = request.claim;
+            request.admission = Some(Admission { size, was_first: self.used == 0 });
+            if let Some(waker) = request.waker.take() {
+                waker.wake();
+            }
+            caller.admitted += 1;
+            caller.used += size;
+            (caller.done_at, caller.place) = (caller.done_at.max(tag), None);
+            self.used += size;
+            self.waiting -= 1;
+            self.time += (cost as u64).div_ceil(callers);
+            self.update(id);
+        }
+    }
+
+    fn choose(&mut self) -> Option<Place> {
+        for place in &self.next {
+            let caller = &self.callers[&place.2];
+            let used = Used { by_all: self.used, by_caller: caller.used };
+            match self.rule.judge(caller.requests[caller.admitted].claim, used) {
+                Verdict::Admit => return Some(*place),
+                Verdict::Skip => {}
+                Verdict::Stop => break,
+            }
+        }
+        None
+    }
+
+    /// Gives a tag to the first waiting request of a caller if it has none, and forgets a caller without requests.
+    fn update(&mut self, id: CallerId) {
+        let caller = self.callers.get_mut(&id).expect("it had a request");
+        match caller.requests.get(caller.admitted) {
+            Some(request) if caller.place.is_none() => {
+                let tag = caller.done_at.max(self.time) + request.claim.cost as u64;
+                self.next.insert(*caller.place.insert((tag, request.number, id)));
+            }
+            None if caller.admitted + caller.running == 0 => drop(self.callers.remove(&id)),
+            _ => {}
+        }
+    }
+
+    fn find(&mut self, id: CallerId, number: u64) -> (&mut Caller, usize) {
+        let caller = self.callers.get_mut(&id).expect("its request is queued");
+        let at = caller.requests.binary_search_by_key(&number, |request| request.number);
+        (caller, at.expect("the request is queued"))
+    }
+}
+
+impl Caller {
+    /// The first request may have been polled while it was not the first yet.
+    fn wake_first(&mut self) {
+        let first = self.requests.front_mut().filter(|request| request.admission.is_some());
+        if let Some(waker) = first.and_then(|request| request.waker.take()) {
+            waker.wake();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// So many requests run at the same time.
+    struct AtOnce(usize);
+
+    impl Rule for AtOnce {
+        fn judge(&mut self, _: Claim, used: Used) -> Verdict {
+            if used.by_all < self.0 { Verdict::Admit } else { Verdict::Stop }
+        }
+    }
+
+    /// A queue with one request at a time, and the callers and numbers of its requests.
+    struct Line(FairQueue<AtOnce>, Vec<(u64, u64)>);
+
+    impl Line {
+        fn new() -> Self {
+            Self(FairQueue::new(AtOnce(0)), Vec::new())
+        }
+
+        fn push(&mut self, caller: u64, cost: usize, count: usize) {
+            for _ in 0..count {
+                let claim = Claim { size: 1, ..Claim::of(cost) };
+                self.1.push((caller, self.0.push(CallerId::Connection(caller), claim)));
+            }
+        }
+
+        /// Runs the next request to its end, and returns its caller.
+        fn serve(&mut self) -> u64 {
+            self.0.rule.0 = 1;
+            self.0.admit();
+            self.0.rule.0 = 0;
+            let runs = |(caller, number): &(u64, u64)| {
+                self.0.poll(CallerId::Connection(*caller), *number, Waker::noop()).is_some()
+            };
+            let at = self.1.iter().position(runs).expect("a request is admitted");
+            let (caller, _) = self.1.remove(at);
+            self.0.end(CallerId::Connection(caller), 1);
+            caller
+        }
+    }
+
+    #[test]
+    fn a_quiet_caller_passes_the_queues_of_few_and_of_many_busy_ones() {
+        for (callers, each) in [(2, 100), (200, 1)] {
+            let mut line = Line::new();
+            (1..=callers).for_each(|caller| line.push(caller, 1 << 20, each));
+            for _ in 0..20 {
+                assert_ne!(line.serve(), 0);
+                line.push(0, 100, 1);
+                let served = [line.serve(), line.serve(), line.serve()];
+                assert!(served.contains(&0), "{served:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn busy_callers_get_equal_costs_and_not_equal_numbers() {
+        let mut line = Line::new();
+        line.push(1, 1000, 100);
+        line.push(2, 100, 1000);
+        let expensive = (0..110).filter(|_| line.serve() == 1).count();
+        assert!((9..=11).contains(&expensive), "{expensive}");
+    }
+
+    #[test]
+    fn an_expensive_request_gets_its_turn_among_callers_that_come_and_go() {
+        let mut line = Line::new();
+        line.push(0, 1000, 1);
+        let before = (1..100).take_while(|caller| {
+            line.push(*caller, 100, 1);
+            line.serve() != 0
+        });
+        assert!((5..=20).contains(&before.count()));
+    }
+
+    #[test]
+    fn requests_of_a_caller_begin_in_order_however_their_tasks_wake_up() {
+        let (mut queue, id) = (FairQueue::new(AtOnce(0)), CallerId::User(1));
+        let [first, second, third] = [1; 3].map(|size| queue.push(id, Claim::of(size)));
+        queue.rule.0 = 10;
+        queue.admit();
+        assert!(queue.try_run(id, Claim::of(1)).is_none());
+        assert!(queue.poll(id, third, Waker::noop()).is_none());
+        assert!(queue.poll(id, first, Waker::noop()).is_some());
+        queue.cancel(id, second);
+        assert!(queue.poll(id, third, Waker::noop()).is_some());
+    }
+
+    #[test]
+    fn nothing_stays_of_requests_that_were_cancelled() {
+        let (mut queue, id) = (FairQueue::new(AtOnce(1)), CallerId::User(1));
+        let [admitted, next, last] = [1; 3].map(|size| queue.push(id, Claim::of(size)));
+        for number in [next, admitted, last] {
+            queue.cancel(id, number);
+        }
+        assert!(queue.callers.is_empty() && queue.next.is_empty());
+        assert_eq!((queue.used, queue.waiting), (0, 0));
+    }
+}

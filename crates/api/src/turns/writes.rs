@@ -1,0 +1,298 @@
+//! Limits the work of the proposals that are under way, so that a new one never has much before it.
+//!
+//! ```text
+//! few small writes of a caller ─────────────────────────┐
+//! all others ──> fair queue ──while the window is open──┴──> member: log, replication, apply ──> outcome
+//! ```
+//! The window is [`WINDOW`] of work. If a write takes longer than [`WINDOW_TIME`] even without a load, because of a
+//! slow disk or distant members, the window grows in proportion. Otherwise it would limit the rate of writes. That time
+//! is measured on a write that finds the window empty. While the window is always full, it is emptied for this from
+//! time to time.
+//!
+//! A write waits for as long as other writes succeed, or until its client gives up.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_apply::answer::Outcome;
+use etched_apply::error::Error;
+use etched_apply::raft_request::Field;
+use etched_authentication::HasCredentials;
+use etched_member::member_state::MemberState;
+use etched_member::network_thread::deadlines::{Elapsed, within};
+use tokio::time::Instant;
+
+use super::origin::Origin;
+use super::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
+
+/// Work is counted in bytes. Each entry costs as much as so many bytes.
+const ENTRY_COST: usize = 8 << 10;
+/// The work that may be under way. The last write that is admitted may go beyond it.
+const WINDOW: usize = 2 << 20;
+/// A server needs about so long for a window of work.
+const WINDOW_TIME: Duration = Duration::from_millis(5);
+/// A caller may have so many writes of up to [`FREE_COST`] under way without taking a turn.
+const FREE_WRITES: usize = 8;
+const FREE_COST: usize = 32 << 10;
+/// The window is emptied at most once in so many times the duration of a write, and in [`MEASURE_PAUSE_MIN`].
+const MEASURE_PAUSES: u32 = 25;
+const MEASURE_PAUSE_MIN: Duration = Duration::from_millis(250);
+/// How often writes that wait for the flusher check again.
+const FLUSHER_CHECK: Duration = Duration::from_millis(2);
+/// Memory of a small write that waits. If such writes use up the budget for requests, further ones are refused, unless
+/// their caller has at most [`WAITING_OWN`].
+const WAITING_BYTES: usize = 8 << 10;
+const WAITING_OWN: usize = 64;
+
+/// The rule for proposals.
+pub(crate) struct Window {
+    flusher_is_behind: Box<dyn Fn() -> bool + Send>,
+    /// Whether a task checks the flusher.
+    checks_flusher: bool,
+    /// The last durations of writes without a load. The shortest one counts.
+    durations: [Option<Duration>; 3],
+    /// Whether a write had to wait since the last of these.
+    was_full: bool,
+    next_measurement: Instant,
+    last_outcome: Instant,
+}
+
+impl Window {
+    fn new(flusher_is_behind: impl Fn() -> bool + Send + 'static) -> Self {
+        Self {
+            flusher_is_behind: Box::new(flusher_is_behind),
+            checks_flusher: false,
+            durations: [None; 3],
+            was_full: false,
+            next_measurement: Instant::now(),
+            last_outcome: Instant::now(),
+        }
+    }
+
+    /// The work that may be under way. All of it has to fit into the memory for records.
+    fn size(&self) -> usize {
+        let duration = self.durations.iter().flatten().min().copied().unwrap_or_default();
+        let size = WINDOW as f64 * duration.div_duration_f64(WINDOW_TIME);
+        (size as usize).min(etched_budgets::get().unstored / 2).max(WINDOW)
+    }
+
+    /// Whether the window has to become empty, so that one write can be measured.
+    fn measures(&self) -> bool {
+        self.was_full && Instant::now() >= self.next_measurement
+    }
+
+    /// Called for each write that has an outcome. `was_first` says that it found the window empty.
+    fn note(&mut self, cost: usize, was_first: bool, began: Instant) {
+        self.last_outcome = Instant::now();
+        let took = self.last_outcome - began;
+        // The first write of a full window has the others in its batch.
+        if was_first && (!self.was_full || self.measures()) {
+            self.was_full = false;
+            self.next_measurement =
+                self.last_outcome + (took * MEASURE_PAUSES).max(MEASURE_PAUSE_MIN);
+            if cost <= WINDOW {
+                self.durations = [Some(took), self.durations[0], self.durations[1]];
+            }
+        }
+        self.durations[0] = self.durations[0].map(|duration| duration.min(took));
+    }
+}
+
+impl Rule for Window {
+    fn judge(&mut self, claim: Claim, used: Used) -> Verdict {
+        self.was_full |= used.by_all >= self.size();
+        if used.by_all >= self.size() || used.by_all > 0 && self.measures() {
+            Verdict::Stop
+        } else if claim.adds_data && (self.flusher_is_behind)() {
+            Verdict::Skip
+        } else {
+            Verdict::Admit
+        }
+    }
+
+    fn is_free(&self, claim: Claim, running: usize) -> bool {
+        claim.cost <= FREE_COST && running < FREE_WRITES
+    }
+}
+
+/// The queue for the proposals of a member.
+pub(crate) struct Writes {
+    member: Arc<MemberState>,
+    turns: Turns<Window>,
+}
+
+impl Writes {
+    pub(crate) fn new(member: Arc<MemberState>) -> Self {
+        let watched = Arc::clone(&member);
+        Self { member, turns: Turns::new(Window::new(move || watched.flusher_is_behind())) }
+    }
+
+    /// Proposes a request when it is its turn. `work` is what apply has to read and delete for it, in bytes.
+    ///
+    /// # Errors
+    /// Those of [`MemberState::propose`]; [`Error::TooManyRequests`].
+    pub(crate) async fn propose(
+        &self,
+        credentials: impl HasCredentials,
+        field: Field,
+        body: &[u8],
+        work: usize,
+    ) -> Result<Outcome, Error> {
+        let cost = (ENTRY_COST + body.len()).saturating_add(work).min(u32::MAX as usize);
+        let adds_data = matches!(field, Field::Put | Field::Txn | Field::LeaseGrant);
+        let (caller, claim) = (Origin::caller(), Claim { adds_data, ..Claim::of(cost) });
+        let turn = match self.turns.try_take(caller, claim) {
+            Some(turn) => turn,
+            // Boxed, because the future of a write should be small.
+            None => Box::pin(self.wait(caller, claim)).await?,
+        };
+        let (mut proposed, began) =
+            (Proposed { member: &self.member, turn: Some(turn) }, Instant::now());
+        let outcome = self.member.propose(credentials, field, body).await;
+        let is_refused = matches!(
+            outcome,
+            Err(Error::InvalidAuthToken | Error::RequestTooLarge | Error::Stopped)
+        );
+        if let (Some(turn), Ok(_)) =
+            (proposed.turn.take_if(|_| outcome.is_ok() || is_refused), &outcome)
+        {
+            self.turns.0.lock().rule.note(cost, turn.admission.was_first, began);
+        }
+        outcome
+    }
+
+    fn has_too_many(&self, caller: CallerId) -> bool {
+        let queue = self.turns.0.lock();
+        queue.waiting() >= etched_budgets::get().requests / WAITING_BYTES
+            && queue.waiting_of(caller) > WAITING_OWN
+    }
+
+    async fn wait(&self, caller: CallerId, claim: Claim) -> Result<Turn<Window>, Error> {
+        if self.has_too_many(caller) {
+            return Err(Error::TooManyRequests);
+        }
+        let (mut queued, began) = (pin!(self.turns.take(caller, claim)), Instant::now());
+        if !std::mem::replace(&mut self.turns.0.lock().rule.checks_flusher, true) {
+            tokio::task::spawn_local(check_flusher(self.turns.clone()));
+        }
+        let mut since = began;
+        loop {
+            let deadline = since + self.member.config.request_timeout();
+            if let Ok(turn) = within(Some(deadline), queued.as_mut()).await {
+                return Ok(turn);
+            }
+            if self.turns.0.lock().rule.last_outcome <= since {
+                let timeout = self.member.proposal_outcome(Err(Elapsed), began.into_std());
+                return Err(timeout.err().unwrap_or(Error::Timeout));
+            }
+            since = Instant::now();
+        }
+    }
+}
+
+/// Checks the queue again for as long as writes wait, because the flusher sends no event here.
+async fn check_flusher(turns: Turns<Window>) {
+    loop {
+        tokio::time::sleep(FLUSHER_CHECK).await;
+        let mut queue = turns.0.lock();
+        queue.admit();
+        if queue.waiting() == 0 {
+            return queue.rule.checks_flusher = false;
+        }
+    }
+}
+
+/// The turn of a proposal without an outcome.
+struct Proposed<'a> {
+    member: &'a Arc<MemberState>,
+    turn: Option<Turn<Window>>,
+}
+
+impl Drop for Proposed<'_> {
+    /// Nobody waits any more, but the proposal may be under way. So the turn lasts until the member has worked it off.
+    /// Otherwise clients with short deadlines would have any number of proposals under way.
+    fn drop(&mut self) {
+        let Some(turn) = self.turn.take().filter(|turn| turn.size() > 0) else { return };
+        let member = Arc::clone(self.member);
+        tokio::task::spawn_local(async move {
+            // The first round may end before the proposal is committed.
+            for _ in 0..2 {
+                while member.wait_for_raft_thread().await == Err(Error::Timeout) {}
+            }
+            drop(turn);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::rc::Rc;
+
+    use tokio::task::LocalSet;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const BUSY: CallerId = CallerId::Connection(1);
+    const QUIET: CallerId = CallerId::Connection(2);
+    const SMALL: Claim = Claim { adds_data: true, ..Claim::of(ENTRY_COST) };
+
+    #[test]
+    fn one_long_write_is_under_way_at_a_time_and_small_ones_pass() {
+        let (turns, long) = (Turns::new(Window::new(|| false)), Claim::of(40 << 20));
+        let first = turns.try_take(BUSY, long).expect("the window is empty");
+        assert!(turns.try_take(QUIET, long).is_none());
+        assert!(turns.try_take(QUIET, SMALL).is_some());
+        drop(first);
+        assert!(turns.try_take(QUIET, long).is_some());
+    }
+
+    #[test]
+    fn while_the_flusher_is_behind_only_deletions_and_a_few_small_writes_pass() {
+        let turns = Turns::new(Window::new(|| true));
+        let passed: Vec<_> = std::iter::from_fn(|| turns.try_take(BUSY, SMALL)).collect();
+        assert_eq!(passed.len(), FREE_WRITES);
+        let _waits = turns.take(BUSY, SMALL);
+        let _deletion = turns.take(QUIET, Claim::of(1 << 20));
+        assert_eq!(turns.0.lock().waiting(), 1);
+    }
+
+    /// Writes in 20 s of 2,000 writers of one caller. A write takes `distance`, and 200 µs of one processor.
+    /// Also returns the longest time that a write has waited for that processor in the last 10 s.
+    fn flood(distance: Duration) -> (u32, Duration) {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+        LocalSet::new().block_on(&runtime, async {
+            let (turns, start) = (Turns::new(Window::new(|| false)), Instant::now());
+            let state = Rc::new(Cell::new((0, Duration::ZERO, start)));
+            for _ in 0..2000 {
+                let (turns, state) = (turns.clone(), Rc::clone(&state));
+                tokio::task::spawn_local(async move {
+                    loop {
+                        let turn = turns.take(BUSY, SMALL).await;
+                        let (began, (count, mut longest, free_at)) = (Instant::now(), state.get());
+                        let done_at = free_at.max(began) + Duration::from_micros(200);
+                        if began - start > Duration::from_secs(10) {
+                            longest = longest.max(done_at - began);
+                        }
+                        state.set((count + 1, longest, done_at));
+                        tokio::time::sleep_until(done_at + distance).await;
+                        turns.0.lock().rule.note(SMALL.cost, turn.admission.was_first, began);
+                    }
+                });
+            }
+            sleep(Duration::from_secs(20)).await;
+            (state.get().0, state.get().1)
+        })
+    }
+
+    #[test]
+    fn the_window_grows_with_the_distance_and_not_with_the_load() {
+        let (near, longest) = flood(Duration::from_millis(1));
+        assert!(longest <= Duration::from_millis(60), "{longest:?}");
+        let (far, _) = flood(Duration::from_millis(150));
+        assert!(near >= 80_000 && far >= 80_000, "{near} and {far} of 100,000");
+    }
+}

@@ -1,0 +1,187 @@
+//! Estimates from the key index how much a request reads and returns. It reads no record.
+//!
+//! The store may change before the request runs, and it is not known which branch of a transaction will run. So an
+//! estimate decides only when a request runs, and never what it does.
+
+use bytes::Bytes;
+use etched_mvcc::{RangeAnswer, Reader};
+use etched_proto::etcdserverpb as pb;
+use pb::compare::CompareTarget;
+use pb::range_request::SortTarget;
+use pb::request_op::Request as Op;
+
+/// Work is counted in bytes. Visiting a key in the index costs as much as so many bytes.
+const VISIT_COST: usize = 32;
+/// The same for deleting a key.
+pub(super) const DELETE_COST: usize = 512;
+/// Bytes of memory for each key of an answer, in addition to its record.
+pub(super) const KEY_BYTES: usize = 64;
+/// A compare reads so many records at a time.
+const COMPARED_AT_ONCE: usize = 256;
+/// A quick estimate looks at so many keys, and takes the others to be like these.
+const QUICK_KEYS: usize = 512;
+/// It also looks at only so many ranges, and takes each further one to be this much work.
+const QUICK_RANGES: usize = 512;
+const UNKNOWN_COST: usize = 64 << 10;
+
+/// What a request needs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Estimate {
+    /// Its work, in bytes that are read or in their equivalent.
+    pub(super) work: usize,
+    /// Bytes of its answer.
+    pub(super) answer: usize,
+    /// Bytes of values that a compare has in memory at the same time.
+    pub(super) compared: usize,
+    /// Whether `answer` is a guess, because the estimate was quick.
+    pub(super) is_rough: bool,
+}
+
+impl Estimate {
+    fn join(self, other: Self, amount: fn(usize, usize) -> usize) -> Self {
+        Self {
+            work: amount(self.work, other.work),
+            answer: amount(self.answer, other.answer),
+            compared: self.compared.max(other.compared),
+            is_rough: self.is_rough || other.is_rough,
+        }
+    }
+
+    fn plus(self, other: Self) -> Self {
+        self.join(other, usize::saturating_add)
+    }
+}
+
+/// Makes the estimate for one request.
+pub(super) struct Estimator<'a> {
+    reader: &'a Reader,
+    /// How many more keys and ranges it may look at. None: all.
+    left: Option<(usize, usize)>,
+}
+
+impl<'a> Estimator<'a> {
+    /// For the network thread. Its time does not depend on the size of the store.
+    pub(super) const fn quick(reader: &'a Reader) -> Self {
+        Self { reader, left: Some((QUICK_KEYS, QUICK_RANGES)) }
+    }
+
+    /// For the read pool.
+    pub(super) const fn exact(reader: &'a Reader) -> Self {
+        Self { reader, left: None }
+    }
+
+    pub(super) fn txn(&mut self, txn: &pb::TxnRequest) -> Estimate {
+        let mut branch = |ops: &[pb::RequestOp]| {
+            ops.iter().fold(Estimate::default(), |sum, op| {
+                sum.plus(match &op.request {
+                    Some(Op::RequestRange(range)) => self.range(range),
+                    Some(Op::RequestPut(put)) => self.put(put),
+                    Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
+                    Some(Op::RequestTxn(txn)) => self.txn(txn),
+                    None => Estimate::default(),
+                })
+            })
+        };
+        let larger = branch(&txn.success).join(branch(&txn.failure), usize::max);
+        txn.compare.iter().fold(larger, |sum, compare| sum.plus(self.compare(compare)))
+    }
+
+    pub(super) fn put(&mut self, put: &pb::PutRequest) -> Estimate {
+        if !put.prev_kv && !put.ignore_value && !put.ignore_lease {
+            return Estimate::default();
+        }
+        let previous = self.range(&keys(&put.key, &Bytes::new()));
+        if put.prev_kv { previous } else { Estimate { work: previous.work, ..Estimate::default() } }
+    }
+
+    pub(super) fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> Estimate {
+        let work = self.count(&delete.key, &delete.range_end).saturating_mul(DELETE_COST);
+        let deletion = Estimate { work, ..Estimate::default() };
+        match delete.prev_kv {
+            true => deletion.plus(self.range(&keys(&delete.key, &delete.range_end))),
+            false => deletion,
+        }
+    }
+
+    fn compare(&mut self, compare: &pb::Compare) -> Estimate {
+        let count = self.count(&compare.key, &compare.range_end);
+        if ![CompareTarget::Value as i32, CompareTarget::Lease as i32].contains(&compare.target) {
+            return Estimate { work: count * VISIT_COST, ..Estimate::default() };
+        }
+        let Estimate { work, answer, .. } = self.range(&keys(&compare.key, &compare.range_end));
+        let compared = answer / count.max(1) * count.min(COMPARED_AT_ONCE);
+        Estimate { work, compared, ..Estimate::default() }
+    }
+
+    pub(super) fn range(&mut self, range: &pb::RangeRequest) -> Estimate {
+        if range.count_only {
+            return Estimate::default();
+        }
+        if !self.may_look() {
+            return Estimate { work: UNKNOWN_COST, is_rough: true, ..Estimate::default() };
+        }
+        // A sort by value reads all records. For other sorts, the first keys stand for those that are returned.
+        let by_value = range.sort_target == SortTarget::Value as i32;
+        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0 && !by_value);
+        let limit = limit.unwrap_or(usize::MAX);
+        let keys_only = range.keys_only && !by_value;
+        let plain = pb::RangeRequest { keys_only, ..keys(&range.key, &range.range_end) };
+        let in_key_order = pb::RangeRequest {
+            sort_order: 0,
+            sort_target: 0,
+            limit: 0,
+            keys_only,
+            ..range.clone()
+        };
+        // At an old revision and with filters, even a few keys may take long to find.
+        let is_plain = pb::RangeRequest { serializable: false, ..in_key_order.clone() } == plain;
+        let (request, looks_at) = match self.left {
+            Some((keys, _)) if !range.range_end.is_empty() => (plain, limit.min(keys.max(1))),
+            _ => (in_key_order, limit),
+        };
+        let is_guess = self.left.is_some() && !is_plain && !range.range_end.is_empty();
+        let (count, bytes) = self.measure(request, looks_at);
+        let (measured, returned) = (count.min(looks_at), count.min(limit));
+        let bytes = (bytes as u128 * returned as u128 / measured.max(1) as u128) as usize;
+        let is_sorted = range.sort_order != 0 || range.sort_target != 0;
+        let visited = if is_sorted || !is_plain { count } else { returned };
+        Estimate {
+            work: bytes.saturating_add(visited * VISIT_COST),
+            // `returned` includes keys that a filter drops. No record is smaller than a quarter of the overhead.
+            answer: bytes.saturating_add((returned * KEY_BYTES).min(bytes.saturating_mul(4))),
+            compared: 0,
+            is_rough: is_guess || measured < returned,
+        }
+    }
+
+    /// The number of keys in a range, and the bytes of the first `limit` ones. A request that will fail has none.
+    fn measure(&mut self, request: pb::RangeRequest, limit: usize) -> (usize, usize) {
+        let request = pb::RangeRequest { limit: i64::try_from(limit).unwrap_or(0), ..request };
+        let Ok((RangeAnswer::Large(range), _)) = self.reader.answer(&request, 0) else {
+            return (0, 0);
+        };
+        let count = range.head().count as usize;
+        if let Some((keys, _)) = &mut self.left {
+            *keys = keys.saturating_sub(count.min(limit));
+        }
+        (count, range.bytes())
+    }
+
+    fn count(&mut self, key: &[u8], range_end: &[u8]) -> usize {
+        match range_end.is_empty() {
+            true => 1,
+            false if self.may_look() => self.reader.count(key, range_end),
+            false => UNKNOWN_COST / DELETE_COST,
+        }
+    }
+
+    fn may_look(&mut self) -> bool {
+        let Some((_, ranges)) = &mut self.left else { return true };
+        *ranges = ranges.saturating_sub(1);
+        *ranges > 0
+    }
+}
+
+fn keys(key: &Bytes, range_end: &Bytes) -> pb::RangeRequest {
+    pb::RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() }
+}

@@ -1,0 +1,129 @@
+//! Finds the limit of memory of this process in its cgroup, of version 1 or 2.
+//!
+//! `/proc/self/cgroup` names the group, and `/proc/self/mountinfo` says where its folder is. The limits of the groups
+//! above it count too, as far as they are visible. A system without these files has no limit.
+
+use std::fs::read_to_string;
+use std::path::{Path, PathBuf};
+
+/// Version 1 shows a number near the largest one if there is no limit.
+const NO_LIMIT: u64 = 1 << 60;
+
+/// The lowest limit in bytes. `root` is the root of the file system.
+pub(crate) fn memory_limit(root: &Path) -> Option<usize> {
+    let groups = read_to_string(root.join("proc/self/cgroup")).ok()?;
+    let mounts = read_to_string(root.join("proc/self/mountinfo")).ok()?;
+    let limits = mounts.lines().filter_map(Mount::parse).filter_map(|mount| {
+        let top = root.join(mount.point.strip_prefix("/").ok()?);
+        // A container often sees only its own group, under another name or under none.
+        let below = mount.group_in(&groups)?.strip_prefix(&mount.root).unwrap_or(Path::new(""));
+        below.ancestors().filter_map(|group| mount.limit_in(&top.join(group))).min()
+    });
+    limits.min().and_then(|bytes| usize::try_from(bytes).ok())
+}
+
+/// A mounted tree of groups that may limit memory.
+struct Mount {
+    is_version_2: bool,
+    /// The group at the top of the mount.
+    root: PathBuf,
+    point: PathBuf,
+}
+
+impl Mount {
+    fn parse(line: &str) -> Option<Self> {
+        let (place, kind) = line.split_once(" - ")?;
+        let mut kind = kind.split(' ');
+        let is_version_2 = match (kind.next()?, kind.nth(1)?) {
+            ("cgroup2", _) => true,
+            ("cgroup", options) if has_memory(options) => false,
+            _ => return None,
+        };
+        let mut paths = place.split(' ').skip(3).map(unescape);
+        Some(Self { is_version_2, root: paths.next()?, point: paths.next()? })
+    }
+
+    /// The group of this process in this tree.
+    fn group_in<'a>(&self, groups: &'a str) -> Option<&'a Path> {
+        groups.lines().find_map(|line| {
+            let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+            let fits =
+                if self.is_version_2 { controllers.is_empty() } else { has_memory(controllers) };
+            fits.then_some(Path::new(group))
+        })
+    }
+
+    /// Above `memory.high`, the kernel stalls the process. So that is a limit too.
+    fn limit_in(&self, folder: &Path) -> Option<u64> {
+        let files: &[&str] = match self.is_version_2 {
+            true => &["memory.max", "memory.high"],
+            false => &["memory.limit_in_bytes"],
+        };
+        let read = |file| read_to_string(folder.join(file)).ok()?.trim().parse::<u64>().ok();
+        files.iter().filter_map(read).filter(|bytes| *bytes < NO_LIMIT).min()
+    }
+}
+
+fn has_memory(list: &str) -> bool {
+    list.split(',').any(|name| name == "memory")
+}
+
+/// The kernel writes spaces and backslashes in a path as octal numbers.
+fn unescape(path: &str) -> PathBuf {
+    path.replace("\\040", " ").replace("\\134", "\\").into()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    const MOUNT_2: &str = "30 24 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw\n";
+
+    fn system(groups: &str, mounts: &str, limits: &[(&str, &str)]) -> TempDir {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: PathBuf, text: &str| {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, format!("{text}\n")).unwrap();
+        };
+        write(root.path().join("proc/self/cgroup"), groups);
+        write(root.path().join("proc/self/mountinfo"), mounts);
+        for (file, text) in limits {
+            write(root.path().join("sys/fs/cgroup").join(file), text);
+        }
+        root
+    }
+
+    /// A container with its own namespace of groups.
+    pub(crate) fn version_2(limit: &str) -> TempDir {
+        system("0::/", MOUNT_2, &[("memory.max", limit)])
+    }
+
+    #[test]
+    fn the_lowest_limit_above_a_group_of_version_2_counts() {
+        let limits =
+            [("a/b/memory.max", "max"), ("a/b/memory.high", "900"), ("a/memory.max", "700")];
+        assert_eq!(memory_limit(system("0::/a/b", MOUNT_2, &limits).path()), Some(700));
+        assert_eq!(memory_limit(system("0::/a/b", MOUNT_2, &limits[..2]).path()), Some(900));
+        assert_eq!(memory_limit(system("0::/c", MOUNT_2, &limits).path()), None);
+    }
+
+    #[test]
+    fn a_group_of_version_1_is_found_on_a_host_and_in_a_container() {
+        let groups = "5:cpu,cpuacct:/other\n4:memory:/pods/one\n0::/";
+        let mount =
+            |root| format!("35 30 0:31 {root} /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory");
+        let unlimited = ("memory/memory.limit_in_bytes", "9223372036854771712");
+        let host = [unlimited, ("memory/pods/one/memory.limit_in_bytes", "500")];
+        assert_eq!(memory_limit(system(groups, &mount("/"), &host).path()), Some(500));
+        assert_eq!(memory_limit(system(groups, &mount("/"), &[unlimited]).path()), None);
+        let container = [("memory/memory.limit_in_bytes", "300")];
+        assert_eq!(memory_limit(system(groups, &mount("/pods/one"), &container).path()), Some(300));
+    }
+
+    #[test]
+    fn a_system_without_groups_has_no_limit() {
+        assert_eq!(memory_limit(tempfile::tempdir().unwrap().path()), None);
+    }
+}

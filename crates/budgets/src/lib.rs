@@ -1,0 +1,180 @@
+//! How much memory and how many cores each part of a server may use.
+//!
+//! ```text
+//! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
+//! CPU quota, GOMAXPROCS ──> Limits::cores
+//! ```
+//! The limits belong to the process, so all members in a process have the same budgets. They apply from the call of
+//! [`adopt`] on. Tools and simulations do not call it, so they behave the same on each machine.
+//!
+//! This crate enforces nothing. Each user of a budget says what happens when it is used up.
+
+mod cgroup;
+mod go_variables;
+
+use std::path::Path;
+use std::sync::OnceLock;
+
+const MIB: usize = 1 << 20;
+/// A lower limit gets the budgets of this one, because the largest requests have to fit.
+const LIMIT_MIN: usize = 64 * MIB;
+
+static ADOPTED: OnceLock<(Limits, Budgets)> = OnceLock::new();
+
+/// A limit, and where it comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limit {
+    /// Bytes or cores.
+    pub value: usize,
+    /// The name of its source, for the log.
+    pub source: &'static str,
+}
+
+/// What the process may use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Limits {
+    /// The lower one of the cgroup's limit and `GOMEMLIMIT`.
+    pub memory: Option<Limit>,
+    /// The lowest one of the usable cores, the cgroup's quota and `GOMAXPROCS`.
+    pub cores: Limit,
+    /// Variables whose values are not valid, with these values.
+    pub ignored: Vec<(&'static str, String)>,
+}
+
+/// Bytes for each use of memory. The parts add up to more than the limit, because no load needs all of them at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Budgets {
+    /// The limit of memory that these are parts of.
+    pub limit: Option<usize>,
+    /// Requests that arrive or wait for their answer.
+    pub requests: usize,
+    /// Windows of large answers in key order.
+    pub windows: usize,
+    /// Large answers that are in memory as a whole.
+    pub whole_answers: usize,
+    /// Answers that clients have not taken yet. Messages of streams have as much again.
+    pub unsent: usize,
+    /// Events that wait for watch streams. None: each stream has its full queue, however many streams there are.
+    pub events: Option<usize>,
+    /// Records that are not in the store's file yet.
+    pub unstored: usize,
+    /// The cache of the store's file. None: as configured.
+    pub cache: Option<usize>,
+    /// Applied entries that are kept for slow followers.
+    pub log: usize,
+    /// Entries that are kept for a follower that gets a snapshot.
+    pub log_for_snapshot: usize,
+    /// Messages of other members that wait for the raft thread.
+    pub peer_messages: usize,
+    /// Proposals of other members that are held back.
+    pub held_proposals: usize,
+}
+
+impl Budgets {
+    /// The budgets within `limit` bytes. Without a limit, each one has its maximum.
+    pub fn within(limit: Option<usize>) -> Self {
+        let thirty_seconds = |count: usize| limit.map(|limit| limit.max(LIMIT_MIN) / 32 * count);
+        let part = |count, most: usize| thirty_seconds(count).unwrap_or(usize::MAX).min(most * MIB);
+        Self {
+            limit,
+            requests: part(10, 512),
+            windows: part(2, 64),
+            whole_answers: part(4, 224),
+            unsent: part(1, 64),
+            events: thirty_seconds(1),
+            unstored: part(2, 64),
+            cache: thirty_seconds(1),
+            log: part(3, 64),
+            log_for_snapshot: part(8, 2048),
+            peer_messages: part(4, 256),
+            held_proposals: part(2, 64),
+        }
+    }
+}
+
+impl Limits {
+    /// Reads the files below `root` and the variables. `usable` cores already respect the cgroup's quota.
+    fn read(root: &Path, usable: usize, variable: impl Fn(&str) -> Option<String>) -> Self {
+        let mut ignored = Vec::new();
+        let mut of_variable = |source, parse: fn(&str) -> Option<Option<usize>>| {
+            let text = variable(source).filter(|text| !text.is_empty())?;
+            let Some(value) = parse(&text) else {
+                ignored.push((source, text));
+                return None;
+            };
+            value.map(|value| Limit { value, source })
+        };
+        let lowest = |limits: [Option<Limit>; 2]| {
+            limits.into_iter().flatten().min_by_key(|limit| limit.value)
+        };
+        let of_cgroup = cgroup::memory_limit(root).map(|value| Limit { value, source: "cgroup" });
+        let memory = lowest([of_cgroup, of_variable("GOMEMLIMIT", go_variables::memory_limit)]);
+        let usable = Limit { value: usable, source: "system" };
+        let cores = lowest([Some(usable), of_variable("GOMAXPROCS", go_variables::cores)]);
+        Self { memory, cores: cores.unwrap_or(usable), ignored }
+    }
+}
+
+/// Reads the limits of this process, unless that was done before. From now on [`get`] and [`cores`] follow them.
+pub fn adopt() -> &'static Limits {
+    let read = || {
+        let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
+        let limits = Limits::read(Path::new("/"), usable_cores(), variable);
+        let budgets = Budgets::within(limits.memory.map(|limit| limit.value));
+        (limits, budgets)
+    };
+    &ADOPTED.get_or_init(read).0
+}
+
+/// The budgets of this process.
+pub fn get() -> Budgets {
+    ADOPTED.get().map_or_else(|| Budgets::within(None), |(_, budgets)| *budgets)
+}
+
+/// The number of cores that this process should keep busy at most.
+pub fn cores() -> usize {
+    ADOPTED.get().map_or_else(usable_cores, |(limits, _)| limits.cores.value)
+}
+
+/// The standard library reads the affinity, and the CPU quota of both versions of cgroups.
+fn usable_cores() -> usize {
+    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limits(cgroup: &str, variables: &[(&str, &str)]) -> Limits {
+        let root = cgroup::tests::version_2(cgroup);
+        let variable = |name: &str| {
+            variables.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned())
+        };
+        Limits::read(root.path(), 8, variable)
+    }
+
+    #[test]
+    fn the_lower_limit_counts() {
+        let memory = |cgroup, go| limits(cgroup, &[("GOMEMLIMIT", go)]).memory;
+        assert_eq!(memory("max", ""), None);
+        assert_eq!(memory("2048", "1KiB"), Some(Limit { value: 1024, source: "GOMEMLIMIT" }));
+        assert_eq!(memory("2048", "1MiB"), Some(Limit { value: 2048, source: "cgroup" }));
+        let cores = |go| limits("max", &[("GOMAXPROCS", go)]).cores.value;
+        assert_eq!([cores(""), cores("3"), cores("64")], [8, 3, 8]);
+    }
+
+    #[test]
+    fn an_invalid_variable_is_named_and_ignored() {
+        let read = limits("max", &[("GOMEMLIMIT", "1GB"), ("GOMAXPROCS", "0")]);
+        assert_eq!((read.memory, read.cores.value), (None, 8));
+        assert_eq!(read.ignored, [("GOMEMLIMIT", "1GB".into()), ("GOMAXPROCS", "0".into())]);
+    }
+
+    #[test]
+    fn budgets_shrink_with_the_limit_and_do_not_grow_beyond_their_maximum() {
+        let requests = |limit| Budgets::within(limit).requests / MIB;
+        assert_eq!(requests(Some(256 * MIB)), 80);
+        assert_eq!(requests(Some(1)), 20);
+        assert_eq!([requests(Some(usize::MAX)), requests(None)], [512, 512]);
+    }
+}

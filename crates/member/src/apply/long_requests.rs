@@ -1,0 +1,37 @@
+//! Recognizes requests that may take long to apply, so that earlier ones are answered first.
+
+use etched_apply::raft_request::Request;
+use etched_proto::etcdserverpb::TxnRequest;
+use etched_proto::etcdserverpb::request_op::Request as Op;
+
+use super::Apply;
+
+/// A range with more keys may take long. Few keys are enough for that if their values are large.
+const KEYS_MAX: usize = 16;
+
+impl Apply {
+    /// Whether `request` reads or deletes many keys.
+    pub(super) fn is_long(&self, request: &Request) -> bool {
+        match request {
+            Request::DeleteRange(delete) => self.has_many_keys(&delete.key, &delete.range_end),
+            Request::Txn(txn) => self.is_long_txn(txn),
+            _ => false,
+        }
+    }
+
+    fn is_long_txn(&self, txn: &TxnRequest) -> bool {
+        txn.compare.iter().any(|compare| self.has_many_keys(&compare.key, &compare.range_end))
+            || txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+                Some(Op::RequestRange(range)) => self.has_many_keys(&range.key, &range.range_end),
+                Some(Op::RequestDeleteRange(delete)) => {
+                    self.has_many_keys(&delete.key, &delete.range_end)
+                }
+                Some(Op::RequestTxn(txn)) => self.is_long_txn(txn),
+                Some(Op::RequestPut(_)) | None => false,
+            })
+    }
+
+    fn has_many_keys(&self, key: &[u8], range_end: &[u8]) -> bool {
+        !range_end.is_empty() && self.shared.reader.count(key, range_end) > KEYS_MAX
+    }
+}

@@ -1,0 +1,84 @@
+//! Fits a member into the limits of its process, logs what it chose, and warns if the keys need too much memory.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_member::config::Config;
+use etched_member::member_state::MemberState;
+use tokio::sync::watch;
+
+/// Bytes of the index for a key, in addition to the key itself.
+const KEY_BYTES: usize = 56;
+/// Bytes of the index for each older version of a key.
+const VERSION_BYTES: usize = 32;
+/// Time between two looks at the number of keys.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reads the limits of the process, and lowers the settings of `config` that do not fit.
+pub(crate) fn adopt(mut config: Config) -> Config {
+    for (name, value) in &etched_budgets::adopt().ignored {
+        tracing::warn!(name, value, "ignored an environment variable whose value is not valid");
+    }
+    config.cache_bytes = config.cache_bytes.min(etched_budgets::get().cache.unwrap_or(usize::MAX));
+    config
+}
+
+/// Logs the limits, and what follows from them.
+pub(crate) fn report(config: &Config, network_threads: usize) {
+    let (limits, budgets) = (etched_budgets::adopt(), etched_budgets::get());
+    tracing::info!(
+        "memory-limit-bytes" = budgets.limit,
+        "memory-limit-source" = limits.memory.map_or("none", |limit| limit.source),
+        cores = limits.cores.value,
+        "cores-source" = limits.cores.source,
+        "network-threads" = network_threads,
+        "requests-bytes" = budgets.requests,
+        "windows-bytes" = budgets.windows,
+        "whole-answers-bytes" = budgets.whole_answers,
+        "unsent-bytes" = budgets.unsent,
+        "unstored-bytes" = budgets.unstored,
+        "cache-bytes" = config.cache_bytes,
+        "log-bytes" = budgets.log,
+        "peer-messages-bytes" = budgets.peer_messages,
+        "chose budgets of memory and threads"
+    );
+}
+
+/// Warns when the key index needs half of the limit, and again each time it has grown by a quarter.
+pub(crate) async fn watch_keys(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
+    let Some(limit) = etched_budgets::get().limit else { return };
+    let (mut warns_at, mut measured_keys, mut key_bytes) = (limit / 2, 0, 0);
+    loop {
+        let keys = shared.reader.keys();
+        if keys > measured_keys + measured_keys / 4 {
+            let reader = shared.reader.clone();
+            let mean_length = tokio::task::spawn_blocking(move || {
+                let (mut count, mut bytes) = (0, 0);
+                reader
+                    .visit_keys(&[0], &[0], |key| (count, bytes) = (count + 1, bytes + key.len()));
+                bytes / usize::max(count, 1)
+            });
+            (measured_keys, key_bytes) = (keys, mean_length.await.unwrap_or(key_bytes));
+        }
+        let revisions = shared.reader.current_revision() - shared.reader.compact_revision();
+        let versions = usize::try_from(revisions).unwrap_or_default().saturating_sub(keys);
+        let needed = keys * (key_bytes + KEY_BYTES) + versions.saturating_mul(VERSION_BYTES);
+        if needed >= warns_at {
+            warn_of_keys(keys, needed, limit);
+            warns_at = needed.saturating_add(needed / 4);
+        }
+        if tokio::time::timeout(CHECK_INTERVAL, stopped.wait_for(|stop| *stop)).await.is_ok() {
+            return;
+        }
+    }
+}
+
+fn warn_of_keys(keys: usize, needed: usize, limit: usize) {
+    let amount = if needed >= limit { "more than" } else { "more than half of" };
+    tracing::warn!(
+        keys,
+        "estimated-bytes" = needed,
+        "memory-limit-bytes" = limit,
+        "the keys alone need {amount} the memory limit; raise the limit, or delete keys and compact"
+    );
+}

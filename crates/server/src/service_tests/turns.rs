@@ -1,0 +1,119 @@
+//! Tests of a quiet client while another one floods the member. Revisions show in which order writes were served.
+
+use etched_apply::raft_request::Field;
+use etched_proto::etcdserverpb as pb;
+use pb::compare::{CompareResult, CompareTarget};
+use pb::request_op::Request as Op;
+use prost::Message;
+use tokio::task::yield_now;
+
+use crate::work_tests::client::{Call, Client};
+use crate::work_tests::member::{Member, rest, with_member};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+
+fn put(key: impl ToString, bytes: usize) -> pb::PutRequest {
+    let (key, value) = (key.to_string().into(), vec![b'v'; bytes].into());
+    pb::PutRequest { key, value, ..Default::default() }
+}
+
+/// A write whose compare reads all keys of [`load_values`].
+fn long_txn() -> pb::TxnRequest {
+    let compare = pb::Compare {
+        result: CompareResult::NotEqual as i32,
+        target: CompareTarget::Value as i32,
+        key: "0".into(),
+        range_end: ":".into(),
+        ..Default::default()
+    };
+    let success = vec![pb::RequestOp { request: Some(Op::RequestPut(put("flood", 0))) }];
+    pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() }
+}
+
+fn load_values(member: &mut Member) {
+    member.load(Field::Put, (0..40).map(|key| put(key, 100_000)));
+}
+
+/// Sends a request so many times, and waits until the server has read them.
+async fn send(
+    member: &Member,
+    client: &mut Client,
+    path: &str,
+    request: &impl Message,
+    count: usize,
+) -> Vec<Call> {
+    let received = || member.shared.metrics.received_bytes.get();
+    let (all, mut calls) = (received() + (count * request.encoded_len()) as u64, Vec::new());
+    for _ in 0..count {
+        calls.push(client.ask(path, request).await);
+    }
+    while received() < all {
+        yield_now().await;
+    }
+    rest().await;
+    calls
+}
+
+/// Lets the raft thread work until `answers` is done.
+async fn serving<T>(member: &mut Member, answers: impl Future<Output = T>) -> T {
+    let serve = async {
+        loop {
+            member.turn();
+            yield_now().await;
+        }
+    };
+    tokio::select! {
+        answers = answers => answers,
+        never = serve => never,
+    }
+}
+
+async fn revision_of(put: Call) -> i64 {
+    put.answer::<pb::PutResponse>().await.header.expect("a header").revision
+}
+
+#[test]
+fn a_write_passes_the_queue_of_another_connection_which_keeps_its_order() {
+    with_member(async |member, busy| {
+        let mut quiet = member.connect().await;
+        let flood = send(member, busy, PUT, &put("flood", 10), 1000).await;
+        let small = send(member, &mut quiet, PUT, &put("small", 10), 1).await.remove(0);
+        let large = send(member, &mut quiet, PUT, &put("large", 200_000), 1).await.remove(0);
+        serving(member, async {
+            let (small, large) = (revision_of(small).await, revision_of(large).await);
+            assert!(small < 300 && large < 350, "they came at {small} and {large}");
+            let mut last = 0;
+            for call in flood {
+                let revision = revision_of(call).await;
+                assert!(revision > last, "{revision} after {last}");
+                last = revision;
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
+    for gives_up in [false, true] {
+        with_member(async |member, busy| {
+            load_values(member);
+            let (before, mut quiet) =
+                (member.shared.reader.current_revision(), member.connect().await);
+            let mut flood = send(member, busy, TXN, &long_txn(), 20).await;
+            while gives_up && !flood.is_empty() {
+                drop(flood.remove(0));
+                rest().await;
+            }
+            let small = send(member, &mut quiet, PUT, &put("small", 10), 1).await.remove(0);
+            serving(member, async {
+                assert_eq!(revision_of(small).await, before + 2);
+                for call in flood {
+                    assert!(call.answer::<pb::TxnResponse>().await.succeeded);
+                }
+            })
+            .await;
+        });
+    }
+}
