@@ -21,6 +21,7 @@
 //	filters behind slow restart  watchers with filters, from old revisions, beside a slow one, through a restart
 //	hold lock election           leases of one client; turns at a lock and in an election
 //	logins permissions           passwords, and roles with many ranges
+//	quiet flood                  a quiet client, and the process that floods its member meanwhile
 //
 // The same program drives both servers, so its own cost is the same for both; it is told beside the
 // server's. Keys come from a seeded generator, values are random bytes. A command has one or more
@@ -64,7 +65,7 @@ type settings struct {
 	members                             string
 	losses, compact                     bool
 	ranges, ttl                         int64
-	certificates                        string
+	certificates, flood                 string
 }
 
 // report is what is printed.
@@ -88,7 +89,7 @@ var commands = map[string]func(context.Context, *bench) error{
 	"filters": runFilters, "behind": runBehind, "slow": runSlow, "restart": runRestart,
 	"hold": runHold, "lock": runLock, "election": runElection,
 	"logins": runLogins, "permissions": runPermissions,
-	"kubernetes": runKubernetes,
+	"kubernetes": runKubernetes, "quiet": runQuiet, "flood": runFlood,
 }
 
 func main() {
@@ -177,6 +178,7 @@ func parse(command string, words []string) (*settings, error) {
 	f.Int64Var(&s.ranges, "ranges", 1000, "permissions: ranges of the role")
 	f.Int64Var(&s.ttl, "ttl", 15, "hold: seconds that a lease lives without a renewal")
 	f.StringVar(&s.certificates, "certificates", "", "the folder with the files for mutual TLS")
+	f.StringVar(&s.flood, "flood", "all", "quiet, flood: small, large, lists, compares, or all together")
 	f.DurationVar(&s.deadline, "deadline", 10*time.Minute, "when all of it is given up")
 	if err := f.Parse(words); err != nil {
 		return nil, err

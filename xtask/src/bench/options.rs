@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::page;
-use super::scenarios::{GROUPS, Group, Scale, Scenario};
+use super::scenarios::{FLOODS, GROUPS, Group, Scale, Scenario};
 use crate::tools;
 
 /// The name of all groups of many clients.
@@ -25,7 +25,7 @@ pub(super) struct Options {
     pub(super) headline: bool,
     /// A program that runs before each server's turn at a group.
     pub(super) before: Option<PathBuf>,
-    /// Names of scenarios and groups; all but the loads of many clients when there is none.
+    /// Names of scenarios and groups; all but the floods and the loads of many clients when there is none.
     names: Vec<String>,
     /// Of those only the scenarios in whose name this text is.
     only: String,
@@ -89,7 +89,7 @@ impl Options {
         let all = if group.many_clients {
             named(MANY_CLIENTS) || named(group.name)
         } else {
-            self.names.is_empty() || named(group.name)
+            self.names.is_empty() && group.name != FLOODS.name || named(group.name)
         };
         let scenarios = group.scenarios.iter().filter(|scenario| all || named(scenario.name));
         let scenarios = scenarios.filter(|scenario| scenario.name.contains(&self.only));
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn a_group_is_all_of_its_scenarios_and_no_name_is_everything() {
         assert_eq!(chosen("history", 0), ["resume", "compact", "defrag"]);
-        let others = GROUPS.iter().filter(|group| !group.many_clients);
+        let others = GROUPS.iter().filter(|group| !group.many_clients && group.name != FLOODS.name);
         let all: usize = others.map(|group| group.scenarios.len()).sum();
         assert_eq!(chosen("", 0).len(), all);
     }
@@ -149,6 +149,14 @@ mod tests {
         assert!(chosen("clients", 0).contains(&"mixed"));
         assert_eq!(chosen("clients --only lock", 0), ["lock", "leader-lock", "followers-lock"]);
         assert_eq!(chosen("clients-alone --only lock", 0), ["lock"]);
+    }
+
+    #[test]
+    fn floods_run_only_when_they_are_named() {
+        assert_eq!(chosen("floods --only lists", 0).len(), 3);
+        for line in ["", "clients", "page"] {
+            assert!(chosen(line, 0).iter().all(|name| !name.contains("flood")), "{line}");
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod cluster;
 mod durability;
 mod each;
 mod failover;
+mod floods;
 mod history;
 mod kubernetes;
 mod large;
@@ -92,10 +93,14 @@ pub(super) const GROUPS: [Group; 18] = [
     proxy::GROUP,
     clients::ALONE,
     clients::CLUSTER,
+    floods::GROUP,
     each::GROUP,
     tenfold::GROUP,
     tenfold::TAKEOVER,
 ];
+
+/// The group that runs only when it is asked for by its own name.
+pub(super) const FLOODS: &Group = &floods::GROUP;
 
 /// The group whose scenarios also run on a server that does no work.
 pub(super) const WITH_FLOORS: &Group = &small::GROUP;
@@ -142,6 +147,8 @@ pub(super) struct Scale {
     pub(super) overwrites: u64,
     /// Clients of the loads of many; their other numbers are in proportion.
     pub(super) clients: u64,
+    /// What all floods together take.
+    pub(super) flood_seconds: u64,
 }
 
 /// Bounds of absolute size hold for this many keys.
@@ -161,6 +168,7 @@ impl Scale {
         leases: 100_000,
         overwrites: 50,
         clients: 5000,
+        flood_seconds: 600,
     };
     /// For all that the documents show.
     pub(super) const PAGE: Self = Self {
@@ -187,6 +195,7 @@ impl Scale {
         leases: 2_000,
         overwrites: 4,
         clients: 250,
+        flood_seconds: 10,
     };
 
     pub(super) fn is_full(&self) -> bool {
