@@ -94,7 +94,8 @@ mod tests {
         let _hangs = disk.write();
         LocalSet::new().block_on(&runtime, async {
             for busy in [Origins::default(), Origins::default()] {
-                for disk in std::iter::repeat_n(&disk, 20).cloned() {
+                for _ in 0..20 {
+                    let disk = Arc::clone(&disk);
                     let read = on_read_pool(move || Ok(*disk.read()));
                     spawn_local(busy.anonymous().scope(read));
                 }
