@@ -15,6 +15,7 @@ pub mod clock;
 pub mod compaction;
 pub mod config;
 pub mod corruption;
+mod disk_state;
 pub mod flush;
 pub mod leases;
 pub mod member_changes;

@@ -8,7 +8,7 @@
 //! Only apply changes the replicated state. Each field is immutable, an atomic copy of the raft thread's state, or
 //! behind a lock that is held for one look-up only.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -32,6 +32,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 
 use crate::clock;
 use crate::config::Config;
+use crate::disk_state::{DiskState, FileState};
 use crate::flush::checkpoint_log::CheckpointLog;
 use crate::flush::queue::FlushQueue;
 use crate::leases::queue::RenewalQueue;
@@ -74,6 +75,7 @@ pub struct MemberState {
     pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
     pub wakes: StreamWakers,
     pub raft_status: RaftStatus,
+    pub(crate) disk: DiskState,
     pub metrics: Metrics,
     pub ids: IdGenerator,
     /// None unless there is an audit log.
@@ -387,7 +389,7 @@ impl MemberState {
             // Deletions and reads must work when the quota is used up.
             return Ok(());
         }
-        if self.disk_lacks_room() || self.exceeds_quota(cost) {
+        if self.disk.lacks_space() || self.exceeds_quota(cost) {
             self.raise(AlarmType::Nospace);
         } else if !self.disk_is_full() {
             return Ok(());
@@ -402,7 +404,7 @@ impl MemberState {
     pub async fn wait_for_nospace_alarm(&self) {
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
         let is_raising =
-            || self.raft_status.raises_nospace.load(Ordering::Acquire) || self.disk_lacks_room();
+            || self.raft_status.raises_nospace.load(Ordering::Acquire) || self.disk.lacks_space();
         loop {
             let applied = self.alarm_raised.notified();
             if self.has_nospace_alarm() || !is_raising() || self.leader() == 0 {
@@ -417,15 +419,8 @@ impl MemberState {
     /// Whether new data is refused because the disk is full. After that, it is refused until alarm NOSPACE is disarmed,
     /// because its log entries would only take room, and apply would refuse them.
     pub(crate) fn disk_is_full(&self) -> bool {
-        self.disk_lacks_room()
-            || self.raft_status.file_is_full.load(Ordering::Relaxed) && self.has_nospace_alarm()
-    }
-
-    /// Whether the log or the store's file has no room for new data.
-    fn disk_lacks_room(&self) -> bool {
-        let is_on = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
-        let status = &self.raft_status;
-        is_on(&status.log_is_full) || is_on(&status.file_is_full) && !is_on(&status.file_has_room)
+        self.disk.lacks_space()
+            || self.disk.file() == FileState::Recovered && self.has_nospace_alarm()
     }
 
     /// Whether alarm NOSPACE is active.

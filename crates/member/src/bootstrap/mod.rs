@@ -147,6 +147,7 @@ pub fn boot<D: Disk>(
         expiry_limits: Mutex::new(vec![None; network_threads]),
         wakes: StreamWakers::new(network_threads),
         raft_status: RaftStatus::default(),
+        disk: crate::disk_state::DiskState::default(),
         metrics: Metrics::new(log.member_id),
         ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
         audit: OnceLock::new(),

@@ -9,7 +9,6 @@
 //! does not revoke an expired lease until it is back.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use etched_apply::error::Error;
 use etched_lease::Lessor;
@@ -17,20 +16,21 @@ use etched_proto::etcdserverpb::DeleteRangeRequest;
 use etched_storage::Margin;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
+use crate::disk_state::FileState;
 use crate::flush::room;
 use crate::member_state::MemberState;
 use crate::network_thread::deadlines::within;
 
-/// A deletion of more keys may have to be measured. For fewer keys there is always room, unless `file_is_used_up` is
-/// set.
+/// A deletion of more keys may have to be measured. For fewer keys there is always room, unless the file is
+/// [`FileState::UsedUp`].
 const KEYS_MAX: usize = 100;
 /// If so many bytes are free, and [`KEY_BYTES`] for each key, nothing is measured.
 const PLENTY_BYTES: u64 = 256 << 20;
 const KEY_BYTES: u64 = 4096;
 /// Bytes of a tombstone in addition to its key.
 const TOMBSTONE_HEAD_BYTES: usize = 4;
-/// There is always space for so many bytes of tombstones of expired leases in one commit, unless `file_is_used_up` is
-/// set.
+/// There is always space for so many bytes of tombstones of expired leases in one commit, unless the file is
+/// [`FileState::UsedUp`].
 pub(crate) const FEW_TOMBSTONES_BYTES: u64 = 128 << 10;
 
 /// The most bytes that the file needs for the tombstone of a key of this length.
@@ -52,7 +52,7 @@ impl MemberState {
     /// # Errors
     /// [`Error::NoSpace`].
     pub fn admit_tombstones(&self) -> Result<(), Error> {
-        match self.raft_status.file_is_used_up.load(Ordering::Relaxed) {
+        match self.disk.file() == FileState::UsedUp {
             true => Err(Error::NoSpace),
             false => Ok(()),
         }

@@ -20,6 +20,7 @@ use etched_storage::{Durability, Error as StorageError, Margin};
 use super::queue::Step;
 use super::{Flusher, room};
 use crate::clock;
+use crate::disk_state::FileState;
 use crate::member_state::MemberState;
 
 /// Time between two checks whether there is room again.
@@ -51,12 +52,12 @@ impl Flusher {
     /// Whether new records found no room in the file, and the alarm for that is not disarmed yet. Only this thread
     /// changes that.
     pub(super) fn was_full(&self) -> bool {
-        self.shared.raft_status.file_is_full.load(Relaxed)
+        self.shared.disk.file() != FileState::Writable
     }
 
     /// Whether there is no room for new records now.
     pub(super) fn lacks_room(&self) -> bool {
-        self.was_full() && !self.shared.raft_status.file_has_room.load(Relaxed)
+        self.shared.disk.file_is_full()
     }
 
     /// The room that a commit of `step` must leave free.
@@ -68,7 +69,7 @@ impl Flusher {
             Margin::None
         } else if !is_short {
             Margin::Data
-        } else if self.shared.raft_status.file_is_used_up.load(Relaxed) {
+        } else if self.shared.disk.file() == FileState::UsedUp {
             Margin::LastDeletions
         } else {
             Margin::Deletions
@@ -85,20 +86,21 @@ impl Flusher {
         if self.shared.storage.check().is_ok() && self.free_room()? {
             return Ok(());
         }
-        let status = &self.shared.raft_status;
-        if !self.lacks_room() {
-            tracing::warn!(
+        match self.shared.disk.commit_refused() {
+            FileState::Writable | FileState::Recovered => tracing::warn!(
                 error = %error,
                 "what-to-do" = "make room on the disk of the data directory, then etcdctl alarm disarm",
                 "the disk is full; raising alarm NOSPACE"
-            );
-            status.file_has_room.store(false, Relaxed);
-            status.file_is_full.store(true, Relaxed);
-        } else if !status.file_is_used_up.swap(true, Relaxed) {
-            tracing::warn!("the disk has no room for deletions either; only compactions are taken");
-        } else {
-            let until = clock::now() + PAUSE.max(clock::since(began) * LOOK_REST);
-            self.pause = Some(Pause { until, left: room::available_bytes(&self.shared) });
+            ),
+            FileState::Full => {
+                tracing::warn!(
+                    "the disk has no room for deletions either; only compactions are taken"
+                );
+            }
+            FileState::UsedUp => {
+                let until = clock::now() + PAUSE.max(clock::since(began) * LOOK_REST);
+                self.pause = Some(Pause { until, left: room::available_bytes(&self.shared) });
+            }
         }
         self.shared.raise(AlarmType::Nospace);
         Ok(())
@@ -148,7 +150,7 @@ impl Flusher {
         // A client that waits for a physical compaction expects the freed room after it.
         let is_awaited = self.removals.is_due();
         let is_due = self.next_look <= started || is_awaited;
-        let log_is_full = is_awaited && self.shared.raft_status.log_is_full.load(Relaxed);
+        let log_is_full = is_awaited && self.shared.disk.log_is_full();
         if !(self.was_full() || log_is_full) || self.removals.has_next() || !is_due {
             return Ok(());
         }
@@ -159,22 +161,22 @@ impl Flusher {
             return Ok(());
         }
         let walks = self.next_walk <= started || is_awaited;
-        let (storage, status) = (&self.shared.storage, &self.shared.raft_status);
+        let (storage, disk) = (&self.shared.storage, &self.shared.disk);
         let needed = room::NEW_RECORDS_BYTES + self.lease_reserve;
         let has_room = match walks {
             true => storage.has_room_for(needed, Margin::Data)?,
             false => storage.surely_has_room_for(needed, Margin::Data)?,
         };
         if has_room || walks {
-            status.file_has_room.store(has_room, Relaxed);
+            disk.records_measured(has_room);
         }
         if storage.surely_has_room_for(TOMBSTONES_BYTES, Margin::Deletions)? {
-            status.file_is_used_up.store(false, Relaxed);
+            disk.tombstones_fit();
         }
         if self.lacks_room() {
             self.shared.raise(AlarmType::Nospace);
         } else if !self.shared.has_nospace_alarm() {
-            status.file_is_full.store(false, Relaxed);
+            disk.alarm_ended();
         }
         if walks {
             self.next_walk = clock::now() + clock::since(started) * LOOK_REST;

@@ -11,6 +11,7 @@ use etched_proto::etcdserverpb as pb;
 use etched_sim::{Loss, SimDisk};
 
 use crate::config::Config;
+use crate::disk_state::FileState;
 use crate::member_state::MemberState;
 use crate::raft::stepped::SteppedMember;
 use crate::testing;
@@ -90,10 +91,10 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
     member.shared.raft_status.leader.store(0, Ordering::Relaxed);
     disk.set_left_for_store(Some(2 * ROOM_FOR_REMOVALS + (4 << 20)));
     while member.shared.reader.memory_bytes() > 0 {
-        assert!(!member.shared.raft_status.file_is_used_up.load(Ordering::Relaxed));
+        assert_ne!(member.shared.disk.file(), FileState::UsedUp);
         member.flush().expect("a working disk");
     }
-    assert!(member.shared.raft_status.file_is_full.load(Ordering::Relaxed));
+    assert_ne!(member.shared.disk.file(), FileState::Writable);
     assert!(!member.shared.has_nospace_alarm());
 }
 
@@ -111,7 +112,7 @@ fn room_that_comes_from_outside_is_seen_before_the_file_is_looked_through_again(
     let now = Instant::now();
     (member.flusher().next_look, member.flusher().next_walk) = (now, now + Duration::from_hours(1));
     member.flush().expect("there is room");
-    assert!(member.shared.raft_status.file_has_room.load(Ordering::Relaxed));
+    assert!(!member.shared.disk.file_is_full());
 }
 
 #[test]
@@ -126,8 +127,8 @@ fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
     member.propose(Field::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
     let shared = Arc::clone(&member.shared);
     // The file was full before, and its own alarm is disarmed.
-    shared.raft_status.file_is_full.store(true, Ordering::Relaxed);
-    shared.raft_status.file_has_room.store(true, Ordering::Relaxed);
+    shared.disk.commit_refused();
+    shared.disk.records_measured(true);
     assert_eq!(shared.admit(1), Err(Error::NoSpace));
     member.propose(Field::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
     assert!(!shared.has_nospace_alarm());
@@ -139,7 +140,7 @@ fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
     let mut member = start(&SimDisk::new());
     put_many(&mut member, 1);
     let shared = Arc::clone(&member.shared);
-    shared.raft_status.file_is_full.store(true, Ordering::Relaxed);
+    shared.disk.commit_refused();
     shared.flush.set_waiting_bytes_max(0);
     let delete = pb::request_op::Request::RequestDeleteRange(all());
     let success = vec![pb::RequestOp { request: Some(delete) }];
@@ -174,6 +175,6 @@ fn a_deletion_whose_tombstones_find_no_room_is_refused_before_it_is_in_the_log()
     disk.set_left_for_store(Some(ROOM_FOR_REMOVALS));
     assert_eq!(admit(&all()), Err(Error::NoSpace));
     assert_eq!(admit(&some), Ok(()), "there is room for a few");
-    shared.raft_status.file_is_used_up.store(true, Ordering::Relaxed);
+    while shared.disk.commit_refused() != FileState::UsedUp {}
     assert_eq!(admit(&some), Err(Error::NoSpace));
 }

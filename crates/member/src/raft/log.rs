@@ -166,8 +166,7 @@ impl<D: Disk> Log<D> {
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn has_work(&self) -> bool {
         let retries = || self.shared_log.writer.lock().next_reserve <= clock::now();
-        !self.shared_log.jobs.is_empty()
-            || self.shared_log.shared.raft_status.log_is_full.load(Ordering::Relaxed) && retries()
+        !self.shared_log.jobs.is_empty() || self.shared_log.shared.disk.log_is_full() && retries()
     }
 
     /// Does one turn of the log thread on this thread.
@@ -309,14 +308,14 @@ impl<D: Disk> LockedWriter<D> {
         let largest = self.largest;
         let failed = self.writer().reserve(largest).err();
         let is_full = matches!(&failed, Some(Error::Wal(error)) if error.is_disk_full());
-        let was_full = shared.raft_status.log_is_full.swap(is_full, Ordering::Relaxed);
+        let became_full = shared.disk.log_measured(is_full);
         if let Some(error) = failed {
             self.next_reserve = now + FULL_LOG_PAUSE;
             if !is_full {
                 tracing::error!(error = %error, "cannot reserve the log's next file; trying again");
                 return;
             }
-            if !was_full {
+            if became_full {
                 tracing::warn!(
                     error = %error,
                     "what-to-do" = "make room on the disk of the log, then etcdctl alarm disarm",

@@ -28,14 +28,6 @@ pub struct RaftStatus {
     pub is_learner: AtomicBool,
     /// See [`etched_consensus::Node::is_sole_leader`].
     pub(crate) is_sole_leader: AtomicBool,
-    /// The disk has no room for the next file of the log.
-    pub(crate) log_is_full: AtomicBool,
-    /// New records found no room in the store's file, and the alarm that this raised is not disarmed yet.
-    pub(crate) file_is_full: AtomicBool,
-    /// New records would find room again.
-    pub(crate) file_has_room: AtomicBool,
-    /// Tombstones found no room either.
-    pub(crate) file_is_used_up: AtomicBool,
     /// Bytes of tombstones that fit into the store's file, as of its last commit. Set before `stored` is.
     pub(crate) deletion_space: AtomicU64,
     /// This member has proposed alarm NOSPACE, and no alarm was applied since then.

@@ -388,7 +388,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_room_for_their_entries(
         propose(&mut raft_thread, Field::Put, &put);
         raft_thread.advance(now).expect("a working disk");
         raft_thread.log.turn().expect("a working disk");
-        if raft_thread.shared.raft_status.log_is_full.load(Ordering::Relaxed) {
+        if raft_thread.shared.disk.log_is_full() {
             break;
         }
         assert!(megabytes < 20, "the second file has less than 16 MiB left");

@@ -1,0 +1,130 @@
+//! Whether the disk is full, and what the member still accepts then.
+//!
+//! ```text
+//!            refused            refused
+//! Writable ──────────> Full ──────────> UsedUp
+//!    ^                 │  ^ <──────────   │      space for deletions
+//!    │           space │  │ refused       │ space
+//!    │                 v  │               │
+//!    └──────────── Recovered <────────────┘
+//!      no alarm
+//! ```
+//! The flusher reports what happens to the store's file, and the writer of the log reports on the log. All threads read
+//! the result. This module measures nothing, and raises no alarm.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU8};
+
+/// The state of the store's file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FileState {
+    /// All changes fit.
+    Writable,
+    /// New records do not fit. Tombstones do.
+    Full,
+    /// Tombstones do not fit either.
+    UsedUp,
+    /// New records fit again, but alarm NOSPACE is still active.
+    Recovered,
+}
+
+use FileState::{Full, Recovered, UsedUp, Writable};
+
+/// The state of the disk for the store's file and for the log.
+#[derive(Debug, Default)]
+pub(crate) struct DiskState {
+    /// A [`FileState`]. Only the flusher changes it.
+    file: AtomicU8,
+    /// The disk has no space for the next file of the log.
+    log_is_full: AtomicBool,
+}
+
+impl DiskState {
+    pub(crate) fn file(&self) -> FileState {
+        [Writable, Full, UsedUp, Recovered][usize::from(self.file.load(Relaxed))]
+    }
+
+    /// Returns the state before the change.
+    fn change(&self, next: impl FnOnce(FileState) -> FileState) -> FileState {
+        let before = self.file();
+        self.file.store(next(before) as u8, Relaxed);
+        before
+    }
+
+    /// A commit did not fit. Returns the state before that.
+    pub(crate) fn commit_refused(&self) -> FileState {
+        self.change(|state| match state {
+            Writable | Recovered => Full,
+            Full | UsedUp => UsedUp,
+        })
+    }
+
+    /// The flusher has measured whether new records fit.
+    pub(crate) fn records_measured(&self, fit: bool) {
+        self.change(|state| match state {
+            Full | UsedUp if fit => Recovered,
+            Recovered if !fit => Full,
+            same => same,
+        });
+    }
+
+    /// The flusher has found that tombstones fit.
+    pub(crate) fn tombstones_fit(&self) {
+        self.change(|state| if state == UsedUp { Full } else { state });
+    }
+
+    /// Alarm NOSPACE is not active.
+    pub(crate) fn alarm_ended(&self) {
+        self.change(|state| if state == Recovered { Writable } else { state });
+    }
+
+    /// The log has tried to reserve its next file. Returns whether the log has just become full.
+    pub(crate) fn log_measured(&self, is_full: bool) -> bool {
+        !self.log_is_full.swap(is_full, Relaxed) && is_full
+    }
+
+    pub(crate) fn log_is_full(&self) -> bool {
+        self.log_is_full.load(Relaxed)
+    }
+
+    /// Whether new records do not fit into the store's file.
+    pub(crate) fn file_is_full(&self) -> bool {
+        matches!(self.file(), Full | UsedUp)
+    }
+
+    /// Whether the log or the store's file has no space for new data.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.log_is_full() || self.file_is_full()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_writable_again_only_after_both_space_and_the_end_of_the_alarm() {
+        let disk = DiskState::default();
+        assert_eq!([(); 3].map(|()| disk.commit_refused()), [Writable, Full, UsedUp]);
+        disk.alarm_ended();
+        disk.records_measured(false);
+        assert_eq!(disk.file(), UsedUp);
+        disk.tombstones_fit();
+        assert!(disk.file() == Full && disk.lacks_space());
+        disk.records_measured(true);
+        assert!(disk.file() == Recovered && !disk.lacks_space());
+        disk.records_measured(false);
+        assert_eq!(disk.file(), Full);
+        disk.records_measured(true);
+        disk.alarm_ended();
+        assert_eq!(disk.file(), Writable);
+    }
+
+    #[test]
+    fn a_full_log_is_reported_once() {
+        let disk = DiskState::default();
+        let reports = [true, true, false, true].map(|is_full| disk.log_measured(is_full));
+        assert_eq!(reports, [true, false, false, true]);
+        assert!(disk.lacks_space() && !disk.file_is_full());
+    }
+}
