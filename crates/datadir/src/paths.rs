@@ -26,6 +26,11 @@ impl Paths {
         let store = member.join("snap").join(STORE_FILE);
         Self { member, wal, store }
     }
+
+    /// An empty file that exists while the member has an alarm NOSPACE that it raised itself.
+    pub fn own_alarm(&self) -> PathBuf {
+        self.member.join("own-alarm")
+    }
 }
 
 /// Resolves a path with its symbolic links. The end of the path need not exist.

@@ -109,6 +109,9 @@ pub const GATES: &[Gate] = &[
         false,
         "join as a learner without a command, also after the loss of the log or the volume",
     ),
+    Gate::own("AutoDisarm", true, "disarm NOSPACE when there is space again"),
+    Gate::own("AutoDefrag", true, "defragment when much of the store's file is unused"),
+    Gate::own("CompactNearQuota", false, "compact the oldest revisions near the quota"),
 ];
 
 /// Which gates are on.

@@ -106,6 +106,9 @@ const FEATURES: &[Feature] = &[
     Feature { name: "AvoidLeadership", beta: false, enabled: false },
     Feature { name: "SelfRepair", beta: true, enabled: true },
     Feature { name: "AutoJoin", beta: false, enabled: false },
+    Feature { name: "AutoDisarm", beta: true, enabled: true },
+    Feature { name: "AutoDefrag", beta: true, enabled: true },
+    Feature { name: "CompactNearQuota", beta: false, enabled: false },
 ];
 
 /// Distributed tracing: where spans go, and what they say about this member.

@@ -33,12 +33,14 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use crate::clock;
 use crate::config::Config;
 use crate::disk_state::{DiskState, FileState};
+use crate::file_sizes::FileSizes;
 use crate::flush::checkpoint_log::CheckpointLog;
 use crate::flush::queue::FlushQueue;
 use crate::leases::queue::RenewalQueue;
 use crate::network_thread::deadlines::{Elapsed, within};
 use crate::network_thread::wakes::StreamWakers;
 use crate::network_thread::{self, Mailbox};
+use crate::own_alarm::OwnAlarm;
 use crate::peers::ask::PeerClient;
 use crate::peers::message_budget::MessageBudget;
 use crate::peers::network::Network;
@@ -76,6 +78,8 @@ pub struct MemberState {
     pub wakes: StreamWakers,
     pub raft_status: RaftStatus,
     pub(crate) disk: DiskState,
+    pub(crate) file_sizes: FileSizes,
+    pub own_alarm: OwnAlarm,
     pub metrics: Metrics,
     pub ids: IdGenerator,
     /// None unless there is an audit log.
@@ -434,8 +438,15 @@ impl MemberState {
     }
 
     /// Bytes of the data in the store's file and of the records that are not there yet.
-    fn live_bytes(&self) -> u64 {
-        self.raft_status.file_live_bytes.load(Ordering::Relaxed) + self.reader.memory_bytes() as u64
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.file_sizes.in_use() + self.reader.memory_bytes() as u64
+    }
+
+    /// Called when the store's file has changed.
+    pub(crate) fn measure_file(&self) {
+        if let Ok(sizes) = self.storage.sizes() {
+            self.file_sizes.update(sizes);
+        }
     }
 
     /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
@@ -461,8 +472,14 @@ impl MemberState {
         }
         if alarm == AlarmType::Nospace as i32 {
             self.raft_status.raises_nospace.store(true, Ordering::Release);
+            self.own_alarm.proposed(clock::now());
         }
-        let request = AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm };
+        self.propose_alarm(AlarmAction::Activate, member_id, alarm);
+    }
+
+    /// Proposes to raise or to disarm an alarm, and does not wait for the outcome.
+    pub(crate) fn propose_alarm(&self, action: AlarmAction, member_id: u64, alarm: i32) {
+        let request = AlarmRequest { action: action as i32, member_id, alarm };
         let id = self.ids.next();
         let data = raft_request::encode_message(id, Field::Alarm, &request);
         self.inbox.push(Event::Propose { id, data, waiter: None });

@@ -640,6 +640,7 @@ fn spawn_network<D: Disk>(
                 local.spawn_local(promote_self(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(memory_limit::watch_keys(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(auto::run(Arc::clone(shared), stopped.clone()));
+                local.spawn_local(etched_member::upkeep::run(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(corruption::watch_store(Arc::clone(shared), stopped.clone()));
                 local.spawn_local(corruption::watch_compactions(
                     Arc::clone(shared),

@@ -358,6 +358,10 @@ impl Apply {
             Notice::AlarmDisarmed { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, -1.0);
                 report::disarmed(*member_id, *kind);
+                let own = (self.shared.member_id, AlarmType::Nospace as i32);
+                if (*member_id, *kind) == own && self.applied.index > self.shared.replayed {
+                    self.shared.own_alarm.disarmed();
+                }
             }
             Notice::ClusterVersion { before, now } => {
                 report::version(&self.shared, before.as_deref(), now);

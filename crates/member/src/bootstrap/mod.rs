@@ -5,7 +5,6 @@ pub mod open_storage;
 mod passed_versions;
 
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -148,6 +147,8 @@ pub fn boot<D: Disk>(
         wakes: StreamWakers::new(network_threads),
         raft_status: RaftStatus::default(),
         disk: crate::disk_state::DiskState::default(),
+        file_sizes: crate::file_sizes::FileSizes::default(),
+        own_alarm: crate::own_alarm::OwnAlarm::default(),
         metrics: Metrics::new(log.member_id),
         ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
         audit: OnceLock::new(),
@@ -191,8 +192,7 @@ pub fn boot<D: Disk>(
         flow: FlowLimits::default(),
         seed,
     };
-    let live_bytes = shared.storage.sizes()?.live_bytes;
-    shared.raft_status.file_live_bytes.store(live_bytes, Ordering::Relaxed);
+    shared.file_sizes.update(shared.storage.sizes()?);
     let conf_state = log.start.conf_state.clone();
     let writer = Writer::new(log.wal, log.start.hard_state);
     let node = Node::new(&raft_config, log.start)?;
@@ -441,7 +441,7 @@ mod tests {
     #[test]
     fn the_size_of_the_file_is_known_before_its_first_commit() {
         let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
-        assert!(booted.shared.raft_status.file_live_bytes.load(Ordering::Relaxed) > 0);
+        assert!(booted.shared.file_sizes.in_use() > 0);
     }
 
     /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries

@@ -57,11 +57,21 @@ pub enum Error {
 /// # Errors
 /// [`Error`].
 pub async fn run(shared: Arc<MemberState>) -> Result<(), Error> {
+    let stops_serving = shared.config.is_on(STOP_SERVING);
+    defragment(shared, stops_serving).await
+}
+
+/// As [`run`], when no operator has asked for it. Clients are not sent to other members then.
+pub(crate) async fn run_unasked(shared: Arc<MemberState>) -> Result<(), Error> {
+    defragment(shared, false).await
+}
+
+async fn defragment(shared: Arc<MemberState>, stops_serving: bool) -> Result<(), Error> {
     let turn = Arc::clone(shared.flush.defragmenting()).lock_owned().await;
     let (done, wait) = oneshot::channel();
     let member = Arc::clone(&shared);
     let work = move || {
-        let (result, old) = match copy(&member) {
+        let (result, old) = match copy(&member, stops_serving) {
             Ok(old) => (Ok(()), Some(old)),
             Err(error) => (Err(error), None),
         };
@@ -77,9 +87,8 @@ pub async fn run(shared: Arc<MemberState>) -> Result<(), Error> {
     wait.await.map_err(|_| Error::Stopped)?
 }
 
-fn copy(shared: &MemberState) -> Result<Retired, Error> {
+fn copy(shared: &MemberState, stops_serving: bool) -> Result<Retired, Error> {
     let started = Instant::now();
-    let stops_serving = shared.config.is_on(STOP_SERVING);
     tracing::info!("starting to defragment");
     shared.metrics.defrag_inflight.set(1.0);
     if stops_serving {
@@ -99,6 +108,7 @@ fn copy(shared: &MemberState) -> Result<Retired, Error> {
     shared.metrics.defrag_inflight.set(0.0);
     shared.metrics.defrag.observe(started.elapsed().as_secs_f64());
     let old = result?;
+    shared.measure_file();
     tracing::info!(took = ?started.elapsed(), "finished defragmenting directory");
     Ok(old)
 }

@@ -89,7 +89,7 @@ impl Flusher {
         match self.shared.disk.commit_refused() {
             FileState::Writable | FileState::Recovered => tracing::warn!(
                 error = %error,
-                "what-to-do" = "make room on the disk of the data directory, then etcdctl alarm disarm",
+                "what-to-do" = "make room on the disk of the data directory",
                 "the disk is full; raising alarm NOSPACE"
             ),
             FileState::Full => {

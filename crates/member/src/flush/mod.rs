@@ -269,8 +269,7 @@ impl Flusher {
         self.removed += commit.removed.len();
         self.shared.flush.removing.fetch_sub(commit.removed.len(), Ordering::Relaxed);
         self.conf_state = commit.conf_state.or(self.conf_state.take());
-        let sizes = self.shared.storage.sizes().unwrap_or_default();
-        self.shared.raft_status.file_live_bytes.store(sizes.live_bytes, Ordering::Relaxed);
+        self.shared.measure_file();
         tell(committed);
         if let Some((revision, _)) = commit.records.last() {
             self.shared.inbox.push(Event::Flushed(*revision));

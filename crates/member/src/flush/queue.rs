@@ -191,6 +191,11 @@ impl FlushQueue {
         self.removing.load(Ordering::Relaxed) >= removals::WAITING_MAX
     }
 
+    /// Whether records that a compaction dropped are still in the file.
+    pub(crate) fn is_removing(&self) -> bool {
+        self.removing.load(Ordering::Relaxed) > 0
+    }
+
     /// Most bytes of records that are not in the file yet. All of them must fit into the file. Above it, proposals with
     /// new data wait.
     pub(crate) fn waiting_bytes_max(&self) -> usize {

@@ -318,7 +318,7 @@ impl<D: Disk> LockedWriter<D> {
             if became_full {
                 tracing::warn!(
                     error = %error,
-                    "what-to-do" = "make room on the disk of the log, then etcdctl alarm disarm",
+                    "what-to-do" = "make room on the disk of the log",
                     "no room for the log; raising alarm NOSPACE"
                 );
             }

@@ -37,6 +37,4 @@ pub struct RaftStatus {
     /// Physical compactions of this member's clients whose old records are not removed yet.
     pub(crate) removals_awaited: AtomicUsize,
     pub(crate) put_bytes: AtomicU64,
-    /// Bytes of the store's file that hold data, as of its last commit.
-    pub(crate) file_live_bytes: AtomicU64,
 }

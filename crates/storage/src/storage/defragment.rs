@@ -111,13 +111,20 @@ impl Storage {
         Ok(copy)
     }
 
+    /// Whether the disk has space for a copy now.
+    pub fn has_space_for_copy(&self) -> bool {
+        self.check_room(0).is_ok()
+    }
+
     /// Checks that there is room for the rest of a copy that has `copied` bytes.
     fn check_room(&self, copied: u64) -> Result<()> {
         let view = self.view();
         let room = self.medium.room().map_err(|error| view.guard().io("stat", error))?;
         let lacks = view.live_bytes().saturating_sub(copied);
         let left = room::free_after_copy(&room);
-        if room.available < lacks + self.options.cache_bytes as u64 + left {
+        // Pages that wait in the buffer of the copy, or that are filled badly.
+        let more = view.live_bytes().min(self.options.cache_bytes as u64);
+        if room.available < lacks + more + left {
             return Err(Error::NoSpace { file: view.guard().file(), usable: true });
         }
         Ok(())
