@@ -3,6 +3,8 @@ package api
 import (
 	"crypto/rand"
 	"fmt"
+	"io"
+	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -76,6 +78,24 @@ func TestWithoutItsGateAnAlarmStays(t *testing.T) {
 	deleteAndCompact(t, kv)
 	Within(t, time.Minute, "a copy", func() bool { return len(server.Lines("finished defragmenting directory")) > 0 })
 	require.False(t, takesWrites(t, kv))
+}
+
+func TestTheStoreIsCheckedAfterAStart(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	server := Start(t, Etched)
+	require.Equal(t, 30, fillUp(t.Context(), t, pb.NewKVClient(server.Dial(t)), 30))
+	server.Stop(t)
+	server.Restart(t)
+	Eventually(t, "the end of the check", func() bool {
+		answer, err := http.Get(server.URL() + "/metrics")
+		require.NoError(t, err)
+		defer answer.Body.Close()
+		body, err := io.ReadAll(answer.Body)
+		require.NoError(t, err)
+		return strings.Contains(string(body), "\netched_store_check_progress_ratio 1\n") &&
+			!strings.Contains(string(body), "\netched_store_check_completed_timestamp_seconds 0\n")
+	})
 }
 
 func TestAStoreThatNobodyCompactsWarnsBeforeItIsFull(t *testing.T) {

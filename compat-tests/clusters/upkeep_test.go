@@ -2,6 +2,7 @@ package clusters
 
 import (
 	"crypto/rand"
+	"sync"
 	"testing"
 	"time"
 
@@ -40,6 +41,30 @@ func TestAnAlarmThatAPersonRaisedOutlastsARestartAndTheAlarmOfAMember(t *testing
 	left := alarms(t, members[0])
 	require.Len(t, left, 1)
 	require.Equal(t, raised.MemberID, left[0].MemberID)
+}
+
+func TestAMemberThatMissedManyWritesGetsThemAndNoSnapshot(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
+	lead(t, members, members[0])
+	put(t, client(t, members[2]), "before", "v")
+	members[2].Stop(t)
+	writer := client(t, members[0])
+	var writers sync.WaitGroup
+	for range 70 {
+		writers.Go(func() {
+			for range 100 {
+				if _, err := writer.Put(soon(t), "key", "v"); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	writers.Wait()
+	members[2].Restart(t)
+	sameHash(t, members)
+	require.False(t, hasSnapshot(members[2]))
 }
 
 func TestTheAlarmOfARemovedMemberEnds(t *testing.T) {

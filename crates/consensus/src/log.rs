@@ -3,8 +3,9 @@
 //! raft-rs reads entries from its storage before they are on disk, so the write-ahead log alone cannot serve it.
 //! Applied entries are kept only for slow followers, up to
 //! [`Config::catch_up_entries`](crate::Config::catch_up_entries) and [`KEEP_BYTES_MAX`]; a lone member keeps none. A
-//! follower that is further behind needs a snapshot. raft-rs requests it from [`Log`], which first answers that it is
-//! not available yet. After the caller has made the snapshot, raft-rs finds it here.
+//! leader can keep more for a follower that is away ([`Log::lacked_by`]). A follower that is further behind needs a
+//! snapshot. raft-rs requests it from [`Log`], which first answers that it is not available yet. After the caller has
+//! made the snapshot, raft-rs finds it here.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,7 +15,12 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 
 /// Bytes of applied entries that are kept for slow followers.
 pub(crate) const KEEP_BYTES_MAX: usize = 64 << 20;
-/// Applied entries that must be kept for a follower that gets a snapshot.
+/// The most entries that a leader keeps for a follower that is away. Each takes memory in addition to its bytes.
+const LACKED_MAX: u64 = 1_000_000;
+/// The list of entries keeps memory for so many of them, however short it gets.
+const CAPACITY_MIN: usize = 1 << 16;
+
+/// Applied entries that must be kept for a follower that is away or gets a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetainedEntries {
     /// Entries after this index.
@@ -34,6 +40,8 @@ pub(crate) struct Log {
     pub(crate) keep_bytes_max: usize,
     /// Entries for a follower that gets a snapshot never take more.
     pub(crate) retained_bytes_max: usize,
+    /// See [`Node::keep_lacked_entries`](crate::Node::keep_lacked_entries).
+    pub(crate) lacked_bytes_max: usize,
     /// As at the start. raft-rs asks for these two only then.
     hard_state: HardState,
     conf_state: ConfState,
@@ -59,6 +67,7 @@ impl Log {
             bytes: 0,
             keep_bytes_max: KEEP_BYTES_MAX,
             retained_bytes_max: usize::MAX,
+            lacked_bytes_max: 0,
             hard_state,
             conf_state,
             snapshots: RefCell::default(),
@@ -121,10 +130,22 @@ impl Log {
         }
     }
 
+    /// The entries to keep for a follower that has the log up to `matched`. None if some of those that it lacks are gone,
+    /// because then it needs a snapshot anyway.
+    pub(crate) fn lacked_by(&self, matched: u64) -> Option<RetainedEntries> {
+        let is_whole =
+            matched + 1 >= self.first && self.last().saturating_sub(matched) <= LACKED_MAX;
+        (is_whole && self.bytes <= self.lacked_bytes_max)
+            .then_some(RetainedEntries { above: matched, bytes_max: self.lacked_bytes_max })
+    }
+
     /// Removes entries up to `applied`, except the newest `keep` ones and those that `held` retains, up to their limits
     /// of bytes.
     pub(crate) fn trim(&mut self, applied: u64, keep: usize, held: Option<RetainedEntries>) {
         assert!(applied <= self.last(), "entry {applied} is applied, but not in the log");
+        if self.entries.capacity() > CAPACITY_MIN.max(4 * self.entries.len()) {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
         while self.first <= applied {
             let applied_kept = (applied - self.first + 1) as usize;
             if applied_kept <= keep && self.bytes <= self.keep_bytes_max {
@@ -289,6 +310,18 @@ mod tests {
         };
         assert!(given(4, |_| {}) && !given(3, |_| {}));
         assert!(!given(4, |log| log.remove_snapshot(2)) && !given(4, Log::clear_snapshots));
+    }
+
+    #[test]
+    fn entries_are_kept_for_a_follower_only_while_they_are_all_there_and_within_the_limit() {
+        let mut log = log();
+        let above = |log: &Log, matched| log.lacked_by(matched).map(|held| held.above);
+        log.lacked_bytes_max = 50;
+        assert_eq!((above(&log, 3), above(&log, 4)), (None, Some(4)));
+        log.trim(9, 0, log.lacked_by(6));
+        assert_eq!(log.first_index(), Ok(7));
+        log.append((10..=12).map(|index| entry(index, 2)));
+        assert_eq!(above(&log, 6), None);
     }
 
     #[test]

@@ -415,6 +415,12 @@ impl Node {
         self.stored = Some(index);
     }
 
+    /// Lets a leader keep all entries that a follower lacks, also beyond [`Config::catch_up_entries`], while the log in
+    /// memory has at most so many bytes.
+    pub fn keep_lacked_entries(&mut self, bytes_max: usize) {
+        self.raw.mut_store().lacked_bytes_max = bytes_max;
+    }
+
     /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
     /// memory, see [`Config::catch_up_entries`].
     pub fn applied(&mut self, index: u64) {
@@ -431,9 +437,13 @@ impl Node {
             progress.get(peer).is_some_and(|of| of.pending_snapshot != 0 || now < until)
         };
         self.holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_REMEMBERED));
+        let followers =
+            progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id);
+        let lacked = followers.filter_map(|(_, of)| self.raw.store().lacked_by(of.matched));
+        let lacked = lacked.min_by_key(|lacked| lacked.above);
         let holds = || {
             let active = self.holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
-            active.map(|(_, hold)| hold.held).chain(unstored)
+            active.map(|(_, hold)| hold.held).chain(unstored).chain(lacked)
         };
         let held = holds().map(|held| held.above).min().map(|above| RetainedEntries {
             above,

@@ -112,6 +112,7 @@ pub const GATES: &[Gate] = &[
     Gate::own("AutoDisarm", true, "disarm NOSPACE when there is space again"),
     Gate::own("AutoDefrag", true, "defragment when much of the store's file is unused"),
     Gate::own("CompactNearQuota", false, "compact the oldest revisions near the quota"),
+    Gate::own("KeepLogForAbsentMembers", true, "keep up to 256 MiB of log in memory for them"),
 ];
 
 /// Which gates are on.

@@ -16,6 +16,11 @@ use etched_datadir::paths::Paths;
 /// The default quota: most bytes of the store, as in etcd.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
+/// The default of `--snapshot-catchup-entries`, as in etcd.
+const CATCH_UP_ENTRIES_DEFAULT: usize = 5000;
+/// A leader keeps so many bytes of entries for a member that is away: ten minutes of 1,000 small writes a second.
+const LACKED_BYTES_MAX: usize = 256 << 20;
+
 /// An address to listen on. The same address may be listed twice, with TLS and without.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listen {
@@ -109,6 +114,7 @@ const FEATURES: &[Feature] = &[
     Feature { name: "AutoDisarm", beta: true, enabled: true },
     Feature { name: "AutoDefrag", beta: true, enabled: true },
     Feature { name: "CompactNearQuota", beta: false, enabled: false },
+    Feature { name: "KeepLogForAbsentMembers", beta: true, enabled: true },
 ];
 
 /// Distributed tracing: where spans go, and what they say about this member.
@@ -313,7 +319,7 @@ impl Default for Config {
             election_timeout: Duration::from_millis(1000),
             raft_read_timeout: etched_transport::IO_TIMEOUT,
             raft_write_timeout: etched_transport::IO_TIMEOUT,
-            snapshot_catch_up_entries: 5000,
+            snapshot_catch_up_entries: CATCH_UP_ENTRIES_DEFAULT,
             pre_vote: true,
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,
@@ -380,6 +386,13 @@ impl Config {
     /// Number of log entries that are kept for members that are behind.
     pub(crate) fn kept_entries(&self, alone: bool) -> u64 {
         if alone { 0 } else { self.snapshot_catch_up_entries as u64 }
+    }
+
+    /// Bytes of entries that a leader keeps for a member that is away. An operator who has chosen a number of entries
+    /// gets that number.
+    pub(crate) fn lacked_bytes_max(&self) -> usize {
+        let is_default = self.snapshot_catch_up_entries == CATCH_UP_ENTRIES_DEFAULT;
+        if is_default && self.is_on("KeepLogForAbsentMembers") { LACKED_BYTES_MAX } else { 0 }
     }
 
     /// How long a request may take: 5 s for the disk and the queue, and two elections.

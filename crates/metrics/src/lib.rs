@@ -97,6 +97,9 @@ pub struct Metrics {
     pub defrag: Histogram,
     /// 1 while a defragmentation runs.
     pub defrag_inflight: Gauge,
+    /// How far the check of the store's file is, and when the last one ended.
+    pub store_check_progress: Gauge,
+    pub store_check_completed: Gauge,
     /// Time of applying an entry, by operation.
     apply: HistogramVec,
     /// Some of them, failures before successes: looking a label up costs more than counting.
@@ -412,6 +415,16 @@ impl Metrics {
                 r,
                 "etcd_disk_defrag_inflight",
                 "Whether or not defrag is active on the member. 1 means active, 0 means not.",
+            ),
+            store_check_progress: gauge(
+                r,
+                "etched_store_check_progress_ratio",
+                "The part of the store's file that the present or the last check has read.",
+            ),
+            store_check_completed: gauge(
+                r,
+                "etched_store_check_completed_timestamp_seconds",
+                "When the last check of the store's file ended, in seconds since 1970; 0 before the first.",
             ),
             usual_apply: Operation::USUAL.map(|operation| {
                 SUCCESS.map(|success| apply.with_label_values(&["v3", operation, success]))

@@ -20,7 +20,7 @@ use crate::{
     error::{Error, Result},
     guard::Guard,
     medium::Medium,
-    pages::{CheckedPages, as_writer},
+    pages::{CheckedPages, PageChecker, as_writer},
     trees,
     types::{Durability, FORMAT_VERSION, Options, Table},
 };
@@ -47,6 +47,7 @@ pub(crate) struct OpenFile {
     /// Always set, except during the drop, which must run under the guard.
     db: Option<Database>,
     writes_stopped: Arc<AtomicBool>,
+    pub(crate) pages: PageChecker,
     pub(crate) guard: Arc<Guard>,
 }
 
@@ -115,11 +116,12 @@ impl OpenFile {
     fn on(backend: Box<dyn StorageBackend>, guard: &Arc<Guard>, options: &Options) -> Result<Self> {
         let writes_stopped = Arc::<AtomicBool>::default();
         let backend = CheckedPages::new(backend, Arc::clone(&writes_stopped), options);
+        let pages = backend.checker();
         let db = Database::builder()
             .set_cache_size(options.cache_bytes)
             .create_with_backend(backend)
             .map_err(|error| guard.redb("open it", error))?;
-        Ok(Self { db: Some(db), writes_stopped, guard: Arc::clone(guard) })
+        Ok(Self { db: Some(db), writes_stopped, pages, guard: Arc::clone(guard) })
     }
 
     pub(crate) fn db(&self) -> &Database {

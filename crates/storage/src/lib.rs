@@ -65,7 +65,7 @@ pub use redb::StorageBackend;
 pub use retired::Retired;
 pub use storage::{COMMIT_BYTES, Defragmentation, Storage, record_bytes};
 pub use types::{
-    Applied, BlockChecksums, Commit, Counts, Durability, FORMAT_VERSION, Margin, OpenedState,
-    Options, Sizes, Table,
+    Applied, BlockChecksums, CheckedPart, Commit, Counts, Durability, FORMAT_VERSION, Margin,
+    OpenedState, Options, Sizes, Table,
 };
 pub use view::View;

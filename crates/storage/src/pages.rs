@@ -17,7 +17,7 @@ use std::{
     cell::Cell,
     io,
     sync::{
-        Arc, PoisonError, RwLock,
+        Arc, PoisonError, RwLock, Weak,
         atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
     },
 };
@@ -26,7 +26,10 @@ use redb::StorageBackend;
 
 use write_behind::WriteBehind;
 
-use crate::{medium::locks_of, types::Options};
+use crate::{
+    medium::locks_of,
+    types::{CheckedPart, Options},
+};
 
 pub(crate) const BLOCK: usize = 4096;
 /// redb's header: written in pieces and checked by redb itself.
@@ -64,7 +67,7 @@ pub(crate) fn in_short_syncs<T>(write: impl FnOnce() -> T) -> T {
 /// The backend that redb gets. It adds the checksums to that of a medium.
 #[derive(Debug)]
 pub(crate) struct CheckedPages {
-    inner: Box<dyn StorageBackend>,
+    inner: Arc<dyn StorageBackend>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     writes_stopped: Arc<AtomicBool>,
     /// A sync has failed. After that, the system treats the unwritten pages as clean, and the next sync would succeed.
@@ -83,9 +86,9 @@ impl CheckedPages {
         writes_stopped: Arc<AtomicBool>,
         options: &Options,
     ) -> Self {
-        let (inner, unsynced_max): (Box<dyn StorageBackend>, _) = match options.write_behind {
-            true => (Box::new(WriteBehind::new(inner, options.unsynced_bytes)), usize::MAX),
-            false => (inner, options.unsynced_bytes),
+        let (inner, unsynced_max): (Arc<dyn StorageBackend>, _) = match options.write_behind {
+            true => (Arc::new(WriteBehind::new(inner, options.unsynced_bytes)), usize::MAX),
+            false => (inner.into(), options.unsynced_bytes),
         };
         Self {
             inner,
@@ -95,6 +98,10 @@ impl CheckedPages {
             unsynced: AtomicUsize::new(0),
             unsynced_max,
         }
+    }
+
+    pub(crate) fn checker(&self) -> PageChecker {
+        PageChecker { medium: Arc::downgrade(&self.inner), sums: Arc::clone(&self.sums) }
     }
 
     fn check_open(&self) -> io::Result<()> {
@@ -143,6 +150,59 @@ impl CheckedPages {
     }
 }
 
+/// Compares the medium with the known sums. It does not go through redb, whose cache would hide damage.
+#[derive(Debug)]
+pub(crate) struct PageChecker {
+    /// Weak, so that the file is closed when redb closes it.
+    medium: Weak<dyn StorageBackend>,
+    sums: Arc<RwLock<Vec<AtomicU32>>>,
+}
+
+impl PageChecker {
+    /// Checks about `bytes` from the first known block at or after `offset`. The length of the file must not change
+    /// during the call. Its blocks may change, because redb writes to make space for a read.
+    pub(crate) fn check(&self, offset: u64, bytes: usize) -> io::Result<CheckedPart> {
+        let medium = self.medium.upgrade().ok_or_else(|| io::Error::other("it is closed"))?;
+        let blocks = (medium.len()? / BLOCK as u64).min(self.known_end());
+        let first = (offset / BLOCK as u64..blocks).find(|block| self.sum(*block) != UNKNOWN);
+        let first = first.unwrap_or(blocks);
+        let end = blocks.min(first + bytes.div_ceil(BLOCK) as u64);
+        let mut read = vec![0; (end - first) as usize * BLOCK];
+        if first < end {
+            medium.read(first * BLOCK as u64, &mut read)?;
+        }
+        for (block, bytes) in (first..).zip(read.chunks_exact_mut(BLOCK)) {
+            // A write changes the sum before it changes the block. So a block is damaged if it differs from a sum that
+            // is the same before and after the read.
+            let mut sum = self.sum(block);
+            while sum != UNKNOWN && sum != sum_of(bytes) {
+                medium.read(block * BLOCK as u64, bytes)?;
+                let before = std::mem::replace(&mut sum, self.sum(block));
+                if before == sum && sum != sum_of(bytes) {
+                    return Err(damaged(block));
+                }
+            }
+        }
+        Ok(CheckedPart { end: end * BLOCK as u64, length: blocks * BLOCK as u64 })
+    }
+
+    fn known_end(&self) -> u64 {
+        self.sums.read().unwrap_or_else(PoisonError::into_inner).len() as u64
+    }
+
+    fn sum(&self, block: u64) -> u32 {
+        let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
+        let sum = usize::try_from(block).ok().and_then(|block| sums.get(block));
+        sum.map_or(UNKNOWN, |sum| sum.load(Ordering::Acquire))
+    }
+}
+
+fn damaged(block: u64) -> io::Error {
+    let at = block * BLOCK as u64;
+    let what = format!("the page at offset {at} is not what was written there");
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
 fn set(sums: &[AtomicU32], block: u64, sum: u32) {
     if let Some(place) = usize::try_from(block).ok().and_then(|block| sums.get(block)) {
         place.store(sum, Ordering::Release);
@@ -176,9 +236,7 @@ impl StorageBackend for CheckedPages {
                 return Ok(());
             }
         }
-        let at = bad.unwrap_or_default() * BLOCK as u64;
-        let what = format!("the page at offset {at} is not what was written there");
-        Err(io::Error::new(io::ErrorKind::InvalidData, what))
+        Err(damaged(bad.unwrap_or_default()))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -21,7 +21,8 @@ use crate::{
     medium::{FileMedium, Medium},
     read_only::ReadOnlyMedium,
     types::{
-        Applied, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options, Sizes, Table,
+        Applied, CheckedPart, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options,
+        Sizes, Table,
     },
     view::View,
 };
@@ -206,6 +207,18 @@ impl Storage {
     /// The first damage that any read or write has found in the file.
     pub fn damage(&self) -> Option<String> {
         self.view().guard().damage.get().cloned()
+    }
+
+    /// Reads about `bytes` of the file from `offset` on, and compares the pages with their checksums. Each page that
+    /// was read or written since the open has one. Commits wait for this.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Io`].
+    pub fn check_pages(&self, offset: u64, bytes: usize) -> Result<CheckedPart> {
+        let file = &self.writer().file;
+        file.pages
+            .check(offset, bytes)
+            .map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
     }
 
     /// The index of the last commit.

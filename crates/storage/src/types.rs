@@ -173,6 +173,15 @@ pub struct Sizes {
     pub live_bytes: u64,
 }
 
+/// How far a check of the file's pages has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CheckedPart {
+    /// The offset at which the check continues.
+    pub end: u64,
+    /// The offset at which it is complete.
+    pub length: u64,
+}
+
 /// The checksums of a file's blocks. If the file is opened again with them, a block that was damaged since is found
 /// when it is read.
 #[derive(Debug, Clone, Default)]

@@ -160,6 +160,32 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
 }
 
 #[test]
+fn a_check_finds_a_flipped_byte_in_any_page_of_records_also_behind_the_cache() {
+    let (bytes, model) = with_branches();
+    let check = |storage: &Storage| {
+        let mut checked = storage.check_pages(0, 10_000)?;
+        while checked.end < checked.length {
+            checked = storage.check_pages(checked.end, 10_000)?;
+        }
+        Ok(())
+    };
+    let medium = MemMedium::with_main(bytes);
+    let (storage, _) = medium.open().unwrap();
+    storage.defragment().unwrap();
+    model.expect(&storage);
+    check(&storage).unwrap();
+    let (bytes, main) = (medium.main_bytes(), medium.disk().main.unwrap());
+    let pages: Vec<_> =
+        pages_of(&bytes, 1).filter(|at| has_records(&bytes[*at..], &model)).collect();
+    assert!(pages.len() > 10);
+    for page in pages {
+        medium.disk().files[main][page + 100] ^= 1;
+        assert!(matches!(check(&storage), Err(Error::Damaged { .. })), "page at {page}");
+        medium.disk().files[main][page + 100] ^= 1;
+    }
+}
+
+#[test]
 fn writing_to_a_damaged_file_never_turns_into_wrong_data() {
     let (medium, workload) = filled();
     let (bytes, model) = (medium.main_bytes(), workload.model);

@@ -195,7 +195,8 @@ pub fn boot<D: Disk>(
     shared.file_sizes.update(shared.storage.sizes()?);
     let conf_state = log.start.conf_state.clone();
     let writer = Writer::new(log.wal, log.start.hard_state);
-    let node = Node::new(&raft_config, log.start)?;
+    let mut node = Node::new(&raft_config, log.start)?;
+    node.keep_lacked_entries(shared.config.lacked_bytes_max());
     let options = applier::Options {
         persists_checkpoints: shared.config.is_on("LeaseCheckpointPersist"),
         max_learners: shared.config.max_learners,

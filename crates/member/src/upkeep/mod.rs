@@ -5,10 +5,12 @@
 //! | `alarm` | disarms NOSPACE when there is space again, or when its member is removed |
 //! | `shrink` | defragments a file that is mostly unused |
 //! | `history` | warns of a store that nobody compacts, and with a gate compacts it near the quota |
+//! | `check` | reads the whole file to find damage |
 //!
 //! Each job decides from times and sizes that it is given. It changes replicated state only by etcd's ordinary entries.
 
 mod alarm;
+mod check;
 mod history;
 mod shrink;
 
@@ -27,7 +29,12 @@ pub async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let jobs = async {
         // The member has applied its log by then.
         let _ = shared.published.subscribe().wait_for(|published| *published).await;
-        tokio::join!(alarm::run(&shared), shrink::run(&shared), history::run(&shared));
+        tokio::join!(
+            alarm::run(&shared),
+            shrink::run(&shared),
+            history::run(&shared),
+            check::run(&shared)
+        );
     };
     tokio::select! {
         () = jobs => {}
