@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::index::{KeyRange, Tree};
 use crate::pins::RevisionPin;
 use crate::record::{Record, Revision};
+use crate::sections::Sections;
 use crate::shared::Core;
 
 /// Number of records between two calls of `goes_on`.
@@ -50,11 +51,14 @@ impl HashJob {
         let tree = self.core.shared.read().tree.clone();
         let kept = Remaining::of(&tree, self.revision, self.compact_revision, Keep::Tombstone);
         drop(tree);
-        let hash = self.core.hash(self.revision, self.compact_revision, &kept, goes_on)?;
-        if let Some(hash) = hash {
-            self.core.hashes.lock().keep(hash, kept.live);
-        }
-        Ok(hash)
+        let known = std::mem::take(&mut *self.core.sections.lock());
+        let hashed =
+            self.core.sections(self.revision, self.compact_revision, &kept, &known, goes_on)?;
+        let Some(sections) = hashed else { return Ok(None) };
+        let hash = hash_of(&sections, self.revision, self.compact_revision);
+        *self.core.sections.lock() = sections;
+        self.core.hashes.lock().keep(hash, kept.live);
+        Ok(Some(hash))
     }
 }
 
@@ -152,6 +156,7 @@ impl Core {
         Ok(hash.map(|hash| (hash, kept.live)))
     }
 
+    /// Reads all records, so that it also finds those that are damaged.
     fn hash(
         &self,
         revision: i64,
@@ -159,27 +164,62 @@ impl Core {
         remaining: &Remaining,
         goes_on: &dyn Fn() -> bool,
     ) -> Result<Option<KvHash>, Error> {
-        let (mut asked, mut ends) = (0, !goes_on());
-        let mut hash = crc32c::crc32c(b"key");
-        let mut remaining = remaining.below.iter().copied().peekable();
-        let until = Revision::start_of(revision.saturating_add(1));
-        self.scan(Revision::start_of(0), until, &mut |at, record| {
-            asked += 1;
-            if asked % ASK_RECORDS == 0 && !goes_on() {
-                ends = true;
-            }
-            if ends {
-                return ControlFlow::Break(());
-            }
-            while remaining.next_if(|&remaining| remaining < at).is_some() {}
-            if at.main > compact_revision || remaining.peek() == Some(&at) {
-                hash = crc32c::crc32c_append(hash, &name(at, &record)[..name_len(&record)]);
-                hash = crc32c::crc32c_append(hash, &record.bytes);
-            }
-            ControlFlow::Continue(())
-        })?;
-        Ok((!ends).then_some(KvHash { hash, compact_revision, revision }))
+        let sections =
+            self.sections(revision, compact_revision, remaining, &Sections::default(), goes_on)?;
+        Ok(sections.map(|sections| hash_of(&sections, revision, compact_revision)))
     }
+
+    /// The hashed records up to `revision`. Does not read those of `known` sections that have not changed.
+    fn sections(
+        &self,
+        revision: i64,
+        compact_revision: i64,
+        remaining: &Remaining,
+        known: &Sections,
+        goes_on: &dyn Fn() -> bool,
+    ) -> Result<Option<Sections>, Error> {
+        let (mut asked, mut ends) = (0, !goes_on());
+        let mut read = |sections: &mut Sections, from: Revision, until: Revision| {
+            let first = remaining.below.partition_point(|remaining| *remaining < from);
+            let mut remaining = remaining.below[first..].iter().copied().peekable();
+            self.scan(from, until, &mut |at, record| {
+                asked += 1;
+                ends |= asked % ASK_RECORDS == 0 && !goes_on();
+                if ends {
+                    return ControlFlow::Break(());
+                }
+                while remaining.next_if(|&remaining| remaining < at).is_some() {}
+                if at.main > compact_revision || remaining.peek() == Some(&at) {
+                    sections
+                        .push_record(at, [&name(at, &record)[..name_len(&record)], &record.bytes]);
+                }
+                ControlFlow::Continue(())
+            })
+        };
+        // The records from `unread` up to `from` are in sections that have changed.
+        let (mut unread, mut from) = (Revision::start_of(0), Revision::start_of(0));
+        let (mut sections, mut left) = (Sections::default(), &remaining.below[..]);
+        for section in known.up_to(compact_revision) {
+            let records = left.partition_point(|remaining| *remaining <= section.last);
+            let end = Revision { sub: section.last.sub + 1, ..section.last };
+            if records == section.records || records == 0 {
+                if unread < from {
+                    read(&mut sections, unread, from)?;
+                }
+                if records > 0 {
+                    sections.push(*section);
+                }
+                unread = end;
+            }
+            (from, left) = (end, &left[records..]);
+        }
+        read(&mut sections, unread, Revision::start_of(revision.saturating_add(1)))?;
+        Ok((!ends).then_some(sections))
+    }
+}
+
+fn hash_of(sections: &Sections, revision: i64, compact_revision: i64) -> KvHash {
+    KvHash { hash: sections.crc_after(crc32c::crc32c(b"key")), compact_revision, revision }
 }
 
 /// The key of etcd's bucket: main, `_`, sub, and `t` for a tombstone.

@@ -27,6 +27,7 @@ mod pins;
 mod range;
 mod reader;
 mod record;
+mod sections;
 mod shared;
 mod store;
 mod stream;

@@ -20,6 +20,7 @@ use crate::limit;
 use crate::memory::MemoryTable;
 use crate::pins::{Pins, RevisionPin};
 use crate::record::{Record, Records, RecordsError, Revision};
+use crate::sections::Sections;
 
 /// Number of records that are looked up without releasing the lock.
 const BATCH: usize = limit(512, 2);
@@ -42,6 +43,8 @@ pub(crate) struct Core {
     pub(crate) memory_bytes: AtomicUsize,
     pub(crate) pins: Arc<Pins>,
     pub(crate) hashes: Mutex<Hashes>,
+    /// What the last compaction has hashed. A running [`HashJob`](crate::HashJob) has taken them out.
+    pub(crate) sections: Mutex<Sections>,
     pub(crate) records: Arc<dyn Records>,
 }
 

@@ -131,6 +131,7 @@ impl Store {
             memory_bytes: AtomicUsize::new(0),
             pins: Arc::new(Pins::default()),
             hashes: Mutex::new(Hashes::default()),
+            sections: Mutex::default(),
             records,
         });
         let next = Revision::start_of(current + 1);

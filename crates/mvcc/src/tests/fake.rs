@@ -17,6 +17,8 @@ use crate::{
 pub(super) struct FakeRecords {
     pub(super) rows: Mutex<BTreeMap<Revision, Record>>,
     pub(super) broken: Mutex<bool>,
+    /// Number of records that scans have read.
+    pub(super) scanned: Mutex<usize>,
 }
 
 impl FakeRecords {
@@ -40,6 +42,7 @@ impl Records for FakeRecords {
         self.check()?;
         let rows = self.rows.lock().clone();
         for (revision, record) in rows.range(from..until) {
+            *self.scanned.lock() += 1;
             if visit(*revision, record.clone()).is_break() {
                 break;
             }

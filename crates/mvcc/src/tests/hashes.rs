@@ -92,6 +92,25 @@ fn a_hash_that_is_given_up_is_neither_answered_nor_kept() {
 }
 
 #[test]
+fn the_hash_of_a_compaction_reads_only_near_the_records_that_have_changed() {
+    let mut rig = Rig::new();
+    for key in 0..1000 {
+        rig.put(format!("key {key}"), "first");
+    }
+    rig.compact(1001);
+    for round in 1..=30 {
+        rig.put(format!("key {}", round * 331 % 1000), "second");
+        rig.delete(format!("key {}", round * 7));
+        rig.flush(8);
+        let (whole, revision) = rig.store.reader().hash_kv(0).unwrap();
+        assert!(std::mem::take(&mut *rig.records.scanned.lock()) > 900);
+        rig.compact(revision);
+        assert!(std::mem::take(&mut *rig.records.scanned.lock()) < 30);
+        assert_eq!(rig.store.reader().hash_kv(revision).unwrap().0, whole);
+    }
+}
+
+#[test]
 fn hashes_of_the_ten_newest_compactions_are_kept() {
     let mut rig = Rig::new();
     for revision in 2..20 {

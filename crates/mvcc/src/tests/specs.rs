@@ -41,7 +41,7 @@ impl Rig {
         self.store.put(&put(key, value), &mut self.leases, ReplyMode::Full).unwrap();
     }
 
-    pub(super) fn delete(&mut self, key: &'static str) {
+    pub(super) fn delete(&mut self, key: impl Into<Bytes>) {
         let request = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
         self.store.delete_range(&request, &mut self.leases, ReplyMode::Full).unwrap();
     }

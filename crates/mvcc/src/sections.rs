@@ -1,0 +1,109 @@
+//! Checksums of sections of revisions, so that the hash of a compaction reads only sections that have changed.
+//!
+//! The checksum of two runs of bytes follows from their own checksums and the length of the second one. A compaction
+//! hashes the records after the previous compaction, and of the older ones those that are still the newest of their
+//! keys. So the hashed records of a section only get fewer from one compaction to the next. If their number is the same,
+//! they are the same.
+//!
+//! The sections are in memory only. The first compaction after a start reads all records.
+
+use crate::limit;
+use crate::record::Revision;
+
+/// A section ends when it has so many bytes. To remove one record of it costs a read of the others.
+const SECTION_BYTES: usize = limit(64 << 10, 150);
+/// The polynomial of CRC-32C, with the lowest power in the highest bit.
+const POLYNOMIAL: u32 = 0x82F6_3B78;
+/// The polynomial 1.
+const ONE: u32 = 1 << 31;
+
+/// The hashed records from the end of the section before it up to `last`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Section {
+    pub(crate) last: Revision,
+    pub(crate) records: usize,
+    bytes: usize,
+    crc: u32,
+}
+
+/// Sections in ascending order, without gaps.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Sections(Vec<Section>);
+
+impl Sections {
+    /// The sections that end at or below this main revision.
+    pub(crate) fn up_to(&self, main: i64) -> &[Section] {
+        &self.0[..self.0.partition_point(|section| section.last.main <= main)]
+    }
+
+    /// Appends a record, as the pieces that are hashed for it.
+    pub(crate) fn push_record(&mut self, revision: Revision, pieces: [&[u8]; 2]) {
+        if self.0.last().is_none_or(|section| section.bytes >= SECTION_BYTES) {
+            self.0.push(Section { last: revision, records: 0, bytes: 0, crc: 0 });
+        }
+        let section = self.0.last_mut().expect("one was pushed");
+        (section.last, section.records) = (revision, section.records + 1);
+        for piece in pieces {
+            section.bytes += piece.len();
+            section.crc = crc32c::crc32c_append(section.crc, piece);
+        }
+    }
+
+    /// Appends a section whose records have not changed. Small sections are joined.
+    pub(crate) fn push(&mut self, next: Section) {
+        match self.0.last_mut() {
+            Some(section) if section.bytes + next.bytes <= SECTION_BYTES => {
+                let (records, bytes) = (section.records + next.records, section.bytes + next.bytes);
+                *section =
+                    Section { last: next.last, records, bytes, crc: append(section.crc, &next) };
+            }
+            _ => self.0.push(next),
+        }
+    }
+
+    /// The checksum of bytes with the checksum `before`, followed by all sections.
+    pub(crate) fn crc_after(&self, before: u32) -> u32 {
+        self.0.iter().fold(before, append)
+    }
+}
+
+/// As `crc32c_combine`, which takes a hundred times as long.
+fn append(crc: u32, section: &Section) -> u32 {
+    // Each byte that follows multiplies the checksum by x to the power of 8.
+    let (mut crc, mut factor, mut bytes) = (crc, ONE >> 8, section.bytes);
+    while bytes > 0 {
+        if bytes & 1 == 1 {
+            crc = multiply(crc, factor);
+        }
+        (factor, bytes) = (multiply(factor, factor), bytes >> 1);
+    }
+    crc ^ section.crc
+}
+
+/// The product of two polynomials, modulo [`POLYNOMIAL`].
+fn multiply(one: u32, mut other: u32) -> u32 {
+    let mut product = 0;
+    for power in 0..32 {
+        product ^= if one & ONE >> power == 0 { 0 } else { other };
+        other = other >> 1 ^ if other & 1 == 0 { 0 } else { POLYNOMIAL };
+    }
+    product
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checksum_of_sections_is_that_of_their_bytes() {
+        let bytes: Vec<u8> = (0..300_000_u64).map(|at| (at * at / 7) as u8).collect();
+        let (mut sections, mut start) = (Sections::default(), 0);
+        for (main, length) in (2..).zip([0, 1, 18, 255, 3, 4096, 70_001, 9, 200_000]) {
+            let mut one = Sections::default();
+            one.push_record(Revision::start_of(main), [&bytes[start..start + length], &[]]);
+            sections.push(one.0[0]);
+            start += length;
+            assert_eq!(sections.crc_after(77), crc32c::crc32c_append(77, &bytes[..start]));
+        }
+    }
+}
