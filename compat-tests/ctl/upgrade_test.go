@@ -16,6 +16,7 @@ import (
 // written lists data directories of each release of etched and of each format of its store. In each, the last write is only in
 // the log, because the server was killed. A new release adds a directory, and the old ones stay as they are: today's server must
 // open them. All have the same history. Since format 2, it has a long value that is stored compressed.
+// Since format 3, another one is stored in parts.
 var written = []struct {
 	file string
 	// What HashKV said at a revision.
@@ -24,6 +25,7 @@ var written = []struct {
 }{
 	{"etched-0.1.tar.gz", 8, 1507828204},
 	{"etched-0.1-format-2.tar.gz", 8, 1957767642},
+	{"etched-format-3.tar.gz", 8, 2560683661},
 }
 
 func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {

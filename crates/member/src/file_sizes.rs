@@ -1,4 +1,8 @@
 //! The sizes of the store's file as of its last commit, for threads that must not wait for the disk.
+//!
+//! The quota counts pages, so that it limits the file. Each commit knows only the bytes of its rows, and a count of the
+//! pages reads a hundredth of the file. So the pages are counted from time to time, and their ratio to the rows holds
+//! until the next count.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -6,26 +10,100 @@ use std::sync::atomic::Ordering::Relaxed;
 use etched_storage::Sizes;
 use parking_lot::Mutex;
 
+/// The pages are counted again when the rows have changed by this part of the quota, and by [`CHANGE_BYTES_MIN`].
+const CHANGE_PART: u64 = 16;
+const CHANGE_BYTES_MIN: u64 = 1 << 20;
+
 /// The sizes of the store's file.
 #[derive(Debug, Default)]
 pub(crate) struct FileSizes {
-    measured: Mutex<Sizes>,
+    state: Mutex<State>,
     in_use: AtomicU64,
 }
 
+#[derive(Debug, Default)]
+struct State {
+    measured: Sizes,
+    /// The last count: bytes of the rows, and of their pages.
+    counted: Option<(u64, u64)>,
+    /// The file had an older format at the start, and was not copied since. Its pages may be twice its rows. If they
+    /// counted, an upgrade could stop the writes until the copy is complete.
+    is_old: bool,
+}
+
 impl FileSizes {
-    /// Called at the start, and after each commit or defragmentation.
+    pub(crate) fn new(sizes: Sizes, is_old: bool) -> Self {
+        let state = State { measured: sizes, counted: None, is_old };
+        Self { state: Mutex::new(state), in_use: AtomicU64::new(sizes.live_bytes) }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        change(&mut state);
+        let ratio = state.counted.map_or(1.0, |(rows, pages)| pages as f64 / rows.max(1) as f64);
+        self.in_use.store((state.measured.live_bytes as f64 * ratio.max(1.0)) as u64, Relaxed);
+    }
+
+    /// Called after each commit or defragmentation.
     pub(crate) fn update(&self, sizes: Sizes) {
-        *self.measured.lock() = sizes;
-        self.in_use.store(sizes.live_bytes, Relaxed);
+        self.change(|state| state.measured = sizes);
+    }
+
+    /// Called after a defragmentation: the last count says nothing about the new file.
+    pub(crate) fn replaced(&self) {
+        self.change(|state| (state.counted, state.is_old) = (None, false));
+    }
+
+    /// Whether the pages should be counted.
+    pub(crate) fn needs_count(&self, quota: Option<u64>) -> bool {
+        let state = self.state.lock();
+        let change = state.measured.live_bytes.abs_diff(state.counted.unwrap_or_default().0);
+        !state.is_old
+            && quota.is_some_and(|quota| change > CHANGE_BYTES_MIN.max(quota / CHANGE_PART))
+    }
+
+    /// The rows of the last commit take so many bytes of pages.
+    pub(crate) fn counted(&self, page_bytes: u64) {
+        self.change(|state| state.counted = Some((state.measured.live_bytes, page_bytes)));
     }
 
     pub(crate) fn measured(&self) -> Sizes {
-        *self.measured.lock()
+        self.state.lock().measured
     }
 
     /// Bytes of the file that count for the quota.
     pub(crate) fn in_use(&self) -> u64 {
         self.in_use.load(Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const QUOTA: Option<u64> = Some(160 * MIB);
+
+    fn rows(mebibytes: u64) -> Sizes {
+        Sizes { file_bytes: 0, live_bytes: mebibytes * MIB }
+    }
+
+    #[test]
+    fn new_rows_count_with_the_ratio_of_the_last_count() {
+        let sizes = FileSizes::new(rows(20), false);
+        assert!(sizes.needs_count(QUOTA) && !sizes.needs_count(None));
+        sizes.counted(30 * MIB);
+        sizes.update(rows(30));
+        assert_eq!((sizes.in_use(), sizes.needs_count(QUOTA)), (45 * MIB, false));
+        sizes.update(rows(31));
+        assert!(sizes.needs_count(QUOTA));
+    }
+
+    #[test]
+    fn the_pages_of_an_older_format_count_only_after_a_copy() {
+        let sizes = FileSizes::new(rows(100), true);
+        assert!(!sizes.needs_count(QUOTA));
+        sizes.replaced();
+        assert!(sizes.needs_count(QUOTA));
     }
 }

@@ -442,6 +442,16 @@ impl MemberState {
         self.file_sizes.in_use() + self.reader.memory_bytes() as u64
     }
 
+    /// Counts the pages of the store's file for the quota, if that is due and the last commit is a checkpoint. Blocks.
+    pub(crate) fn count_pages(&self) -> Result<(), etched_storage::Error> {
+        if self.file_sizes.needs_count(self.config.quota_bytes)
+            && let Some(page_bytes) = self.storage.page_bytes()?
+        {
+            self.file_sizes.counted(page_bytes);
+        }
+        Ok(())
+    }
+
     /// Called when the store's file has changed.
     pub(crate) fn measure_file(&self) {
         if let Ok(sizes) = self.storage.sizes() {

@@ -20,6 +20,10 @@ pub(crate) const REVISION_BYTES: usize = 16;
 const ROW_HEAD: usize = 4;
 const FLAG_TOMBSTONE: u8 = 1;
 const FLAG_PACKED: u8 = 2;
+/// The record is in [`parts`](crate::parts). No other flag is set then.
+const FLAG_SPLIT: u8 = 4;
+/// Checksum, flags and number of parts before the rest of a split record.
+pub(crate) const SPLIT_HEAD: usize = 7;
 
 /// The table of etched's own two rows. The other tables have the names of etcd's buckets.
 pub(crate) const OWN_TABLE: &str = "etched";
@@ -91,6 +95,24 @@ pub(crate) fn put_record(out: &mut Vec<u8>, revision: Revision, tombstone: bool,
     }
     let crc = record_crc(revision, &out[4..]);
     out[..4].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// Replaces a stored record by the row that names its `count` parts, which have its bytes up to `end`.
+pub(crate) fn keep_rest(stored: &mut Vec<u8>, revision: Revision, count: u16, end: usize) {
+    let [low, high] = count.to_le_bytes();
+    stored.splice(..end, [0, 0, 0, 0, FLAG_SPLIT, low, high]);
+    let crc = record_crc(revision, &stored[4..]);
+    stored[..4].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// The number of parts and the rest of a split record. None for any other row, also a damaged one, which
+/// [`record_of`] refuses.
+pub(crate) fn split_of(revision: Revision, row: &[u8]) -> Option<(u16, &[u8])> {
+    let (&[crc @ .., FLAG_SPLIT, low, high], rest) = row.split_first_chunk::<SPLIT_HEAD>()? else {
+        return None;
+    };
+    let is_whole = u32::from_le_bytes(crc) == record_crc(revision, &row[4..]);
+    is_whole.then_some((u16::from_le_bytes([low, high]), rest))
 }
 
 /// Reads a stored record. Returns whether it is a tombstone, and its bytes. If the record was packed, these are in

@@ -21,6 +21,7 @@ use crate::{
     guard::Guard,
     medium::Medium,
     pages::{CheckedPages, PageChecker, as_writer},
+    parts::{self, PARTS},
     trees,
     types::{Durability, FORMAT_VERSION, Options, Table},
 };
@@ -261,7 +262,7 @@ fn verify(guard: &Guard, backend: &dyn StorageBackend, allocator: bool) -> Resul
     let locked = trees::verify(backend, allocator);
     // This releases the lock. Dropping the file would do so too.
     let _ = backend.close();
-    locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|()| in_use())
+    locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|_| in_use())
 }
 
 /// Writes the format version, so that older versions of etched refuse the file.
@@ -290,15 +291,34 @@ pub(crate) fn append_records<'a>(
     records: impl Iterator<Item = (Revision, bool, &'a [u8])>,
 ) -> std::result::Result<(), redb::Error> {
     let mut table = writing.open_table(RECORDS)?;
-    let mut end = table.upper_bound_mut(std::ops::Bound::<Revision>::Unbounded)?;
-    let mut stored = Vec::new();
-    for (revision, tombstone, bytes) in records {
-        codec::put_record(&mut stored, revision, tombstone, bytes);
-        end.insert_before(revision, stored.as_slice())?;
+    let mut end = table.upper_bound_mut(Unbounded::<Revision>)?;
+    let mut append = |revision, row: &[u8]| {
         state.counts.records += 1;
-        state.record_bytes += (codec::REVISION_BYTES + stored.len()) as u64;
+        state.record_bytes += (codec::REVISION_BYTES + row.len()) as u64;
+        end.insert_before(revision, row)
+    };
+    let (mut records, mut stored, mut part_bytes) = (records.peekable(), Vec::new(), 0);
+    // Most commits need no parts, and do not open their table.
+    let is_small = |(_, _, bytes): &(_, _, &[u8])| bytes.len() <= parts::ROW_BYTES_MAX / 2;
+    while let Some((revision, tombstone, bytes)) = records.next_if(is_small) {
+        codec::put_record(&mut stored, revision, tombstone, bytes);
+        append(revision, &stored)?;
+    }
+    if records.peek().is_some() {
+        let mut table = writing.open_table(PARTS)?;
+        let mut end = table.upper_bound_mut(Unbounded::<parts::PartKey>)?;
+        for (revision, tombstone, bytes) in records {
+            codec::put_record(&mut stored, revision, tombstone, bytes);
+            if stored.len() > parts::ROW_BYTES_MAX {
+                let append = |key: &_, part: &[u8]| Ok(end.insert_before(key, part)?);
+                part_bytes += parts::split(revision, &mut stored, append)?;
+            }
+            append(revision, &stored)?;
+        }
+        end.close()?;
     }
     end.close()?;
+    state.record_bytes += part_bytes;
     Ok(())
 }
 
@@ -309,9 +329,17 @@ pub(crate) fn remove_records(
     revisions: &[Revision],
 ) -> std::result::Result<(), redb::Error> {
     let mut table = writing.open_table(RECORDS)?;
+    let mut of_parts = None;
     for revision in revisions {
         let Some(old) = table.remove(revision)? else { continue };
-        let bytes = (codec::REVISION_BYTES + old.value().len()) as u64;
+        let mut bytes = (codec::REVISION_BYTES + old.value().len()) as u64;
+        if let Some((count, _)) = codec::split_of(*revision, old.value()) {
+            let of_parts = match &mut of_parts {
+                Some(opened) => opened,
+                None => of_parts.insert(writing.open_table(PARTS)?),
+            };
+            bytes += parts::remove(of_parts, *revision, count)?;
+        }
         state.counts.records = state.counts.records.saturating_sub(1);
         state.record_bytes = state.record_bytes.saturating_sub(bytes);
     }

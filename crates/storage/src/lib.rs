@@ -28,6 +28,7 @@
 //! | `file` | one open redb file and its write transactions |
 //! | `codec` | keys, values, checksums |
 //! | `packed` | large records in less room |
+//! | `parts` | records that are larger than a page |
 //! | `storage/room` | is there room for a commit |
 //! | `storage/defragment` | a new file for the live rows |
 //! | `retired` | the file that was replaced, given back in steps |
@@ -49,6 +50,7 @@ mod medium;
 mod only_handle;
 mod packed;
 mod pages;
+mod parts;
 mod read_only;
 mod retired;
 mod scan;

@@ -162,7 +162,7 @@ impl PageChecker {
     /// Checks about `bytes` from the first known block at or after `offset`. The length of the file must not change
     /// during the call. Its blocks may change, because redb writes to make space for a read.
     pub(crate) fn check(&self, offset: u64, bytes: usize) -> io::Result<CheckedPart> {
-        let medium = self.medium.upgrade().ok_or_else(|| io::Error::other("it is closed"))?;
+        let medium = self.medium()?;
         let blocks = (medium.len()? / BLOCK as u64).min(self.known_end());
         let first = (offset / BLOCK as u64..blocks).find(|block| self.sum(*block) != UNKNOWN);
         let first = first.unwrap_or(blocks);
@@ -184,6 +184,11 @@ impl PageChecker {
             }
         }
         Ok(CheckedPart { end: end * BLOCK as u64, length: blocks * BLOCK as u64 })
+    }
+
+    /// The file without redb's cache and buffer.
+    pub(crate) fn medium(&self) -> io::Result<Arc<dyn StorageBackend>> {
+        self.medium.upgrade().ok_or_else(|| io::Error::other("it is closed"))
     }
 
     fn known_end(&self) -> u64 {

@@ -221,6 +221,17 @@ impl Storage {
             .map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
     }
 
+    /// Bytes of the pages of all tables. None unless the last commit is a checkpoint. This reads the branch pages, about
+    /// a hundredth of the file, and commits wait for it.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Io`].
+    pub fn page_bytes(&self) -> Result<Option<u64>> {
+        let Writer { file, buffered_bytes: 0, .. } = &*self.writer() else { return Ok(None) };
+        let counted = file.pages.medium().and_then(|medium| crate::trees::verify(&*medium, false));
+        counted.map(Some).map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
+    }
+
     /// The index of the last commit.
     pub fn applied(&self) -> Applied {
         self.view().applied()

@@ -11,6 +11,7 @@
 //!
 //! Invariant: a page is followed only after its checksum has matched. So the walk ends, whatever the file contains.
 
+use std::cell::Cell;
 use std::io;
 
 use redb::StorageBackend;
@@ -39,24 +40,28 @@ const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
 /// Verifies the trees of the last commit. `allocator` adds redb's own tables, which matter only for writing.
+/// Returns the bytes of the pages of these trees, or 0 if the last commit is no checkpoint.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for a damaged page; the errors of `file`.
-pub(crate) fn verify(file: &dyn StorageBackend, allocator: bool) -> io::Result<()> {
+pub(crate) fn verify(file: &dyn StorageBackend, allocator: bool) -> io::Result<u64> {
     let (mut header, length) = ([0; BLOCK], file.len()?);
     if length >= BLOCK as u64 {
         file.read(0, &mut header)?;
     }
     if header[FLAGS] & TWO_PHASES == 0 {
         // redb refuses such a file, or verifies all of it and makes new lists of free pages.
-        return Ok(());
+        return Ok(0);
     }
     let pages = |at| number::<4>(&header, at).expect("it is in the header") as u64;
     let (head_pages, data_pages) = (pages(REGION_HEAD_PAGES), pages(REGION_DATA_PAGES));
-    let trees = Trees { file, length, head_pages, data_pages };
+    let trees = Trees { file, length, head_pages, data_pages, bytes: Cell::new(0) };
     let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
     trees.tables(root(commit, OUR_TABLES), Leaves::First(None))?;
-    if allocator { trees.tables(root(commit, REDBS_TABLES), Leaves::All) } else { Ok(()) }
+    if allocator {
+        trees.tables(root(commit, REDBS_TABLES), Leaves::All)?;
+    }
+    Ok(trees.bytes.get())
 }
 
 /// A page as its parent names it.
@@ -87,6 +92,8 @@ struct Trees<'f> {
     /// Pages of a region: before its data, and of its data.
     head_pages: u64,
     data_pages: u64,
+    /// Bytes of the pages so far, with the leaves that were not read.
+    bytes: Cell<u64>,
 }
 
 impl Trees<'_> {
@@ -112,6 +119,7 @@ impl Trees<'_> {
         leaves: &mut Leaves,
         visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
+        self.bytes.set(self.bytes.get().saturating_add((BLOCK as u64) << (child.page >> 59)));
         if matches!(*leaves, Leaves::First(Some(known)) if known == depth) {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use etched_proto::raftpb::ConfState;
 
 /// The newest file format that this version can read. It writes this format too: an older file gets it with the first
 /// commit.
-pub const FORMAT_VERSION: u32 = 2;
+pub const FORMAT_VERSION: u32 = 3;
 
 /// The position up to which the log is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -168,8 +168,7 @@ pub struct Sizes {
     /// never below `live_bytes`, because the system allocates space for a commit only when it writes the data to the
     /// disk.
     pub file_bytes: u64,
-    /// Bytes that live rows need, with the overhead of their pages. This is `dbSizeInUse` in Status. It is an estimate.
-    /// It is too low for records that are larger than a page, because their number of pages is a power of two.
+    /// Bytes that live rows need, with the overhead of their pages. It is an estimate for pages that are well filled.
     pub live_bytes: u64,
 }
 

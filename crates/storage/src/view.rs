@@ -13,13 +13,14 @@ use std::{
 
 use bytes::Bytes;
 use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
-use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata};
+use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableError};
 
 use crate::{
     codec::{self, RevisionKey, State},
     error::{Error, Result},
     file::{OpenFile, RECORDS, rows_of},
     guard::Guard,
+    parts::{self, PARTS, PartKey},
     types::{Applied, Counts, Table},
 };
 
@@ -39,10 +40,18 @@ pub(crate) enum Misses {
     Counted,
 }
 
+/// Memory for a record that is not in its page as it is. One is used for many records.
+#[derive(Default)]
+struct Buffers {
+    joined: Vec<u8>,
+    unpacked: Vec<u8>,
+}
+
 /// The file at one commit.
 pub struct View {
     // This field comes before `file`, because a table must be dropped before redb closes the database.
     records: ReadOnlyTable<RevisionKey, &'static [u8]>,
+    parts: Option<ReadOnlyTable<PartKey, &'static [u8]>>,
     rows: Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>,
     state: State,
     /// As [`Records::near`] has it.
@@ -68,7 +77,11 @@ impl OpenFile {
                 let opened = reading.open_table(rows_of(table));
                 rows.push(opened.map_err(|error| failed(error.into()))?);
             }
-            View::new(records, rows, state, Arc::clone(self))
+            let parts = match reading.open_table(PARTS) {
+                Err(TableError::TableDoesNotExist(_)) => None,
+                opened => Some(opened.map_err(|error| failed(error.into()))?),
+            };
+            View::new(records, parts, rows, state, Arc::clone(self))
         })
     }
 }
@@ -77,6 +90,7 @@ impl View {
     /// Fails if the number of rows in a table is not that of the commit.
     pub(crate) fn new(
         records: ReadOnlyTable<RevisionKey, &'static [u8]>,
+        parts: Option<ReadOnlyTable<PartKey, &'static [u8]>>,
         rows: Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>,
         state: State,
         file: Arc<OpenFile>,
@@ -91,7 +105,7 @@ impl View {
             return Err(file.guard.damaged(what));
         }
         let near = near(&state);
-        Ok(Self { records, rows, state, near, file })
+        Ok(Self { records, parts, rows, state, near, file })
     }
 
     pub(crate) fn guard(&self) -> &Guard {
@@ -122,11 +136,33 @@ impl View {
         guard.run(|| {
             let found = self.records.get(revision).map_err(|error| guard.redb("read", error))?;
             let Some(stored) = found else { return Ok(None) };
-            let mut room = Vec::new();
-            let (tombstone, bytes) = codec::record_of(revision, stored.value(), &mut room)
-                .map_err(|what| guard.damaged(what))?;
+            let mut buffers = Buffers::default();
+            let RawRecord { tombstone, bytes } =
+                self.record(revision, stored.value(), &mut buffers)?;
             Ok(Some(Record { tombstone, bytes: Bytes::copy_from_slice(bytes) }))
         })
+    }
+
+    /// The record that a row of table `key` stands for. Call inside [`Guard::run`].
+    fn record<'a>(
+        &self,
+        revision: Revision,
+        mut stored: &'a [u8],
+        Buffers { joined, unpacked }: &'a mut Buffers,
+    ) -> Result<RawRecord<'a>> {
+        let guard = &self.file.guard;
+        if let Some((count, rest)) = codec::split_of(revision, stored) {
+            let read = self.parts.as_ref().map(|table| parts::read(table, revision, count, joined));
+            if read.transpose().map_err(|error| guard.redb("read", error))? != Some(true) {
+                let Revision { main, sub } = revision;
+                return Err(guard.damaged(format!("a part of record {main}.{sub} is missing")));
+            }
+            joined.extend_from_slice(rest);
+            stored = joined;
+        }
+        let record = codec::record_of(revision, stored, unpacked);
+        let (tombstone, bytes) = record.map_err(|what| guard.damaged(what))?;
+        Ok(RawRecord { tombstone, bytes })
     }
 
     /// Calls `visit` for every record in `from..until`, in order, until it breaks. Does not copy the records.
@@ -163,7 +199,7 @@ impl View {
             let failed = |error| guard.redb("read", error);
             let mut last = self.before(Excluded(from))?;
             let start = last.map_or(Unbounded, Excluded);
-            let (mut last_end, mut room) = (None, Vec::new());
+            let (mut last_end, mut buffers) = (None, Buffers::default());
             for row in self.records.range::<Revision>((start, Unbounded)).map_err(failed)? {
                 let (key, stored) = row.map_err(failed)?;
                 let (revision, stored) = (key.value(), stored.value());
@@ -181,9 +217,7 @@ impl View {
                     return Ok(());
                 }
                 last = Some(revision);
-                let (tombstone, bytes) = codec::record_of(revision, stored, &mut room)
-                    .map_err(|what| guard.damaged(what))?;
-                if visit(revision, RawRecord { tombstone, bytes }).is_break() {
+                if visit(revision, self.record(revision, stored, &mut buffers)?).is_break() {
                     return Ok(());
                 }
             }
@@ -221,11 +255,11 @@ impl View {
     ) -> Result<()> {
         let guard = &self.file.guard;
         guard.run(|| {
-            let (mut first, mut room) = (0, Vec::new());
+            let (mut first, mut buffers) = (0, Buffers::default());
             while first < revisions.len() {
                 let run = run_length(&revisions[first..], self.near);
                 let visit = &mut |place, record: RawRecord<'_>| visit(first + place, record);
-                self.visit_run(&revisions[first..first + run], &mut room, visit)?;
+                self.visit_run(&revisions[first..first + run], &mut buffers, visit)?;
                 first += run;
             }
             Ok(())
@@ -235,15 +269,13 @@ impl View {
     fn visit_run(
         &self,
         revisions: &[Revision],
-        room: &mut Vec<u8>,
+        buffers: &mut Buffers,
         visit: &mut dyn FnMut(usize, RawRecord<'_>),
     ) -> Result<()> {
         let guard = &self.file.guard;
         let failed = |error| guard.redb("read", error);
         let mut found = |place: usize, stored: &[u8]| {
-            let record = codec::record_of(revisions[place], stored, room);
-            let (tombstone, bytes) = record.map_err(|what| guard.damaged(what))?;
-            visit(place, RawRecord { tombstone, bytes });
+            visit(place, self.record(revisions[place], stored, buffers)?);
             Ok(())
         };
         let [first, .., last] = revisions else {

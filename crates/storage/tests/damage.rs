@@ -128,6 +128,8 @@ fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
 #[test]
 fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_part_scans() {
     let (medium, workload) = filled();
+    // Without the free pages, in which a flip changes nothing.
+    medium.open().unwrap().0.defragment().unwrap();
     let (bytes, model) = (medium.main_bytes(), workload.model);
     let (mut detected, tried) = (0, places(&bytes, 4001));
     let count = tried.len();

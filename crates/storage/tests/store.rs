@@ -327,7 +327,7 @@ fn a_newer_format_is_refused_and_named() {
     drop(open(&path));
     call_it(&path, FORMAT_VERSION + 1);
     let error = Storage::open(&path, Options::default()).unwrap_err();
-    assert!(matches!(error, Error::TooNew { found: 3, known: 2, .. }), "{error}");
+    assert!(matches!(error, Error::TooNew { found: 4, known: 3, .. }), "{error}");
     assert!(error.to_string().contains("start a newer etched"));
 }
 
@@ -377,6 +377,79 @@ fn large_records_that_repeat_take_a_part_of_their_bytes_and_are_read_whole_every
         let all = scan(&storage, Revision::default(), Revision { main: 1000, sub: 0 });
         assert_eq!(all.unwrap(), records);
         storage.defragment().unwrap();
+    }
+}
+
+/// Records that do not compress, from revision 2 on.
+fn noise(lengths: impl Iterator<Item = usize>) -> Vec<(Revision, Record)> {
+    let mut random = Rng::new(3);
+    let record = |(length, main)| {
+        (Revision::start_of(main), Record { tombstone: false, bytes: random.bytes(length).into() })
+    };
+    lengths.zip(2..).map(record).collect()
+}
+
+#[test]
+fn records_that_are_larger_than_a_page_take_little_more_than_their_bytes() {
+    for length in [4150, 5000, 10_300, 33_000, 100_000, 262_200, 1 << 20] {
+        let (storage, _) = MemMedium::default().open().unwrap();
+        let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
+        let (bytes, revisions) = (records.len() * length, records.iter().map(|(at, _)| *at));
+        let revisions: Vec<Revision> = revisions.collect();
+        storage.commit(&Commit { records, ..at(1) }, Durability::Checkpoint).unwrap();
+        let pages = storage.page_bytes().unwrap().expect("a checkpoint") as usize;
+        assert!((bytes..bytes + bytes / 4).contains(&pages), "{length}: {pages} for {bytes}");
+        storage.remove_records(&revisions).unwrap();
+        assert_eq!(storage.page_bytes().unwrap(), None);
+        storage.commit(&at(2), Durability::Checkpoint).unwrap();
+        assert!(storage.page_bytes().unwrap() < Some(20_000), "{length}: parts are left");
+        assert!(storage.sizes().unwrap().live_bytes < 100_000);
+    }
+}
+
+#[test]
+fn records_of_each_length_around_the_end_of_a_page_are_read_whole_every_way() {
+    let medium = MemMedium::default();
+    let (storage, _) = medium.open().unwrap();
+    let records = noise((4050..4080).chain(8120..8175).chain([10, 65_505, 65_506, 300_000]));
+    storage.commit(&Commit { records: records.clone(), ..at(1) }, Durability::Checkpoint).unwrap();
+    drop(storage);
+    let (storage, _) = medium.open().unwrap();
+    let revisions: Vec<Revision> = records.iter().map(|(at, _)| *at).collect();
+    for _ in 0..2 {
+        let mut found = Vec::new();
+        Records::get_many(&storage, &revisions, &mut found).unwrap();
+        for ((revision, record), found) in records.iter().zip(found) {
+            assert!(
+                found.as_ref() == Some(record) && storage.view().get(*revision).unwrap() == found
+            );
+        }
+        assert!(scan(&storage, Revision::default(), Revision::start_of(1000)).unwrap() == records);
+        storage.defragment().unwrap();
+    }
+}
+
+#[test]
+fn a_part_that_is_missing_or_belongs_to_another_record_is_damage() {
+    for is_missing in [true, false] {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("db");
+        let commit = Commit { records: noise([5000; 2].into_iter()), ..at(1) };
+        open(&path).0.commit(&commit, Durability::Checkpoint).unwrap();
+        let db = redb::Database::open(&path).unwrap();
+        let writing = db.begin_write().unwrap();
+        let parts: TableDefinition<'_, &[u8; 18], &[u8]> = TableDefinition::new("key_parts");
+        let mut parts = writing.open_table(parts).unwrap();
+        let key = *parts.pop_first().unwrap().unwrap().0.value();
+        if !is_missing {
+            let other = parts.pop_first().unwrap().unwrap().1.value().to_vec();
+            parts.insert(&key, other.as_slice()).unwrap();
+        }
+        drop(parts);
+        writing.commit().unwrap();
+        drop(db);
+        let error = open(&path).0.view().get(Revision::start_of(2)).unwrap_err();
+        assert!(matches!(error, Error::Damaged { .. }), "{error}");
     }
 }
 

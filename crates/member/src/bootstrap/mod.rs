@@ -25,7 +25,7 @@ use etched_datadir::paths::Paths;
 use etched_metrics::Metrics;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;
-use etched_storage::{Applied, OpenedState};
+use etched_storage::{Applied, FORMAT_VERSION, OpenedState};
 use etched_wal::disk::Disk;
 use etched_wal::{Contents, Entry, EntryKind, HardState, SnapshotMark, Wal};
 use etched_watch::{CatchUp, Hub};
@@ -36,6 +36,7 @@ use crate::bootstrap::initial_cluster::InitialCluster;
 use crate::bootstrap::open_storage::OpenedStorage;
 use crate::clock;
 use crate::config::Config;
+use crate::file_sizes::FileSizes;
 use crate::flush::Flusher;
 use crate::member_state::MemberState;
 use crate::network_thread::wakes::StreamWakers;
@@ -127,6 +128,7 @@ pub fn boot<D: Disk>(
         users: Arc::new(Users::new(users)),
         cluster: Arc::new(RwLock::new(cluster)),
     };
+    let file_sizes = FileSizes::new(storage.sizes()?, found.format < FORMAT_VERSION);
     let shared = Arc::new(MemberState {
         member_id: log.member_id,
         cluster_id: log.cluster_id,
@@ -147,7 +149,7 @@ pub fn boot<D: Disk>(
         wakes: StreamWakers::new(network_threads),
         raft_status: RaftStatus::default(),
         disk: crate::disk_state::DiskState::default(),
-        file_sizes: crate::file_sizes::FileSizes::default(),
+        file_sizes,
         own_alarm: crate::own_alarm::OwnAlarm::default(),
         metrics: Metrics::new(log.member_id),
         ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
@@ -192,7 +194,6 @@ pub fn boot<D: Disk>(
         flow: FlowLimits::default(),
         seed,
     };
-    shared.file_sizes.update(shared.storage.sizes()?);
     let conf_state = log.start.conf_state.clone();
     let writer = Writer::new(log.wal, log.start.hard_state);
     let mut node = Node::new(&raft_config, log.start)?;

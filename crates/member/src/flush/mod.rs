@@ -44,6 +44,9 @@ use crate::raft::event::Event;
 
 /// A checkpoint is due after so many removed records. Until then their room cannot be used again.
 const CHECKPOINT_REMOVED: usize = 100_000;
+/// It is also due when the removed records had this part of the store's bytes, and at least [`REMOVED_BYTES_MIN`].
+const REMOVED_PART: u64 = 16;
+const REMOVED_BYTES_MIN: u64 = 2 << 20;
 /// A checkpoint is due so long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
 /// Records that one commit removes on a full disk. Each may need another page until the next checkpoint.
@@ -62,6 +65,8 @@ pub struct Flusher {
     next_removal: Instant,
     /// Records removed since the last checkpoint.
     removed: usize,
+    /// The last checkpoint had many removals. Their pages are free only after one more.
+    frees_pages: bool,
     /// When the first change after the last checkpoint was committed.
     unsynced_since: Option<Instant>,
     /// Checkpoints since the last commit that changed something. The first one gives back old files of the log, the
@@ -90,6 +95,7 @@ impl Flusher {
             removals: Removals::default(),
             next_removal: clock::now(),
             removed: 0,
+            frees_pages: false,
             unsynced_since: None,
             idle_checkpoints: 0,
             next_look: clock::now(),
@@ -121,6 +127,7 @@ impl Flusher {
     }
 
     fn write_until_stopped(&mut self) -> Result<(), StorageError> {
+        self.shared.count_pages()?;
         self.measure_deletion_space()?;
         while self.write_next_step(None)? {
             while self.pause.is_some() && !self.shared.flush.stops_within(full_disk::PAUSE) {
@@ -159,7 +166,9 @@ impl Flusher {
         let left = self.limit_waiting_bytes();
         let due = logged.saturating_sub(self.checkpoint_log_bytes)
             >= room::checkpoint_log_bytes(&self.shared, left)
-            || self.removed >= CHECKPOINT_REMOVED
+            || self.has_removed_much()
+            || self.frees_pages
+            || self.shared.file_sizes.needs_count(self.shared.config.quota_bytes)
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_room();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
@@ -182,6 +191,7 @@ impl Flusher {
             }
         };
         if going_on {
+            self.shared.count_pages()?;
             self.measure_deletion_space()?;
             if !self.was_full() {
                 self.next_look = clock::now() + full_disk::PAUSE;
@@ -191,6 +201,19 @@ impl Flusher {
         self.shared.raft_status.stored.store(self.applied.index, Ordering::Release);
         self.answer_removed();
         Ok(going_on)
+    }
+
+    /// Whether the records that were removed since the last checkpoint are worth a checkpoint. Without one, the file
+    /// would grow instead of using their pages.
+    fn has_removed_much(&self) -> bool {
+        if self.removed == 0 {
+            return false;
+        }
+        let live_bytes = self.shared.file_sizes.measured().live_bytes;
+        let mean = live_bytes / self.shared.storage.view().counts().records.max(1);
+        let bytes = mean.saturating_mul(self.removed as u64);
+        self.removed >= CHECKPOINT_REMOVED
+            || bytes >= REMOVED_BYTES_MIN.max(live_bytes / REMOVED_PART)
     }
 
     /// Writes the oldest waiting step on this thread.
@@ -279,6 +302,7 @@ impl Flusher {
             return;
         }
         self.unsynced_since = None;
+        self.frees_pages = self.has_removed_much();
         self.removed = 0;
         self.checkpoint_log_bytes = self.log_bytes;
         let mark = SnapshotMark {

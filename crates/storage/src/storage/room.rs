@@ -9,6 +9,7 @@ use super::{Storage, Writer};
 use crate::{
     error::{Error, Result},
     medium::DiskSpace,
+    parts,
     types::{Commit, Durability, Margin, Options},
 };
 
@@ -31,6 +32,8 @@ const SPREAD_PART: u64 = 4;
 const BRANCH_PART: u64 = 32;
 /// Bytes that the file needs for a record in addition to its own: revision, checksum, flags and place in the page.
 const RECORD_HEAD_BYTES: u64 = 25;
+/// Checksum and flags alone.
+const STORED_HEAD_BYTES: usize = 5;
 
 impl Margin {
     fn bytes(self, room: &DiskSpace) -> u64 {
@@ -130,19 +133,22 @@ pub(crate) fn free_after_copy(room: &DiskSpace) -> u64 {
     FREE_AFTER_COPY_BYTES.min(room.total / FREE_AFTER_COPY_PART)
 }
 
-/// The most bytes that a record of this length can need in the file. A record that is larger than a page gets its own
-/// pages, whose number is a power of two. Smaller records share pages.
+/// The most bytes that a record of this length can need in the file. The [`parts`] of a large record have their own
+/// pages. Its rest shares a page with others, as a small record does.
 #[must_use]
 pub fn record_bytes(length: usize) -> u64 {
-    let bytes = length as u64 + RECORD_HEAD_BYTES;
-    let needed = match (PAGE_BYTES - PAGE_HEAD_BYTES) / bytes {
-        0 => {
-            let pages = (bytes + PAGE_HEAD_BYTES).next_power_of_two();
-            return pages + pages / SPREAD_PART;
+    let mut bytes = length as u64 + RECORD_HEAD_BYTES;
+    let (stored, mut pages) = (length + STORED_HEAD_BYTES, 0);
+    if stored > parts::ROW_BYTES_MAX {
+        bytes += crate::codec::SPLIT_HEAD as u64;
+        for part in parts::lengths(stored) {
+            bytes -= part as u64;
+            pages += (part + parts::PART_HEAD_BYTES).next_power_of_two() as u64;
         }
-        beside => PAGE_BYTES.div_ceil(beside),
-    };
-    needed + needed.div_ceil(BRANCH_PART)
+    }
+    let in_a_page = ((PAGE_BYTES - PAGE_HEAD_BYTES) / bytes).max(1);
+    let shared = PAGE_BYTES.div_ceil(in_a_page);
+    pages + pages / SPREAD_PART + shared + shared.div_ceil(BRANCH_PART)
 }
 
 fn row_bytes(key: &[u8], value: Option<&[u8]>) -> u64 {
