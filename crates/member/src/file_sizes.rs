@@ -18,7 +18,9 @@ const CHANGE_BYTES_MIN: u64 = 1 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct FileSizes {
     state: Mutex<State>,
-    in_use: AtomicU64,
+    /// Bytes of the rows, and the bits of the ratio. They are read for each write, without the lock.
+    rows: AtomicU64,
+    ratio: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -33,15 +35,17 @@ struct State {
 
 impl FileSizes {
     pub(crate) fn new(sizes: Sizes, is_old: bool) -> Self {
-        let state = State { measured: sizes, counted: None, is_old };
-        Self { state: Mutex::new(state), in_use: AtomicU64::new(sizes.live_bytes) }
+        let new = Self::default();
+        new.change(|state| *state = State { measured: sizes, counted: None, is_old });
+        new
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
         let ratio = state.counted.map_or(1.0, |(rows, pages)| pages as f64 / rows.max(1) as f64);
-        self.in_use.store((state.measured.live_bytes as f64 * ratio.max(1.0)) as u64, Relaxed);
+        self.rows.store(state.measured.live_bytes, Relaxed);
+        self.ratio.store(ratio.max(1.0).to_bits(), Relaxed);
     }
 
     /// Called after each commit or defragmentation.
@@ -71,9 +75,10 @@ impl FileSizes {
         self.state.lock().measured
     }
 
-    /// Bytes of the file that count for the quota.
-    pub(crate) fn in_use(&self) -> u64 {
-        self.in_use.load(Relaxed)
+    /// Bytes that count for the quota, when records of `waiting` bytes are in the file too.
+    pub(crate) fn in_use(&self, waiting: u64) -> u64 {
+        ((self.rows.load(Relaxed) + waiting) as f64 * f64::from_bits(self.ratio.load(Relaxed)))
+            as u64
     }
 }
 
@@ -94,7 +99,7 @@ mod tests {
         assert!(sizes.needs_count(QUOTA) && !sizes.needs_count(None));
         sizes.counted(30 * MIB);
         sizes.update(rows(30));
-        assert_eq!((sizes.in_use(), sizes.needs_count(QUOTA)), (45 * MIB, false));
+        assert_eq!((sizes.in_use(2 * MIB), sizes.needs_count(QUOTA)), (48 * MIB, false));
         sizes.update(rows(31));
         assert!(sizes.needs_count(QUOTA));
     }

@@ -439,7 +439,7 @@ impl MemberState {
 
     /// Bytes of the data in the store's file and of the records that are not there yet.
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.file_sizes.in_use() + self.reader.memory_bytes() as u64
+        self.file_sizes.in_use(self.reader.memory_bytes() as u64)
     }
 
     /// Counts the pages of the store's file for the quota, if that is due and the last commit is a checkpoint. Blocks.

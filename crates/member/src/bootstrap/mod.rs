@@ -443,7 +443,7 @@ mod tests {
     #[test]
     fn the_size_of_the_file_is_known_before_its_first_commit() {
         let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
-        assert!(booted.shared.file_sizes.in_use() > 0);
+        assert!(booted.shared.file_sizes.in_use(0) > 0);
     }
 
     /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries

@@ -66,7 +66,10 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
     let warns = !compacts && shared.config.auto_compaction == AutoCompaction::Off;
     let mut growth =
         Growth::new(clock::now(), shared.live_bytes(), shared.reader.compact_revision());
-    while warns || compacts {
+    if !warns && !compacts {
+        return;
+    }
+    loop {
         tokio::time::sleep(TICK).await;
         let (in_use, compacted) = (shared.live_bytes(), shared.reader.compact_revision());
         if warns && let Some(left) = growth.warning(clock::now(), in_use, quota, compacted) {
