@@ -77,7 +77,7 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 18] = [
+pub(super) const GROUPS: [Group; 19] = [
     kubernetes::GROUP,
     start::GROUP,
     durability::GROUP,
