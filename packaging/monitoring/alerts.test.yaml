@@ -58,7 +58,7 @@ tests:
               description: >-
                 A cluster of three works without it, but not without a second one. Start the member, or replace it if its
                 disk is lost.
-              runbook: docs/OPERATIONS.md#a-member-does-not-answer
+              runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
       - expr: count by (alertname) (ALERTS{alertstate="firing"})

@@ -20,7 +20,7 @@ groups:
         annotations:
           summary: Half of the members of {{ $labels.job }} or more do not answer.
           description: Clients cannot write. Start the members that have stopped; the end of their log says why they did.
-          runbook: docs/OPERATIONS.md#a-member-does-not-answer
+          runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
       - alert: EtcdMemberDown
         expr: up{job=~".*(etcd|etched).*"} == 0
@@ -31,7 +31,7 @@ groups:
           description: >-
             A cluster of three works without it, but not without a second one. Start the member, or replace it if its disk is
             lost.
-          runbook: docs/OPERATIONS.md#a-member-does-not-answer
+          runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
       - alert: EtcdMemberMissing
         expr: >-
@@ -44,7 +44,7 @@ groups:
           description: >-
             A member has not started, for example because its pod waits for a node, or it is missing among the targets of the
             job.
-          runbook: docs/OPERATIONS.md#a-member-does-not-answer
+          runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
       - alert: EtcdNotWatched
         expr: absent(up{job=~".*(etcd|etched).*"})
@@ -64,7 +64,7 @@ groups:
           description: >-
             The member takes no writes. If all members say so, most members have stopped or cannot reach each other. If only
             this one does, check its network.
-          runbook: docs/OPERATIONS.md#there-is-no-leader
+          runbook: docs/TROUBLESHOOTING.md#there-is-no-leader
 
       - alert: EtcdLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[1h]) > 4
@@ -72,7 +72,7 @@ groups:
         annotations:
           summary: Member {{ $labels.instance }} saw {{ $value | printf "%.0f" }} changes of the leader in an hour.
           description: Each change stops the writes for about a second. The usual reason is a slow disk or a slow network.
-          runbook: docs/OPERATIONS.md#there-is-no-leader
+          runbook: docs/TROUBLESHOOTING.md#there-is-no-leader
 
       # Watches and other streams also end with an error when a client goes away, so only single requests count.
       - alert: EtcdRequestsFail
@@ -98,7 +98,7 @@ groups:
           description: >-
             Each write waits for the disk. Look for other programs that use the same disk, or move the write-ahead log to a
             faster one.
-          runbook: docs/OPERATIONS.md#the-disk-is-slow
+          runbook: docs/TROUBLESHOOTING.md#the-disk-is-slow
 
       # How full is it? etcd compares the size of its whole file with the quota; etched, which has no go_info, only the
       # bytes in use.
@@ -113,7 +113,7 @@ groups:
           description: >-
             At 100 % the cluster refuses writes. Compact old revisions, find the client that fills the store, or raise the
             quota.
-          runbook: docs/OPERATIONS.md#nospace
+          runbook: docs/TROUBLESHOOTING.md#nospace
 
       - alert: EtcdSpaceFillsUp
         expr: >-
@@ -124,7 +124,7 @@ groups:
         annotations:
           summary: The store of {{ $labels.instance }} will reach its quota within four hours.
           description: Then the cluster refuses writes. Find the client that fills the store, and stop it.
-          runbook: docs/OPERATIONS.md#nospace
+          runbook: docs/TROUBLESHOOTING.md#nospace
 
       # The gauge of alarms is no help: in etcd it is gone after a restart, and can stay when the alarm is cleared.
       - alert: EtcdNoSpace
@@ -137,9 +137,9 @@ groups:
         annotations:
           summary: Member {{ $labels.instance }} refuses writes.
           description: >-
-            Most likely the alarm NOSPACE is on: see `etcdctl alarm list`. Make space, then clear the alarm with `etcdctl alarm
-            disarm`. Without an alarm, the member has too many requests.
-          runbook: docs/OPERATIONS.md#nospace
+            Most likely the alarm NOSPACE is on: see `etcdctl alarm list`. Make space. etched then ends the alarm; etcd needs
+            `etcdctl alarm disarm`. Without an alarm, the member has too many requests.
+          runbook: docs/TROUBLESHOOTING.md#nospace
 
       - alert: EtcdDiskFull
         expr: etched_disk_available_bytes < 500e6
@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: Only {{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}.
           description: When the disk is full, the cluster refuses writes. Make space, or enlarge the volume.
-          runbook: docs/OPERATIONS.md#the-disk-is-full
+          runbook: docs/TROUBLESHOOTING.md#the-disk-is-full
 
       # `etchedutl backup run` reports this time. It stands still if the backup has ended. After a day without any report,
       # the alert continues from its own start, until the backup reports again. Silence it if the backup was ended on purpose.
@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: Member {{ $labels.instance }} refuses requests because data is damaged.
           description: The members do not have the same data, or a disk returns wrong bytes. Stop the writers first.
-          runbook: docs/OPERATIONS.md#corrupt
+          runbook: docs/TROUBLESHOOTING.md#corrupt
 
       - alert: EtcdMemberRepaired
         expr: etched_repair_in_progress == 1 or time() - (etched_last_repair_timestamp_seconds > 0) < 3600

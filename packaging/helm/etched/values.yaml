@@ -107,7 +107,7 @@ persistence:
   # By default, the default class of the Kubernetes cluster. Kubernetes refuses later changes of this value and the next
   # one.
   storageClass: ""
-  # At least twice the quota of the store, which is 2 GiB by default, and 200 MB.
+  # At least 2.2 times the quota of the store, which is 2 GiB by default, and 500 MB.
   size: 8Gi
 
 service:
