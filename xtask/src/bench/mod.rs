@@ -27,7 +27,6 @@ mod options;
 mod page;
 mod peers;
 mod rates;
-mod reasons;
 mod scenarios;
 mod server;
 mod store;

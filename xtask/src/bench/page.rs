@@ -4,17 +4,13 @@
 //! LISTS, GRIDS ──> which scenarios run ──> Table ──> text between the marks `<!-- table NAME -->` of the page
 //! ```
 //! To show another figure, add it here; the run then measures it. The page itself has no figures outside of its marks.
-//! A target that was missed gets a line with its [`reason`].
 
 use std::process::Command;
 
 use super::peers::PEERS;
-use super::reasons::reason;
 use super::scenarios::{Scale, Scenario};
 use super::store::Programs;
 use super::table::{SERVERS, Table, markdown, shown};
-use super::target::Verdict;
-use super::wide;
 
 pub(super) const DOCUMENT: &str = "docs/PERFORMANCE.md";
 
@@ -304,15 +300,9 @@ const PEERS_COLUMNS: [(&str, &str); 6] = [
 /// Whether the page shows something of this scenario, and the scenario is to run in this round.
 pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
     let runs = round == 0 || (REPEATED.contains(&group) && round < scenario.rounds);
-    runs && load(scenario.name).is_some()
-}
-
-/// The name of a scenario on the page.
-fn load(scenario: &str) -> Option<&'static str> {
-    let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(load, name)| (*name, *load));
-    let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| (line.scenario, line.load));
-    let others = [(PEERS_SCENARIO, "beside other servers"), (HEADLINE, "writes of Kubernetes")];
-    grids.chain(lists).chain(others).find(|(name, _)| *name == scenario).map(|(_, load)| load)
+    let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(_, name)| *name);
+    let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| line.scenario);
+    runs && grids.chain(lists).chain([PEERS_SCENARIO, HEADLINE]).any(|name| name == scenario.name)
 }
 
 /// What ran, in words for the page.
@@ -342,8 +332,7 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
 pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
     let lists = LISTS.iter().map(|(name, lines)| (*name, list(table, lines)));
     let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));
-    let others =
-        [("run", format!("{}\n", table.about)), ("peers", peers(table)), ("missed", missed(table))];
+    let others = [("run", format!("{}\n", table.about)), ("peers", peers(table))];
     let mut text = fill_headline(page, table)?;
     for (name, table) in lists.chain(grids).chain(others) {
         text = crate::compat::replaced(&text, name, &table)
@@ -451,25 +440,6 @@ fn numbers(table: &Table, scenario: &str, figure: &str) -> [f64; 3] {
     })
 }
 
-/// The targets that were missed, with the reasons.
-fn missed(table: &Table) -> String {
-    let rows = table.rows.iter().filter(|row| wide::verdict(table, row) == Some(Verdict::Missed));
-    let rows = rows.filter_map(|row| {
-        let load = load(row.scenario)?.to_owned();
-        let medians = row.medians();
-        let target = row.target?.want.text();
-        let reason = reason(row.scenario, &row.figure).unwrap_or_else(|| {
-            eprintln!("reasons.rs has no reason for {} of {}", row.figure, row.scenario);
-            "not known"
-        });
-        let numbers = cell([medians[0], medians[1], row.ratio()]);
-        Some(vec![load, row.titled(), numbers, target, reason.to_owned()])
-    });
-    let [ours, theirs] = SERVERS;
-    let both = format!("{ours} / {theirs} = ratio");
-    markdown(&["load", "figure", &both, "target", "reason"], rows)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::scenarios::Figure;
@@ -513,13 +483,5 @@ mod tests {
         let filled = fill_headline(&page, &table).unwrap();
         assert!(filled.contains("| 2,000 writes a second | 300 / 1,000 = 0.30 |"), "{filled}");
         assert_eq!(filled.split_once(end).unwrap().1, page.split_once(end).unwrap().1);
-    }
-
-    #[test]
-    fn a_missed_target_is_told_with_its_reason() {
-        let told = missed(&measured("watch-many", "server CPU per op", [45.0, 100.0]));
-        assert!(told.contains("0.45 | ratio <= 0.25 | the figure includes the Puts"), "{told}");
-        let met = missed(&measured("watch-many", "server CPU per op", [5.0, 100.0]));
-        assert_eq!(met.lines().count(), 2, "{met}");
     }
 }

@@ -26,7 +26,7 @@ pub(super) const GROUP: Group = Group {
         }),
         Scenario {
             name: "catch-up",
-            what: "3 members, many keys: one that was away gets a snapshot, until it has all",
+            what: "3 members, many keys: one that was away returns, until it has all",
             // the store is large after it
             rounds: 1,
             targets: &[target("start to all keys", RatioAtMost(THIRD))],
@@ -77,7 +77,7 @@ fn command(run: &Run, words: &str) -> String {
     format!("{words} -keys={}", run.scale.few_keys)
 }
 
-/// More transactions than etcd keeps of its log for others by default, so that a snapshot is what is left.
+/// More transactions than etcd keeps of its log for others by default, so that etcd sends a snapshot.
 fn catch_up(run: &mut Run) -> Result<(), String> {
     let keys = run.scale.moved_keys;
     let leader = run.load("leader")?.value("place")? as usize;
