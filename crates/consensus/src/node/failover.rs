@@ -6,8 +6,8 @@
 //! A follower that still hears the leader ignores pre-votes. So a wrong belief of a minority changes no term.
 //!
 //! All followers begin at the same time. To avoid a split vote, each one supports only a candidate that is better than
-//! itself, and then gives up its own pre-vote. The better candidate has the longer log, or else the lower id. No step
-//! needs a timer, so this works at any distance. After one election timeout, only raft's usual rules apply.
+//! itself, and then gives up its own pre-vote. The better candidate has the longer log, or else the lower id. Unless
+//! the vote is split, no step needs a timer, so this works at any distance. After one election timeout, only raft's usual rules apply.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,6 +20,9 @@ use super::Node;
 
 /// A report that a member is down counts for so long. The transport repeats it three times as often.
 const REPORT_HOLDS: Duration = Duration::from_millis(300);
+
+/// At least one whole heartbeat interval.
+const LOYAL_TICKS: usize = 2;
 
 /// The members that are down, and the search for a new leader.
 #[derive(Debug, Default)]
@@ -37,6 +40,8 @@ struct Search {
     term: u64,
     /// The better candidate whose pre-vote this member has granted; 0 is none.
     supports: u64,
+    /// The tick at which this member first ignored the rival of a candidate that has its vote.
+    loyal_since: Option<usize>,
 }
 
 impl Node {
@@ -58,7 +63,8 @@ impl Node {
                 "the leader has closed its connections and refuses new ones; asking the other members"
             );
             self.raw.raft.leader_id = raft::INVALID_ID;
-            self.failover.search = Some(Search { term: self.term(), supports: 0 });
+            self.failover.search =
+                Some(Search { term: self.term(), supports: 0, loyal_since: None });
             self.failover.ticks = Some(0);
         }
         if self.raw.raft.state != StateRole::PreCandidate {
@@ -93,6 +99,9 @@ impl Node {
             return true;
         }
         let Some(search) = self.search() else { return true };
+        if self.ignores_rival(search, message.from) {
+            return false;
+        }
         let (log, state) = (&self.raw.raft.raft_log, self.raw.raft.state);
         let (own, theirs) =
             ((log.last_term(), log.last_index()), (message.log_term, message.index));
@@ -115,6 +124,21 @@ impl Node {
         }
         // Raft refuses a shorter log itself, and tells the commit index with that.
         own > theirs || self.raw.raft.state == StateRole::Follower
+    }
+
+    /// A candidate that has lost cannot tell a split vote from the victory of another one. If the voters of the winner
+    /// supported it, it would depose the new leader. So they wait a moment for the first message of that leader.
+    fn ignores_rival(&mut self, search: Search, rival: u64) -> bool {
+        let (raft, ticks) = (&self.raw.raft, self.failover.ticks.unwrap_or_default());
+        let has_chosen = raft.term > search.term
+            && ![raft::INVALID_ID, raft.id, rival].contains(&raft.vote)
+            && !self.failover.down.contains_key(&raft.vote);
+        if !has_chosen {
+            return false;
+        }
+        let since = search.loyal_since.unwrap_or(ticks);
+        self.failover.search = Some(Search { loyal_since: Some(since), ..search });
+        ticks < since + LOYAL_TICKS
     }
 
     /// Called after raft has got a vote. After a split vote, the next election begins at once.
