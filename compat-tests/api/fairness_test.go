@@ -6,11 +6,14 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding/gzip"
@@ -28,7 +31,6 @@ func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
 			s.Create("created", &pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l")})
 			return s
 		}
-		anonymous := watch(a)
 		root := a.enable()
 		// after notes whether the watch gets the next value, and checks that etched does as it should.
 		after := func(change string, s *Stream, reason string) {
@@ -42,7 +44,6 @@ func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
 			}
 			s.End()
 		}
-		after("authentication is enabled", anonymous, "rpc error: code = InvalidArgument desc = etcdserver: user name is empty")
 		const denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 		user := func(name string) *Stream {
 			done(root, "role", a.auth.RoleAdd, &pb.AuthRoleAddRequest{Name: name})
@@ -71,6 +72,35 @@ func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
 		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "e"})
 		after("the token has ended, and another user is deleted", s, "")
 	}, cheap...)
+}
+
+func TestEnablingAuthenticationEndsOnlyTheWatchesOfClientsWithoutAPassword(t *testing.T) {
+	NeedsEtched(t)
+	server := Start(t, Etched, cheap...)
+	connect := func(user string) *clientv3.Client {
+		c, err := clientv3.New(clientv3.Config{Endpoints: []string{server.Client}, Username: user, Password: user, Logger: zap.NewNop()})
+		require.NoError(t, err)
+		t.Cleanup(func() { c.Close() })
+		return c
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	anonymous, root := connect(""), connect("root")
+	_, err := anonymous.UserAdd(ctx, "root", "root")
+	require.NoError(t, err)
+	_, err = anonymous.UserGrantRole(ctx, "root", "root")
+	require.NoError(t, err)
+	ending, lasting := anonymous.Watch(ctx, "k", clientv3.WithCreatedNotify()), root.Watch(ctx, "k", clientv3.WithCreatedNotify())
+	require.True(t, (<-ending).Created && (<-lasting).Created)
+	_, err = anonymous.AuthEnable(ctx)
+	require.NoError(t, err)
+	_, err = root.Put(ctx, "k", "v")
+	require.NoError(t, err)
+	require.Len(t, (<-lasting).Events, 1)
+	for answer := range ending {
+		require.Empty(t, answer.Events)
+	}
+	require.NoError(t, ctx.Err(), "the server has ended the watch")
 }
 
 func TestObservingAnElectionEndsWithThePermission(t *testing.T) {

@@ -136,7 +136,6 @@ impl MemberState {
         let mut caller = Caller::default();
         let refusal = |user: &str, key: Bytes, range_end: Bytes| {
             user.clone_into(&mut caller.username);
-            // A watch without a user gets the same reason as a new one, so that its client logs in.
             caller.revision = if user.is_empty() { 0 } else { self.auth.revision() };
             let watch = WatchCreateRequest { key, range_end, ..Default::default() };
             self.auth.authorize(&caller, Action::Watch(&watch), self).err().map(watch_refusal)

@@ -182,6 +182,9 @@ impl Hub {
     }
 
     /// Cancels the watchers for whose user, key and range end `refusal` gives a reason. They get no further event.
+    ///
+    /// A stream without a user is closed instead. Its client may have a password that it has not needed so far. It logs
+    /// in for the next stream, but it would give up a canceled watch.
     pub fn cancel_where(
         &self,
         mut refusal: impl FnMut(&str, Bytes, Bytes) -> Option<String>,
@@ -194,7 +197,13 @@ impl Hub {
             Some((watcher.stream, watcher.watch_id, refusal(&stream.user, key, range_end)?))
         });
         for (stream, watch_id, reason) in refused.collect::<Vec<_>>() {
-            inner.cancel(stream, watch_id, &reason, &mut wakes);
+            let state = inner.streams.get_mut(stream).expect("a watcher has a stream");
+            if !state.user.is_empty() {
+                inner.cancel(stream, watch_id, &reason, &mut wakes);
+            } else if let Some(watcher) = state.watchers.remove(&watch_id) {
+                state.outbox.close(&mut wakes);
+                inner.remove_watcher(watcher);
+            }
         }
         wakes
     }

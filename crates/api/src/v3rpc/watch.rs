@@ -153,7 +153,7 @@ impl ChunkSource for Replies {
         if this.replies.is_empty() {
             let header = this.shared.header(0);
             if !ready!(this.stream.poll_replies(cx, &header, CHUNK_BYTES, &mut this.replies)) {
-                // The hub closes streams only when the server stops.
+                // The server stops, or authentication was enabled. Either way, the client has to open another stream.
                 return Poll::Ready(Some(Err(Error::Stopped.into())));
             }
             let delay = hit_without_sleeping(Failpoint::BeforeSendWatchResponse);

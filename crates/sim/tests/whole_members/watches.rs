@@ -81,6 +81,10 @@ impl Watch {
             let events: Vec<Event> = reply.events.iter().map(decode).collect();
             self.take(&reply.head, &events, checks);
         }
+        if polled == Poll::Ready(false) {
+            // Enabling authentication closes the stream. The watch goes on with the next one.
+            self.disconnect();
+        }
         polled == Poll::Ready(true)
     }
 
