@@ -352,6 +352,26 @@ func TestThreeMembersGrowToFiveWithoutACommand(t *testing.T) {
 	sameHash(t, cluster.Members)
 }
 
+func TestAFirstMemberThatWasRemovedJoinsAgainWithItsFirstFlagsAndTheAuditLogSaysSo(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, autoJoin, "--audit-log-outputs=stderr").Members
+	victim := members[0]
+	before := id(t, victim)
+	victim.Stop(t)
+	Within(t, time.Minute, "the removal", func() bool {
+		_, err := client(t, members[1]).MemberRemove(soon(t), before)
+		return err == nil
+	})
+	require.NoError(t, os.RemoveAll(victim.DataDir))
+	victim.Launch(t)
+	awaitVoter(t, victim, "member", 0)
+	require.NotEqual(t, before, id(t, victim))
+	for _, call := range []string{`"call":"MemberAdd"`, `"call":"MemberPromote"`} {
+		Eventually(t, call, func() bool { return strings.Contains(members[1].Log()+members[2].Log(), call) })
+	}
+}
+
 // restoredFrom makes a cluster whose members are restored from snapshots of stores with these keys.
 func restoredFrom(t *testing.T, keys ...[]string) *Cluster {
 	t.Helper()
@@ -389,6 +409,27 @@ func TestAMemberWithDifferentDataRepairsItselfAndTheOthersGoOn(t *testing.T) {
 			require.Empty(t, alarms(t, odd))
 		})
 	}
+}
+
+func TestTwoEmptyMembersDoNotOutvoteTheOneThatWasRestored(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := restoredFrom(t, []string{"a"}, nil, nil)
+	cluster.Begin(t)
+	accused(t, cluster.Members, 0)
+	get(t, client(t, cluster.Members[0]), "a", "v")
+	require.Empty(t, setAside(t, cluster.Members[0]))
+
+	// A copy of either side would be one more vote for it.
+	victim := cluster.Members[2]
+	victim.Stop(t)
+	require.NoError(t, os.Truncate(storeOf(victim), 5000))
+	victim.Launch(t)
+	awaitLine(t, victim, "the alarm CORRUPT is raised")
+	require.Empty(t, setAside(t, victim))
+	Eventually(t, "the member under repair in the metrics of another", func() bool {
+		return strings.Contains(page(cluster.Members[0], "/metrics"), "etched_peer_repair_in_progress{")
+	})
 }
 
 func TestDifferentDataWithoutAMajorityRaisesCorrupt(t *testing.T) {

@@ -152,6 +152,26 @@ func TestTheAuditLogHasEveryWayInAndNoSecret(t *testing.T) {
 	}
 }
 
+func TestTheAuditLogIsRightAboutWritesWithLargeAnswers(t *testing.T) {
+	NeedsEtched(t)
+	path := filepath.Join(t.TempDir(), "audit.log")
+	server := Start(t, Etched, "--audit-log-outputs", path)
+	kv, ctx := pb.NewKVClient(server.Dial(t)), t.Context()
+	for _, key := range []string{"a1", "a2", "a3"} {
+		must(kv.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: make([]byte, 500_000)}))
+	}
+	deletion := &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b"), PrevKv: true}
+	must(kv.Txn(ctx, &pb.TxnRequest{
+		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: deletion}}},
+		Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: putOf("never", 0)}}},
+	}))
+	server.Stop(t)
+	lines, text := auditLines(t, path)
+	if last := lines[len(lines)-1]; last.String() != "Txn delete a b ok" || last.Revision != 5 || !strings.Contains(text, `"deleted":3`) {
+		t.Error(text)
+	}
+}
+
 func TestTheCommandOfTheManualFindsWhoDeletedAKeyInACluster(t *testing.T) {
 	NeedsEtched(t)
 	folder, authority := t.TempDir(), NewAuthority(t)

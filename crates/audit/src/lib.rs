@@ -153,7 +153,7 @@ impl Audit {
         let (call, origin) = match cause {
             Cause::Expiry => ("LeaseExpired", &nobody),
             Cause::Call(origin) => ("LeaseRevoke", origin),
-            Cause::Unknown => ("LeaseEnded", &nobody),
+            Cause::Unknown(origin) => ("LeaseEnded", origin),
         };
         for part in keys.chunks(LEASE_KEYS_MAX).chain(keys.is_empty().then_some(keys)) {
             let deleted = |key: &Bytes| Keys::one(Operation::Delete, key.clone()).deleted(1);

@@ -13,8 +13,8 @@ const EXPIRIES_MAX: usize = 100_000;
 pub(crate) enum Cause {
     Expiry,
     Call(Origin),
-    /// The call has ended before, or the member has restarted.
-    Unknown,
+    /// The call has ended before, or the member has restarted. Its entry may name the user.
+    Unknown(Origin),
 }
 
 #[derive(Default)]
@@ -61,6 +61,7 @@ impl Revocations {
         let calls = self.calls.lock();
         let mut origins = calls.get(&lease).into_iter().flatten();
         let origin = origins.find(|origin| user.is_empty() || origin.user == user);
-        origin.cloned().map_or(Cause::Unknown, Cause::Call)
+        let unknown = || Cause::Unknown(Origin { user: user.to_owned(), address: None });
+        origin.cloned().map_or_else(unknown, Cause::Call)
     }
 }

@@ -101,7 +101,7 @@ impl Call<'_> {
     }
 
     fn answer<M: Message + Default>(&self) -> Option<M> {
-        M::decode(self.answer?.clone()).ok()
+        M::decode(self.answer.filter(|answer| !answer.is_empty())?.clone()).ok()
     }
 }
 

@@ -125,7 +125,7 @@ function ofRepairs(member: Member): Finding[] {
     return [{ what: `Member ${nameOf(member)} is under repair.`, next }];
   }
   if (repairs.length === 0) return [];
-  const what = `Member ${nameOf(member)} has repaired itself since its start (${repairs.join(", ")}).`;
+  const what = `Member ${nameOf(member)} has repaired itself earlier (${repairs.join(", ")}).`;
   return [{ what, next: "Read in its log what was damaged, and check its disk and memory.", isNote: true }];
 }
 

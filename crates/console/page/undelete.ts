@@ -43,7 +43,7 @@ export function undelete(prefix: Key, revision: number, changed: () => void): Pr
     const { names, keys, existing, withoutLease } = await pages("/api/deleted", tell, signal);
     const notes = [
       existing > 0 && `Keys that exist now stay as they are: ${number(existing)}.`,
-      withoutLease > 0 && `Keys whose lease has ended stay deleted: ${number(withoutLease)}.`,
+      withoutLease > 0 && `Keys whose lease has ended, and keys of locks, stay deleted: ${number(withoutLease)}.`,
     ].filter((note) => note !== false);
     if (keys === 0) throw new Error(["There is no key to bring back.", ...notes].join(" "));
     const lines = names.map((name) => element("span", { class: "added" }, `+ ${show(fromBase64(name))}\n`));

@@ -88,6 +88,13 @@ pub(crate) async fn members(store: &Arc<Store>) -> Result<Members, StoreError> {
     }
     let mut members = asked.join_all().await;
     members.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    let metrics = members.iter().filter_map(|member| member.metrics.as_ref());
+    let under_repair: Vec<_> = metrics.flat_map(|of| of.peers_under_repair.clone()).collect();
+    for member in &mut members {
+        if member.status.is_none() && under_repair.contains(&member.id) {
+            member.metrics = Some(Metrics::under_repair());
+        }
+    }
     let answers = members.iter().filter_map(|member| member.status.as_ref());
     let mut alarms: Vec<_> = answers.flat_map(|status| status.alarms.clone()).collect();
     alarms.sort();

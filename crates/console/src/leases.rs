@@ -178,7 +178,7 @@ struct Waiter {
 }
 
 /// The name of the lock, if the key is that of `lease` in one.
-fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
+pub(crate) fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
     let slash = key.iter().rposition(|byte| *byte == b'/')?;
     let id = i64::from_str_radix(std::str::from_utf8(&key[slash + 1..]).ok()?, 16).ok()?;
     (id == lease && lease != 0).then(|| key.slice(..slash))

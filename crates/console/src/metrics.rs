@@ -13,6 +13,9 @@ pub(crate) struct Metrics {
     /// The ids of the members that it is connected to.
     peers: Vec<String>,
     is_repairing: bool,
+    /// The ids of other members that are under repair. They serve no metrics at their own client URLs.
+    #[serde(skip)]
+    pub(crate) peers_under_repair: Vec<String>,
     /// The number of repairs of each kind.
     repairs: BTreeMap<String, f64>,
     /// Upper limits in seconds, and the number of syncs of the log up to each. The last one has all syncs.
@@ -35,6 +38,11 @@ struct Client {
 }
 
 impl Metrics {
+    /// All that is known of a member under repair.
+    pub(crate) fn under_repair() -> Self {
+        Self { is_etched: true, is_repairing: true, ..Self::default() }
+    }
+
     /// Reads the text format of Prometheus. Lines that it does not understand are passed over.
     pub(crate) fn of(page: &str) -> Self {
         let mut metrics = Self::default();
@@ -58,7 +66,7 @@ impl Metrics {
         match name {
             "etcd_server_has_leader" => self.has_leader = Some(value > 0.0),
             "etcd_network_active_peers" if value > 0.0 => self.peers.push(label("Remote")),
-            "etched_repair_in_progress" => self.is_repairing = value > 0.0,
+            "etched_peer_repair_in_progress" => self.peers_under_repair.push(label("peer")),
             "etched_repairs_total" if value > 0.0 => _ = self.repairs.insert(label("kind"), value),
             "etcd_disk_wal_fsync_duration_seconds_bucket" => self.syncs.push((label("le"), value)),
             "grpc_server_started_total" if value > 0.0 => {
@@ -106,12 +114,13 @@ mod tests {
 
     #[test]
     fn repairs_are_found_by_their_kind() {
-        let page = "etched_repair_in_progress 1\n\
+        let page = "etched_peer_repair_in_progress{peer=\"2f\"} 1\n\
                     etched_repairs_total{kind=\"store\"} 2\n\
                     etched_repairs_total{kind=\"member\"} 0\n";
         let repairs = [("store".to_owned(), 2.0)].into();
+        let peers_under_repair = vec!["2f".to_owned()];
         let expected =
-            Metrics { is_etched: true, is_repairing: true, repairs, ..Metrics::default() };
+            Metrics { is_etched: true, peers_under_repair, repairs, ..Metrics::default() };
         assert_eq!(Metrics::of(page), expected);
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Undelete {
 pub(crate) struct Undeleted {
     /// The keys that would come back, or that have come back.
     keys: Vec<Key>,
-    /// Keys that stay as they are, because they exist, or because their lease has ended.
+    /// Keys that stay as they are, because they exist, or because their lease has ended or they were a lock.
     existing: usize,
     without_lease: usize,
     shown: i64,
@@ -81,7 +81,9 @@ pub(crate) async fn undelete(
         if let Entry::Vacant(unknown) = leases.entry(kv.lease) {
             unknown.insert(leases::exists(store, kv.lease).await?);
         }
-        if leases[&kv.lease] { missing.push(kv) } else { done.without_lease += 1 }
+        // Its former holder would not know that it has a lock again.
+        let is_lock = leases::name_of(&kv.key, kv.lease).is_some();
+        if leases[&kv.lease] && !is_lock { missing.push(kv) } else { done.without_lease += 1 }
     }
     if write {
         create_all(store, &missing, &mut done).await?;

@@ -4,15 +4,32 @@
 //! pages reads a hundredth of the file. So the pages are counted from time to time, and their ratio to the rows holds
 //! until the next count.
 
+use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use etched_storage::Sizes;
+use etched_datadir::paths::Paths;
+use etched_storage::{FORMAT_VERSION, Sizes};
+use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 use parking_lot::Mutex;
 
 /// The pages are counted again when the rows have changed by this part of the quota, and by [`CHANGE_BYTES_MIN`].
 const CHANGE_PART: u64 = 16;
 const CHANGE_BYTES_MIN: u64 = 1 << 20;
+
+/// Whether the quota counts only rows, as it did before format 3. Pages can be twice the rows, so counting them could stop
+/// the writes of an upgraded member for good. A file remembers this, because the first commit changes the format.
+pub(crate) fn counts_rows(disk: &impl Disk, paths: &Paths, format: u32) -> io::Result<bool> {
+    let marker = paths.member.join("quota-counts-rows");
+    if format < FORMAT_VERSION {
+        match disk.open(&marker, OpenMode::Read) {
+            Ok(_) => {}
+            Err(_) => disk.open(&marker, OpenMode::Create)?.sync_data()?,
+        }
+        disk.sync_dir(&paths.member)?;
+    }
+    Ok(disk.open(&marker, OpenMode::Read).is_ok())
+}
 
 /// The sizes of the store's file.
 #[derive(Debug, Default)]
@@ -28,8 +45,7 @@ struct State {
     measured: Sizes,
     /// The last count: bytes of the rows, and of their pages.
     counted: Option<(u64, u64)>,
-    /// The file had an older format at the start, and was not copied since. Its pages may be twice its rows. If they
-    /// counted, an upgrade could stop the writes until the copy is complete.
+    /// The quota counts only the rows, because the directory had an older format.
     is_old: bool,
 }
 
@@ -55,7 +71,7 @@ impl FileSizes {
 
     /// Called after a defragmentation: the last count says nothing about the new file.
     pub(crate) fn replaced(&self) {
-        self.change(|state| (state.counted, state.is_old) = (None, false));
+        self.change(|state| state.counted = None);
     }
 
     /// Whether the pages should be counted.
@@ -105,10 +121,16 @@ mod tests {
     }
 
     #[test]
-    fn the_pages_of_an_older_format_count_only_after_a_copy() {
+    fn the_pages_of_an_upgraded_directory_count_neither_after_a_restart_nor_after_a_copy() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = Paths::below(folder.path(), None);
+        std::fs::create_dir_all(&paths.member).unwrap();
+        let starts = [FORMAT_VERSION, 2, FORMAT_VERSION];
+        let counts =
+            starts.map(|format| counts_rows(&etched_wal::disk::RealDisk, &paths, format).unwrap());
+        assert_eq!(counts, [false, true, true]);
         let sizes = FileSizes::new(rows(100), true);
-        assert!(!sizes.needs_count(QUOTA));
         sizes.replaced();
-        assert!(sizes.needs_count(QUOTA));
+        assert!(!sizes.needs_count(QUOTA));
     }
 }

@@ -104,6 +104,7 @@ pub struct MemberState {
     pub received: ReceivedSnapshots,
     /// Whether the cluster knows this member's name and URLs. After that the server accepts clients.
     pub published: tokio::sync::watch::Sender<bool>,
+    pub(crate) serves_early: std::sync::atomic::AtomicBool,
     /// Whether there has been no leader for several election timeouts.
     pub leaderless: tokio::sync::watch::Sender<bool>,
     /// Set when raft has installed a snapshot of the leader. The member then restarts on it.
@@ -188,7 +189,24 @@ impl MemberState {
         if self.raft_status.is_sole_leader.load(Ordering::Acquire) {
             return Ok(());
         }
+        if self.serves_early.load(Ordering::Acquire) && !*self.published.borrow() {
+            Box::pin(self.wait_until_published()).await?;
+        }
         self.wait_for_raft_thread().await
+    }
+
+    /// Called before clients are served although the member is not published.
+    pub fn serve_early(&self) {
+        self.serves_early.store(true, Ordering::Release);
+    }
+
+    /// Only an entry of its own shows that this member's log is that of the cluster. After a restore of the others, it
+    /// may be ahead of their log, and would pass each read index.
+    async fn wait_until_published(&self) -> Result<(), Error> {
+        let mut published = self.published.subscribe();
+        let wait = published.wait_for(|published| *published);
+        let waited = tokio::time::timeout(self.config.request_timeout(), wait).await;
+        waited.map(drop).map_err(|_| Error::Timeout)
     }
 
     /// Waits for an answer of the raft thread, even if this member is the only voter. If the thread answers, writes
@@ -352,7 +370,7 @@ impl MemberState {
     }
 
     /// The time since which another member is connected without a break.
-    pub(crate) fn active_since(&self, id: u64) -> Option<Instant> {
+    pub fn active_since(&self, id: u64) -> Option<Instant> {
         Some(self.transport.get()?.active_since(id)?.into_std())
     }
 

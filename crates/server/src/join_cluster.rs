@@ -132,7 +132,8 @@ fn refuse_bootstrapped(own: u64, there: &[Member]) -> Result<(), StartError> {
         let text = format!(
             "member {own:x} has already been bootstrapped: its cluster knows it, but its data are not here. Either give \
              this member its data directory again, or remove it from the cluster (etcdctl member remove {own:x}), add it \
-             anew (etcdctl member add) and start it with --initial-cluster-state=existing. With \
+             anew (etcdctl member add), move what is left of its directory away, and start it with \
+             --initial-cluster-state=existing. With \
              --feature-gates=AutoJoin=true on all members, that needs no command"
         );
         return Err(StartError::Bootstrap(text));

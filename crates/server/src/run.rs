@@ -688,12 +688,13 @@ async fn accept_clients(
             () = tokio::time::sleep(QUORUM_WAIT), if is_restart && publish::may_serve_alone(shared) => false,
             _ = stopped.wait_for(|stop| *stop) => return,
         };
-        spawn_accept(&local, clients, senders, &stopped);
         if !is_published {
+            shared.serve_early();
             tracing::warn!(
                 "there is no quorum yet; serving serializable reads, status and snapshots"
             );
         }
+        spawn_accept(&local, clients, senders, &stopped);
         tokio::select! {
             _ = published.wait_for(|published| *published) => announce(shared, &served),
             _ = stopped.wait_for(|stop| *stop) => {}

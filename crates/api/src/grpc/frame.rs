@@ -20,8 +20,9 @@ pub const PREFIX: usize = 5;
 pub enum Framed {
     /// The whole message.
     Whole(Bytes),
-    /// A large message: its first piece, and the source of the others. Boxed, because all other values are smaller.
-    Large(Box<(Bytes, Pin<Box<dyn ChunkSource>>)>),
+    /// A large message: its first piece, the source of the others, and its [summary](Self::summary). Boxed, because all
+    /// other values are smaller.
+    Large(Box<(Bytes, Pin<Box<dyn ChunkSource>>, Bytes)>),
 }
 
 impl Framed {
@@ -32,7 +33,24 @@ impl Framed {
         if left == 0 {
             Self::Whole(first)
         } else {
-            Self::Large(Box::new((first, Box::pin(rest(left)))))
+            Self::Large(Box::new((first, Box::pin(rest(left)), Bytes::new())))
+        }
+    }
+
+    /// Gives a large message a short form that stands for it.
+    #[must_use]
+    pub fn with_summary(mut self, summary: Bytes) -> Self {
+        if let Self::Large(large) = &mut self {
+            large.2 = summary;
+        }
+        self
+    }
+
+    /// The message without its prefix. For a large one, that is its short form, which may be empty.
+    pub fn summary(&self) -> Bytes {
+        match self {
+            Self::Whole(bytes) => bytes.slice(PREFIX..),
+            Self::Large(large) => large.2.clone(),
         }
     }
 

@@ -7,6 +7,10 @@ use crate::state::Api;
 pub(super) fn render(text: &mut String, shared: &Api) {
     let repairs = shared.repair.history.get().map_or(&[][..], Vec::as_slice);
     text.push_str(&etched_member::repair::state::metrics(repairs, false));
+    let others = shared.repair.others_under_repair(|id| shared.active_since(id)).into_iter();
+    let others = others.map(|id| (format!("{{peer=\"{id:x}\"}}"), 1));
+    let help = "Another member that has asked this one for help with its repair.";
+    family(text, "peer_repair_in_progress", "gauge", help, others);
     let free = shared.disk_available_bytes();
     // A volume that reports no size has no line.
     let free = (free != u64::MAX).then(|| (String::new(), free));

@@ -21,7 +21,7 @@ use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::require_leader;
-use crate::grpc::{self, Body, ChunkSource, Encoding, Framed, Method, PREFIX};
+use crate::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
 use crate::state::{Api, RequestCount};
 
 use audited::AuditedCall;
@@ -89,11 +89,7 @@ impl Ending {
         let Ok(answer) = result else { return };
         self.client.add_sent(answer.len());
         if self.audited().is_some() {
-            let message = match answer {
-                Framed::Whole(bytes) => bytes.slice(PREFIX..),
-                Framed::Large(_) => Bytes::new(),
-            };
-            self.audit(Some(Ok(&message)));
+            self.audit(Some(Ok(&answer.summary())));
         }
     }
 

@@ -53,7 +53,7 @@ pub(super) async fn share(
     let needed = bytes.saturating_mul(2);
     if let Some(limit) = etched_budgets::get().limit.filter(|limit| needed > limit / 4 * 3) {
         return Err(Status::resource_exhausted(format!(
-            "etched: an answer of about {bytes} bytes does not fit into the server's memory limit \
+            "etched: the answer does not fit into the server's memory limit \
              of {limit} bytes; ask for fewer keys, or use a plain Range in key order"
         )));
     }

@@ -7,7 +7,7 @@ use etched_apply::answer::Answer;
 use etched_apply::raft_request::Field;
 use etched_authentication::HasCredentials;
 use etched_mvcc::Reader;
-use etched_proto::raw::{DeleteRangeReply, PutReply, TxnReply};
+use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnReply};
 use etched_proto::{etcdserverpb as pb, txn};
 use prost::Message as _;
 use tonic::Status;
@@ -69,7 +69,12 @@ impl Write {
         let _reserved = unsent.reserve(if share.is_some() { 0 } else { estimate.answer });
         let outcome = shared.writes.propose(credentials, field, &body, estimate.work).await?;
         let header = Some(shared.header(outcome.revision));
-        match shared.answer(outcome.result)? {
+        let answer = shared.answer(outcome.result)?;
+        let summary = match shared.audit.get() {
+            Some(_) => summary(header, &answer)?.summary(),
+            None => Bytes::new(),
+        };
+        let message = match answer {
             Answer::Put(answer) => {
                 whole_answer::send(shared, share, PutReply { header, ..answer }).await
             }
@@ -80,7 +85,29 @@ impl Write {
                 whole_answer::send(shared, share, TxnReply { header, ..answer }).await
             }
             _ => mismatch(),
-        }
+        };
+        Ok(message?.with_summary(summary))
+    }
+}
+
+/// An answer without its values, for the audit log.
+fn summary(header: Option<pb::ResponseHeader>, answer: &Answer) -> Result<Framed, Status> {
+    fn of_delete(answer: &DeleteRangeReply) -> DeleteRangeReply {
+        DeleteRangeReply { deleted: answer.deleted, ..DeleteRangeReply::default() }
+    }
+    fn of_txn(answer: &TxnReply) -> TxnReply {
+        let responses = answer.responses.iter().map(|response| match response {
+            OpReply::Range(_) => OpReply::Range(RangeReply::default()),
+            OpReply::Put(_) => OpReply::Put(PutReply::default()),
+            OpReply::DeleteRange(answer) => OpReply::DeleteRange(of_delete(answer)),
+            OpReply::Txn(answer) => OpReply::Txn(of_txn(answer)),
+        });
+        TxnReply { header: None, succeeded: answer.succeeded, responses: responses.collect() }
+    }
+    match answer {
+        Answer::DeleteRange(answer) => reply(&DeleteRangeReply { header, ..of_delete(answer) }),
+        Answer::Txn(answer) => reply(&TxnReply { header, ..of_txn(answer) }),
+        _ => reply(&PutReply { header, prev_kv: None }),
     }
 }
 

@@ -51,7 +51,7 @@ function ofRepairs(member) {
     }
     if (repairs.length === 0)
         return [];
-    const what = `Member ${nameOf(member)} has repaired itself since its start (${repairs.join(", ")}).`;
+    const what = `Member ${nameOf(member)} has repaired itself earlier (${repairs.join(", ")}).`;
     return [{ what, next: "Read in its log what was damaged, and check its disk and memory.", isNote: true }];
 }
 function ofMember(member, all) {

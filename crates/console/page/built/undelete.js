@@ -27,7 +27,7 @@ export function undelete(prefix, revision, changed) {
         const { names, keys, existing, withoutLease } = await pages("/api/deleted", tell, signal);
         const notes = [
             existing > 0 && `Keys that exist now stay as they are: ${number(existing)}.`,
-            withoutLease > 0 && `Keys whose lease has ended stay deleted: ${number(withoutLease)}.`,
+            withoutLease > 0 && `Keys whose lease has ended, and keys of locks, stay deleted: ${number(withoutLease)}.`,
         ].filter((note) => note !== false);
         if (keys === 0)
             throw new Error(["There is no key to bring back.", ...notes].join(" "));

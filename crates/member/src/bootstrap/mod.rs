@@ -25,7 +25,7 @@ use etched_datadir::paths::Paths;
 use etched_metrics::Metrics;
 use etched_proto::etcdserverpb::Metadata;
 use etched_proto::raftpb::ConfState;
-use etched_storage::{Applied, FORMAT_VERSION, OpenedState};
+use etched_storage::{Applied, OpenedState};
 use etched_wal::disk::Disk;
 use etched_wal::{Contents, Entry, EntryKind, HardState, SnapshotMark, Wal};
 use etched_watch::{CatchUp, Hub};
@@ -36,7 +36,7 @@ use crate::bootstrap::initial_cluster::InitialCluster;
 use crate::bootstrap::open_storage::OpenedStorage;
 use crate::clock;
 use crate::config::Config;
-use crate::file_sizes::FileSizes;
+use crate::file_sizes::{self, FileSizes};
 use crate::flush::Flusher;
 use crate::member_state::MemberState;
 use crate::network_thread::wakes::StreamWakers;
@@ -128,7 +128,9 @@ pub fn boot<D: Disk>(
         users: Arc::new(Users::new(users)),
         cluster: Arc::new(RwLock::new(cluster)),
     };
-    let file_sizes = FileSizes::new(storage.sizes()?, found.format < FORMAT_VERSION);
+    // Without space for its file, that holds at least for this start.
+    let counts_rows = file_sizes::counts_rows(&disk, &paths, found.format).unwrap_or(true);
+    let file_sizes = FileSizes::new(storage.sizes()?, counts_rows);
     let shared = Arc::new(MemberState {
         member_id: log.member_id,
         cluster_id: log.cluster_id,
@@ -165,6 +167,7 @@ pub fn boot<D: Disk>(
         repair: crate::repair::state::RepairState::default(),
         received: crate::peers::received_snapshots::ReceivedSnapshots::default(),
         published: tokio::sync::watch::Sender::new(false),
+        serves_early: false.into(),
         removed: tokio::sync::watch::Sender::new(false),
         restart_on_snapshot: tokio::sync::watch::Sender::new(false),
         leaderless: tokio::sync::watch::Sender::new(false),

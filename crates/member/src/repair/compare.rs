@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etched_apply::fatal::Fatal;
@@ -23,6 +24,7 @@ use tokio::task::JoinSet;
 use super::SELF_REPAIR;
 use super::damage::{Damage, Kind};
 use super::files::{Peers, RepairFiles};
+use super::hasher::EMPTY_STATE;
 use super::protocol::{
     self, CallError, Caller, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash,
     StoreHashRequest,
@@ -182,6 +184,7 @@ fn conclude(shared: &MemberState, all: &[Vec<(u64, u32)>], attempt: u32, what: &
         .filter(|member| !member.is_learner)
         .map(|member| member.id)
         .collect();
+    let is_corrupt = cluster.has_alarm(AlarmType::Corrupt);
     drop(cluster);
     let verdict = all.iter().map(|hashes| judge(hashes, &voters)).max().unwrap_or(Verdict::Agreed);
     let differing =
@@ -190,6 +193,12 @@ fn conclude(shared: &MemberState, all: &[Vec<(u64, u32)>], attempt: u32, what: &
     match verdict {
         Verdict::Agreed if !differing.is_empty() => {
             tracing::warn!("peer-ids" = ?differing, "other members have different data {what}; a quorum agrees with this one");
+        }
+        // An operator decides which data are right, and needs all copies for that.
+        Verdict::Outvoted if is_corrupt => {}
+        Verdict::Outvoted if shared.repair.has_met_empty.load(Ordering::Relaxed) => {
+            tracing::error!("peer-ids" = ?differing, "this member has data {what}, but a quorum has begun with an empty store");
+            shared.raise_for(0, AlarmType::Corrupt);
         }
         Verdict::Outvoted => {
             let reason = format!("its data differ from those of a quorum of the members {what}");
@@ -282,6 +291,12 @@ impl<'e> Entries<'e> {
                 Err(CallError::Unsupported) => _ = self.unsupported.insert(id, clock::now()),
                 Err(CallError::Failed(_)) => {}
             }
+        }
+        let is_empty = |hash: &RollingHash| hash.state == Some(EMPTY_STATE);
+        let empty = hashes.iter().filter(|(_, hash)| is_empty(hash)).count();
+        if own.state.is_some() && !is_empty(&own) && empty > shared.cluster.read().members.len() / 2
+        {
+            shared.repair.has_met_empty.store(true, Ordering::Relaxed);
         }
         let parts: [fn(&RollingHash) -> Option<u32>; 2] = [|hash| hash.state, |hash| hash.changes];
         let known = parts.into_iter().filter(|part| part(&own).is_some());

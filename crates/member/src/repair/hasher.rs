@@ -81,8 +81,15 @@ impl Hasher {
     }
 
     fn state(&self, revision: i64) -> u32 {
-        mix(mix(revision as u64 ^ self.users << 40) ^ self.leases) as u32
+        state(revision, self.users, self.leases)
     }
+}
+
+/// The state of a store that was never written.
+pub(super) const EMPTY_STATE: u32 = state(1, 0, 0);
+
+const fn state(revision: i64, users: u64, leases: u64) -> u32 {
+    mix(mix(revision as u64 ^ users << 40) ^ leases) as u32
 }
 
 fn users(shared: &MemberState) -> u64 {

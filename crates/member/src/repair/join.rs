@@ -12,9 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_apply::error::Error;
+use etched_audit::{Origin, Outcome};
 use etched_cluster::id;
 use etched_cluster::member::Member;
 use etched_cluster::peer_urls::peer_urls;
+use etched_proto::etcdserverpb as pb;
+use prost::Message;
 use tokio::sync::watch;
 
 use super::files::{REPAIRS_MAX, REPAIRS_WITHIN};
@@ -64,9 +67,13 @@ pub async fn admit(shared: &MemberState, request: JoinRequest) -> Result<Joined,
         }
         tracing::warn!("removed-member-id" = %format!("{:x}", old.id), name = request.name, "replacing a member that has lost its data");
         member_changes::remove(shared, old.id).await.map_err(refused)?;
+        audit(shared, "MemberRemove", &pb::MemberRemoveRequest { id: old.id }, &());
         replaced.push((urls.clone(), clock::now()));
     }
+    let add = pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: true };
     let (added, members) = member_changes::add(shared, urls, true).await.map_err(refused)?;
+    let member = Some(pb::Member { id: added.id, ..pb::Member::default() });
+    audit(shared, "MemberAdd", &add, &pb::MemberAddResponse { member, ..Default::default() });
     tracing::info!("added-member-id" = %format!("{:x}", added.id), name = request.name, "added a learner that has asked to join");
     Ok(joined(added.id, members))
 }
@@ -88,7 +95,7 @@ async fn check_sender(
         }
         _ => {}
     }
-    let (ask, wait) = (StatusRequest { confirm: false }, shared.config.request_timeout());
+    let (ask, wait) = (StatusRequest::default(), shared.config.request_timeout());
     for url in urls.chunks(1) {
         match protocol::call(&shared.peer_client, url, STATUS, &ask, wait).await {
             Ok(Status::Standby { nonce, .. }) if nonce == request.nonce => {}
@@ -136,7 +143,18 @@ pub async fn promote(shared: &MemberState, learner: Caller) -> Result<(), String
         Err(Error::NotLeader) => leader::promote(shared, learner.member_id, None).await,
         promoted => promoted,
     };
-    promoted.map(drop).map_err(|error| error.status().1.to_owned())
+    promoted.map_err(|error| error.status().1.to_owned())?;
+    audit(shared, "MemberPromote", &pb::MemberPromoteRequest { id: learner.member_id }, &());
+    Ok(())
+}
+
+/// Logs a change of the members as the call that would have made it.
+fn audit(shared: &MemberState, call: &str, request: &impl Message, answer: &impl Message) {
+    if let Some(audit) = shared.audit.get() {
+        let (request, answer) = (request.encode_to_vec().into(), answer.encode_to_vec().into());
+        let method = format!("etcdserverpb.Cluster/{call}");
+        audit.end(&Origin::default(), &method, Some(&request), Outcome::Done(&answer));
+    }
 }
 
 /// Has this member promoted if it is a learner, as soon as it has caught up.

@@ -35,10 +35,13 @@ pub struct Caller {
     pub member_id: u64,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct StatusRequest {
     /// Whether to ask a quorum first.
     pub confirm: bool,
+    /// The peer URLs of the sender, if it waits for its repair.
+    #[serde(default)]
+    pub waiting: Vec<String>,
 }
 
 /// What a process at a peer URL is doing.

@@ -76,6 +76,7 @@ pub async fn send(
     let work = move || {
         crate::background::lower_priority();
         let send = |part: Vec<u8>| {
+            member.repair.note_repair_of(caller.member_id);
             parts.blocking_send(Ok(part.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
         };
         if let Err(error) = rows::write(&view, &|| !member.flush.is_stopping(), send) {
@@ -91,7 +92,14 @@ pub async fn send(
 /// Waits until this member has all that a quorum has committed. The member under repair is no part of that quorum.
 pub(super) async fn confirm_quorum(shared: &MemberState) -> Result<(), String> {
     let read = shared.wait_for_linearizable_read().await;
-    read.map_err(|error| format!("the other members are no quorum: {}", error.status().1))
+    read.map_err(|error| format!("the other members are no quorum: {}", error.status().1))?;
+    // A copy of this member would be a second vote for its data.
+    match shared.cluster.read().has_alarm(etched_proto::etcdserverpb::AlarmType::Corrupt) {
+        true => {
+            Err("the alarm CORRUPT is raised, so the other members may have wrong data".to_owned())
+        }
+        false => Ok(()),
+    }
 }
 
 /// The log of a member whose store is replaced.

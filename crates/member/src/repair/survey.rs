@@ -16,6 +16,10 @@ use crate::peers::ask::{PeerClient, PeerRequest};
 
 /// The status of this running member.
 pub async fn status(shared: &MemberState, request: StatusRequest) -> Status {
+    let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
+    if let Some(member) = at(&members, &request.waiting) {
+        shared.repair.note_repair_of(member.id);
+    }
     let read =
         tokio::time::timeout(shared.config.election_timeout, shared.wait_for_linearizable_read());
     let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
@@ -64,22 +68,19 @@ impl Survey {
     pub async fn take(
         client: &PeerClient,
         others: &[Vec<String>],
-        confirm: bool,
+        request: &StatusRequest,
         wait: Duration,
     ) -> Self {
         let mut asking = JoinSet::new();
         for urls in others {
-            let (client, urls) = (client.clone(), urls.clone());
+            let (client, urls, request) = (client.clone(), urls.clone(), request.clone());
             asking.spawn(async move {
-                let status =
-                    match protocol::call(&client, &urls, STATUS, &StatusRequest { confirm }, wait)
-                        .await
-                    {
-                        Err(CallError::Unsupported) if confirm => {
-                            view_of_etcd(&client, &urls, wait).await
-                        }
-                        status => status,
-                    };
+                let status = match protocol::call(&client, &urls, STATUS, &request, wait).await {
+                    Err(CallError::Unsupported) if request.confirm => {
+                        view_of_etcd(&client, &urls, wait).await
+                    }
+                    status => status,
+                };
                 (urls, status)
             });
         }
@@ -128,10 +129,14 @@ impl Survey {
     /// the others may be the only one that knows, so all must answer, or a quorum must confirm an answer.
     pub fn first_start(&self, config: &Config) -> FirstStart {
         let is_new = config.initial_cluster_state == ClusterState::New;
-        let founded =
-            InitialCluster::of_new(config).ok().filter(|_| is_new).map(|of| of.cluster_id);
-        let is_other = self.views().any(|(_, view)| Some(view.cluster_id) != founded);
-        if is_other || self.has_served(&config.advertise_peer_urls) {
+        let configured = InitialCluster::of_new(config).ok().filter(|_| is_new);
+        let needs_new_id = self.views().any(|(_, view)| {
+            configured.as_ref().is_none_or(|own| {
+                let is_member = view.members.iter().any(|member| member.id == own.member_id);
+                view.cluster_id != own.cluster_id || view.is_confirmed && !is_member
+            })
+        });
+        if needs_new_id || self.has_served(&config.advertise_peer_urls) {
             return FirstStart::Join;
         }
         let is_sound = |status: &Result<Status, CallError>| {
@@ -224,6 +229,10 @@ mod tests {
         let served = |view: &mut ClusterView| {
             view.members.iter_mut().for_each(|member| member.client_urls.push("url".to_owned()));
         };
+        let removed = |view: &mut ClusterView| {
+            view.is_confirmed = true;
+            view.members.retain(|member| member.name != "a");
+        };
         for (statuses, wanted) in [
             ([standby(None), standby(None)], AsConfigured),
             ([standby(None), view(|_| ())], AsConfigured),
@@ -232,6 +241,7 @@ mod tests {
             ([standby(None), standby(Some("a checksum"))], Wait),
             ([silent(), view(|_| ())], Wait),
             ([silent(), view(served)], Join),
+            ([silent(), view(removed)], Join),
             ([standby(None), view(|view| view.cluster_id += 1)], Join),
         ] {
             let survey = Survey(statuses.into_iter().map(|status| (Vec::new(), status)).collect());

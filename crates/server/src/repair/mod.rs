@@ -20,6 +20,7 @@ use etched_member::repair::damage::{Damage, Kind};
 use etched_member::repair::files::RepairFiles;
 use etched_member::repair::protocol::{
     self, CallError, Caller, ClusterView, JOIN, JoinRequest, Joined, MARK, STORE, Status,
+    StatusRequest,
 };
 use etched_member::repair::store::{self, OwnLog, Replacement};
 use etched_member::repair::survey::{self, FirstStart, Survey};
@@ -128,7 +129,8 @@ impl Repairs<'_> {
         let client = sides.dialing(config)?;
         if !waits {
             let wait = config.election_timeout.min(CHECK_WAIT_MAX);
-            let survey = runtime.block_on(Survey::take(&client, &others, false, wait));
+            let survey =
+                runtime.block_on(Survey::take(&client, &others, &StatusRequest::default(), wait));
             return Ok(Briefing { joined: None, survey });
         }
         if let Some(damage) = damage {
@@ -178,8 +180,9 @@ struct Standby<'s> {
 impl Standby<'_> {
     async fn survey(&self) -> Survey {
         // Connecting, TLS, the request and a read index.
-        Survey::take(&self.client, &self.others, true, 3 * self.repairs.config.election_timeout)
-            .await
+        let config = self.repairs.config;
+        let request = StatusRequest { confirm: true, waiting: config.advertise_peer_urls.clone() };
+        Survey::take(&self.client, &self.others, &request, 3 * config.election_timeout).await
     }
 
     /// Waits a moment before the next attempt, and says from time to time why.
@@ -189,6 +192,13 @@ impl Standby<'_> {
         refusal: Option<String>,
         survey: &Survey,
     ) -> Result<(), StartError> {
+        let advice = match refusal {
+            Some(_) => "this member asks again by itself. If the error stays, remove its cause",
+            None => {
+                "start the other members; a new cluster needs all of them. If a quorum has lost its data for good, stop \
+                 all members, and give their data directories to etchedutl recover"
+            }
+        };
         let why =
             refusal.unwrap_or_else(|| "the other members are no quorum that can help".to_owned());
         if (self.repairs.gives_up)() {
@@ -202,8 +212,7 @@ impl Standby<'_> {
                 "this-member-has" = has,
                 others = ?survey.describe(),
                 error = why,
-                "what-to-do" = "start the other members. If a quorum of them has lost its data for good, stop all \
-                                members, and give their data directories to etchedutl recover",
+                "what-to-do" = advice,
                 "waiting for the other members; no file was changed"
             );
         }
@@ -334,7 +343,12 @@ impl Standby<'_> {
                     return Err(self.hopeless(damage, &survey));
                 }
                 // The start refuses what it would refuse without the gate.
-                None if survey.is_hopeless(|view| view.admits) => return Ok(None),
+                None if survey.is_hopeless(|view| view.admits) => {
+                    tracing::warn!(
+                        "this member has the gate {AUTO_JOIN}, but the running ones do not"
+                    );
+                    return Ok(None);
+                }
                 _ => {}
             }
             let mut refusal = None;
