@@ -7,6 +7,7 @@ mod support;
 use bytes::Bytes;
 use etched_consensus::{Binding, Config, Proposed};
 use etched_proto::raftpb::{Message, MessageType};
+use etched_sim::Rng;
 use support::{ELECTION_TICKS, Group, Member, config};
 
 /// A group that member 1 leads, with these changes to the settings.
@@ -67,6 +68,34 @@ fn one_election_replaces_a_dead_leader_in_whatever_order_the_others_notice() {
             notice(&mut group, 1, order, at_once);
             assert!(matches!(leaders(&group)[..], [(_, 2)]), "{order:?}: {:?}", leaders(&group));
         }
+    }
+}
+
+#[test]
+fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
+    for seed in 0..1000 {
+        let (mut group, mut rng) = (group(&[1, 2, 3, 4, 5], |config| config), Rng::new(seed));
+        let mut unaware = vec![2, 3, 4, 5];
+        group.cut.insert(1);
+        while !unaware.is_empty() || !group.held.is_empty() {
+            let next = rng.below_u64((unaware.len() + group.held.len()) as u64) as usize;
+            if let Some(chosen) = group.held.get(next) {
+                // Each link keeps its order.
+                let link = |of: &Message| (of.from(), of.to());
+                let first = group.held.iter().position(|of| link(of) == link(chosen)).unwrap();
+                let message = group.held.remove(first);
+                let _ = group.at(message.to()).node.step(message);
+            } else {
+                let id = unaware.remove(next - group.held.len());
+                group.at(id).node.report_down(1);
+            }
+            group.run_holding(|_| true);
+        }
+        for _ in 0..3 {
+            tick_all(&mut group, 1);
+            notice(&mut group, 1, &[2, 3, 4, 5], true);
+        }
+        assert_eq!(leaders(&group).len(), 1, "seed {seed}");
     }
 }
 
