@@ -65,7 +65,8 @@ func TestMembersFindEachOtherByWayOfAnotherCluster(t *testing.T) {
 func TestDiscoveryGoesOverTLSAndWithAUser(t *testing.T) {
 	t.Parallel()
 	secured := FreePort(t)
-	service := Start(t, Etcd, "--auto-tls", "--listen-client-urls=http://<client>,https://"+secured)
+	// A member of etcd gives its login two seconds.
+	service := Start(t, Etcd, "--bcrypt-cost=4", "--auto-tls", "--listen-client-urls=http://<client>,https://"+secured)
 	made := filepath.Join(service.DataDir, "fixtures", "client")
 	cert, key := filepath.Join(made, "cert.pem"), filepath.Join(made, "key.pem")
 	ways := [][]string{

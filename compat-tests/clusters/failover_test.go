@@ -65,7 +65,7 @@ func (w *writers) write(c *clientv3.Client, number int, key string) {
 	}
 	w.mu.Unlock()
 	// The other tests need the processors too.
-	time.Sleep(2 * time.Millisecond)
+	time.Sleep(15 * time.Millisecond)
 }
 
 // await waits until each writer has had three more writes acknowledged.

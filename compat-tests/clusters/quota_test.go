@@ -1,8 +1,8 @@
 package clusters
 
 import (
+	"crypto/rand"
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
@@ -21,9 +21,11 @@ func TestAMemberWhoseOwnQuotaIsUsedUpRaisesNoSpace(t *testing.T) {
 			small := members[2]
 			small.Stop(t)
 			small.RestartWith(t, "--quota-backend-bytes", fmt.Sprint(1<<20))
-			value, writer := strings.Repeat("v", 100<<10), client(t, members[0])
+			// Random, because etched compresses values.
+			value, writer := make([]byte, 100<<10), client(t, members[0])
+			_, _ = rand.Read(value)
 			Within(t, 30*time.Second, "an alarm", func() bool {
-				_, _ = writer.Put(soon(t), fmt.Sprint(time.Now()), value)
+				_, _ = writer.Put(soon(t), fmt.Sprint(time.Now()), string(value))
 				return len(alarms(t, members[0])) > 0
 			})
 			raised := alarms(t, members[0])
