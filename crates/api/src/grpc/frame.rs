@@ -20,9 +20,16 @@ pub const PREFIX: usize = 5;
 pub enum Framed {
     /// The whole message.
     Whole(Bytes),
-    /// A large message: its first piece, the source of the others, and its [summary](Self::summary). Boxed, because all
-    /// other values are smaller.
-    Large(Box<(Bytes, Pin<Box<dyn ChunkSource>>, Bytes)>),
+    /// A large message. Boxed, because all other values are smaller.
+    Large(Box<Pieces>),
+}
+
+/// A message that is sent in pieces.
+pub struct Pieces {
+    first: Bytes,
+    rest: Pin<Box<dyn ChunkSource>>,
+    /// See [`Framed::summary`].
+    summary: Bytes,
 }
 
 impl Framed {
@@ -33,7 +40,11 @@ impl Framed {
         if left == 0 {
             Self::Whole(first)
         } else {
-            Self::Large(Box::new((first, Box::pin(rest(left)), Bytes::new())))
+            Self::Large(Box::new(Pieces {
+                first,
+                rest: Box::pin(rest(left)),
+                summary: Bytes::new(),
+            }))
         }
     }
 
@@ -41,7 +52,7 @@ impl Framed {
     #[must_use]
     pub fn with_summary(mut self, summary: Bytes) -> Self {
         if let Self::Large(large) = &mut self {
-            large.2 = summary;
+            large.summary = summary;
         }
         self
     }
@@ -50,7 +61,7 @@ impl Framed {
     pub fn summary(&self) -> Bytes {
         match self {
             Self::Whole(bytes) => bytes.slice(PREFIX..),
-            Self::Large(large) => large.2.clone(),
+            Self::Large(large) => large.summary.clone(),
         }
     }
 
@@ -58,7 +69,7 @@ impl Framed {
     pub fn into_parts(self) -> (Bytes, Option<Pin<Box<dyn ChunkSource>>>) {
         match self {
             Self::Whole(bytes) => (bytes, None),
-            Self::Large(large) => (large.0, Some(large.1)),
+            Self::Large(large) => (large.first, Some(large.rest)),
         }
     }
 
@@ -77,7 +88,7 @@ impl Framed {
     pub fn len(&self) -> usize {
         match self {
             Self::Whole(bytes) => bytes.len(),
-            Self::Large(large) => announced(&large.0),
+            Self::Large(large) => announced(&large.first),
         }
     }
 
