@@ -31,6 +31,9 @@ pub use defragment::Defragmentation;
 use defragment::Journal;
 pub use room::{COMMIT_BYTES, record_bytes};
 
+/// Bytes in use in an empty store. This is etcd's figure, so that a quota of a few pages works as it does there.
+const EMPTY_BYTES: u64 = 5 * 4096;
+
 /// The redb file behind the log. Share it by `Arc`.
 #[derive(Debug)]
 pub struct Storage {
@@ -257,8 +260,8 @@ impl Storage {
     pub fn sizes(&self) -> Result<Sizes> {
         let view = self.view();
         let room = self.medium.room().map_err(|error| view.guard().io("stat", error))?;
-        // A small store needs less than the estimate, and what was just committed may not be in the file yet.
-        let live_bytes = view.live_bytes().min(room.taken.max(view.row_bytes()));
+        // What was just committed may not be in the file yet.
+        let live_bytes = (view.live_bytes() + EMPTY_BYTES).min(room.taken.max(view.row_bytes()));
         Ok(Sizes { file_bytes: room.taken.max(live_bytes), live_bytes })
     }
 

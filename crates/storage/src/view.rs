@@ -344,7 +344,7 @@ impl View {
     /// What live rows need on the disk, with the overhead of well filled pages.
     pub(crate) const fn live_bytes(&self) -> u64 {
         let bytes = self.row_bytes();
-        bytes + bytes / 24 + 20 * 4096
+        bytes + bytes / 24
     }
 
     /// Bytes of all live rows.

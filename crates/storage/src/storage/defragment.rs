@@ -36,6 +36,8 @@ use crate::{
 
 /// Bytes of one step of [`Storage::defragment`]. There are no pauses between its steps.
 const STEP_BYTES: usize = 8 << 20;
+/// Pages that a copy needs without any rows.
+const EMPTY_COPY_BYTES: u64 = 20 * 4096;
 
 /// The removals and changed rows of all commits since the last step of the copy.
 #[derive(Debug, Default)]
@@ -120,10 +122,11 @@ impl Storage {
     fn check_room(&self, copied: u64) -> Result<()> {
         let view = self.view();
         let room = self.medium.room().map_err(|error| view.guard().io("stat", error))?;
-        let lacks = view.live_bytes().saturating_sub(copied);
+        let whole = view.live_bytes() + EMPTY_COPY_BYTES;
+        let lacks = whole.saturating_sub(copied);
         let left = room::free_after_copy(&room);
         // Pages that wait in the buffer of the copy, or that are filled badly.
-        let more = view.live_bytes().min(self.options.cache_bytes as u64);
+        let more = whole.min(self.options.cache_bytes as u64);
         if room.available < lacks + more + left {
             return Err(Error::NoSpace { file: view.guard().file(), usable: true });
         }
