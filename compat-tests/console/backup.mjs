@@ -127,6 +127,11 @@ const tests = {
     );
   },
 
+  async "an hour before 10 has two digits"({ page }) {
+    const shown = await page.evaluate(async () => (await import("/text.js")).time("2026-12-24T04:05:06Z"));
+    assert.equal(shown, "2026-12-24 04:05:06 UTC");
+  },
+
   async "a change that the cluster still has gets its time from the backup"({ page }) {
     await show(page, routeOf("/app/recent", "?tab=history"));
     await entries(page)

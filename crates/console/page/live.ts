@@ -2,8 +2,7 @@
 
 import { button, element, keyLink, problem } from "./element.js";
 import { type Event, Rates, type Told, watch } from "./rates.js";
-import { counted, fromBase64, type Key, parse, query, show, size } from "./text.js";
-import { clockTime } from "./time.js";
+import { clockTime, counted, fromBase64, type Key, parse, query, show, size } from "./text.js";
 
 /** Events that stay on the page. */
 const EVENTS = 200;

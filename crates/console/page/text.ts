@@ -71,9 +71,15 @@ export function duration(seconds: number): string {
   return `${Math.round(seconds / 86400)} days`;
 }
 
+/** The time of day, in the time zone of the reader. Without these options, the hours before 10 have one digit. */
+export function clockTime(given: string | number): string {
+  const digits = { hour: "2-digit", minute: "2-digit", second: "2-digit" } as const;
+  return new Date(given).toLocaleTimeString("sv", { ...digits, timeZoneName: "short" });
+}
+
 /** A time in RFC 3339 or in milliseconds, in the time zone of the reader. */
 export function time(given: string | number): string {
-  return new Date(given).toLocaleString("sv", { timeZoneName: "short" });
+  return `${new Date(given).toLocaleDateString("sv")} ${clockTime(given)}`;
 }
 
 /** The part of an address behind "?". */

@@ -13,8 +13,6 @@ const DAY_MILLIS = 86_400_000;
 const TIMES_ATTEMPTS = 4;
 const TIMES_PAUSE_MILLIS = 3000;
 
-export const clockTime = (at: number): string => new Date(at).toLocaleTimeString("sv", { timeZoneName: "short" });
-
 /** A time without a date is the last one before now. One without a zone is in the zone of the browser. */
 function parseTime(typed: string): number {
   const text = typed.trim().toLowerCase();

@@ -1,7 +1,6 @@
 import { button, element, keyLink, problem } from "./element.js";
 import { Rates, watch } from "./rates.js";
-import { counted, fromBase64, parse, query, show, size } from "./text.js";
-import { clockTime } from "./time.js";
+import { clockTime, counted, fromBase64, parse, query, show, size } from "./text.js";
 const EVENTS = 200;
 const WAITING = "Waiting for changes…";
 export class Live {

@@ -52,8 +52,12 @@ export function duration(seconds) {
         return `${Math.round(seconds / 3600)} h`;
     return `${Math.round(seconds / 86400)} days`;
 }
+export function clockTime(given) {
+    const digits = { hour: "2-digit", minute: "2-digit", second: "2-digit" };
+    return new Date(given).toLocaleTimeString("sv", { ...digits, timeZoneName: "short" });
+}
 export function time(given) {
-    return new Date(given).toLocaleString("sv", { timeZoneName: "short" });
+    return `${new Date(given).toLocaleDateString("sv")} ${clockTime(given)}`;
 }
 export function query(prefix, separator) {
     const query = new URLSearchParams();

@@ -8,7 +8,6 @@ const CLOCK = /^(?:(\d{4}-\d\d-\d\d|yesterday|today)[ t])?(\d\d?):(\d\d)(:\d\d(?
 const DAY_MILLIS = 86_400_000;
 const TIMES_ATTEMPTS = 4;
 const TIMES_PAUSE_MILLIS = 3000;
-export const clockTime = (at) => new Date(at).toLocaleTimeString("sv", { timeZoneName: "short" });
 function parseTime(typed) {
     const text = typed.trim().toLowerCase();
     const [, count, unit] = AGO.exec(text) ?? [];
