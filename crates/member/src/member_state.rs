@@ -548,7 +548,7 @@ impl MemberState {
             auth_revision: self.auth.revision() as f64,
             ..GaugeValues::default()
         };
-        (values, CounterValues { events: watch.events_total, ..CounterValues::default() })
+        (values, CounterValues { events: watch.events_total })
     }
 }
 

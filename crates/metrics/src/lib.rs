@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use etched_apply::raft_request::Field;
 use etched_cluster::version::{API_VERSION, ETCD_VERSION};
+use etched_exposition::Family;
 use etched_proto::etcdserverpb::AlarmType;
 use parking_lot::Mutex;
 use prometheus::{
@@ -206,14 +207,8 @@ states! {
     slow_watchers = "etcd_debugging_mvcc_slow_watcher_total", "Watchers that are not in step.";
     pending_events = "etcd_debugging_mvcc_pending_events_total", "Events that wait in streams.";
     wal_bytes = "etcd_disk_wal_write_bytes_total", "Bytes written to the write-ahead log.";
-    resident = "process_resident_memory_bytes", "Resident memory size in bytes.";
-    virtual_memory = "process_virtual_memory_bytes", "Virtual memory size in bytes.";
-    virtual_memory_max = "process_virtual_memory_max_bytes", "Maximum amount of virtual memory available in bytes.";
-    open_fds = "process_open_fds", "Number of open file descriptors.";
-    max_fds = "process_max_fds", "Maximum number of open file descriptors.";
     fd_used = "os_fd_used", "The number of used file descriptors.";
     fd_limit = "os_fd_limit", "The file descriptor limit.";
-    start_time = "process_start_time_seconds", "Start time of the process since unix epoch in seconds.";
 }
 
 /// The values of counters that other crates keep, for one scrape.
@@ -221,11 +216,6 @@ states! {
 pub struct CounterValues {
     /// Events put into watch streams.
     pub events: u64,
-    /// CPU seconds of the process.
-    pub cpu_seconds: f64,
-    /// Bytes of all of the process's network namespace, as etcd's library gives them.
-    pub network_received: u64,
-    pub network_sent: u64,
 }
 
 impl Metrics {
@@ -626,31 +616,9 @@ impl Metrics {
             .encode(&self.registry.gather(), &mut out)
             .expect("a vector takes all, and the families are well formed");
         let mut text = String::new();
-        let line = |text: &mut String, name: &str, help: &str, kind: &str, value: String| {
-            text.push_str(&format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{value}\n"));
-        };
-        line(
-            &mut text,
-            "etcd_debugging_mvcc_events_total",
-            "Total number of events sent by this member.",
-            "counter",
-            format!("etcd_debugging_mvcc_events_total {}", totals.events),
-        );
-        for (name, help, value) in [
-            ("receive", "received", totals.network_received),
-            ("transmit", "sent", totals.network_sent),
-        ] {
-            let name = format!("process_network_{name}_bytes_total");
-            let help = format!("Number of bytes {help} by the process over the network.");
-            line(&mut text, &name, &help, "counter", format!("{name} {value}"));
-        }
-        line(
-            &mut text,
-            "process_cpu_seconds_total",
-            "Total user and system CPU time spent in seconds.",
-            "counter",
-            format!("process_cpu_seconds_total {}", totals.cpu_seconds),
-        );
+        let help = "Total number of events sent by this member.";
+        Family::new(&mut text, "etcd_debugging_mvcc_events_total", "counter", help)
+            .sample("", totals.events);
         out.extend_from_slice(text.as_bytes());
         self.scrapes_in_flight.dec();
         self.scrapes.with_label_values(&["200"]).inc();

@@ -1,8 +1,7 @@
 //! The counters of the transport under etcd's names. As in etcd, a metric appears with its first sample.
 
-use std::fmt::Write as _;
-
 use etched_cluster::state::Cluster;
+use etched_exposition::Family;
 use etched_transport::metrics::{
     Histogram, Metrics, PeerMetrics, ROUND_TRIP_BUCKETS, SNAPSHOT_BUCKETS, Snapshots,
 };
@@ -10,42 +9,31 @@ use etched_transport::metrics::{
 /// Who sent a snapshot that was refused before that was known.
 const UNKNOWN: &str = "UNKNOWN_SNAPSHOT_SENDER";
 
-/// Lines of one family.
-struct Family<'t> {
-    text: &'t mut String,
-    name: &'static str,
-    head: String,
+fn network<'t>(text: &'t mut String, name: &str, kind: &str, help: &str) -> Family<'t> {
+    Family::new(text, format!("etcd_network_{name}"), kind, help)
 }
 
-impl<'t> Family<'t> {
-    fn new(text: &'t mut String, name: &'static str, kind: &str, help: &str) -> Self {
-        let head =
-            format!("# HELP etcd_network_{name} {help}\n# TYPE etcd_network_{name} {kind}\n");
-        Self { text, name, head }
+/// A counter appears when it has counted something.
+fn count(family: &mut Family<'_>, labels: &str, value: u64) {
+    if value > 0 {
+        family.sample(labels, value);
     }
+}
 
-    fn line(&mut self, suffix: &str, labels: &str, value: impl std::fmt::Display) {
-        self.text.push_str(&std::mem::take(&mut self.head));
-        let _ = writeln!(self.text, "etcd_network_{}{suffix}{{{labels}}} {value}", self.name);
-    }
-
-    fn count(&mut self, labels: &str, value: u64) {
-        if value > 0 {
-            self.line("", labels, value);
-        }
-    }
-
-    fn histogram<const N: usize>(&mut self, label: &str, of: &Histogram<N>, bounds: &[f64; N]) {
-        let observed = of.observed();
-        if observed.count == 0 {
-            return;
-        }
-        for (bound, count) in bounds.iter().zip(observed.cumulative) {
-            self.line("_bucket", &format!("{label},le=\"{bound}\""), count);
-        }
-        self.line("_bucket", &format!("{label},le=\"+Inf\""), observed.count);
-        self.line("_sum", label, observed.sum);
-        self.line("_count", label, observed.count);
+fn histogram<const N: usize>(
+    family: &mut Family<'_>,
+    labels: &str,
+    of: &Histogram<N>,
+    bounds: [f64; N],
+) {
+    let observed = of.observed();
+    if observed.count > 0 {
+        family.histogram(
+            labels,
+            bounds.into_iter().zip(observed.cumulative),
+            observed.sum,
+            observed.count,
+        );
     }
 }
 
@@ -54,9 +42,9 @@ pub fn render_known(text: &mut String, own: u64, cluster: &Cluster) {
     let members = cluster.members.keys().map(|id| (id, 1));
     let removed = cluster.removed.iter().map(|id| (id, 0));
     let help = "The current number of known peers.";
-    let mut family = Family::new(text, "known_peers", "gauge", help);
+    let mut family = network(text, "known_peers", "gauge", help);
     for (id, known) in members.chain(removed) {
-        family.line("", &format!("Local=\"{own:x}\",Remote=\"{id:x}\""), known);
+        family.sample(&format!("Local=\"{own:x}\",Remote=\"{id:x}\""), known);
     }
 }
 
@@ -66,16 +54,16 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     let between = |id: u64| format!("Local=\"{own:x}\",Remote=\"{id:x}\"");
     let (to, from) = (|id: u64| format!("To=\"{id:x}\""), |id: u64| format!("From=\"{id:x}\""));
     let help = "The current number of active peer connections.";
-    let mut family = Family::new(text, "active_peers", "gauge", help);
+    let mut family = network(text, "active_peers", "gauge", help);
     for (id, peer) in &peers {
         if let Some(active) = peer.active.value() {
-            family.line("", &between(*id), active);
+            family.sample(&between(*id), active);
         }
     }
     let help = "The total number of disconnected peers.";
-    let mut family = Family::new(text, "disconnected_peers_total", "counter", help);
+    let mut family = network(text, "disconnected_peers_total", "counter", help);
     for (id, peer) in &peers {
-        family.count(&between(*id), peer.disconnected.value());
+        count(&mut family, &between(*id), peer.disconnected.value());
     }
     type Pick = fn(&PeerMetrics) -> u64;
     let counters: [(&str, &str, bool, Pick); 3] = [
@@ -96,23 +84,23 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
         ),
     ];
     for (name, help, sent, pick) in counters {
-        let mut family = Family::new(text, name, "counter", help);
+        let mut family = network(text, name, "counter", help);
         for (id, peer) in &peers {
-            family.count(&if sent { to(*id) } else { from(*id) }, pick(peer));
+            count(&mut family, &if sent { to(*id) } else { from(*id) }, pick(peer));
         }
     }
     let help = "The total number of receive failures from peers.";
-    let mut family = Family::new(text, "peer_received_failures_total", "counter", help);
+    let mut family = network(text, "peer_received_failures_total", "counter", help);
     for (id, peer) in &peers {
-        family.count(&from(*id), peer.received_failures.value());
+        count(&mut family, &from(*id), peer.received_failures.value());
     }
-    for (address, count) in metrics.bad_requests() {
-        family.count(&format!("From=\"{address}\""), count);
+    for (address, requests) in metrics.bad_requests() {
+        count(&mut family, &format!("From=\"{address}\""), requests);
     }
     let help = "Round-Trip-Time histogram between peers";
-    let mut family = Family::new(text, "peer_round_trip_time_seconds", "histogram", help);
+    let mut family = network(text, "peer_round_trip_time_seconds", "histogram", help);
     for (id, peer) in &peers {
-        family.histogram(&to(*id), &peer.round_trips, &ROUND_TRIP_BUCKETS);
+        histogram(&mut family, &to(*id), &peer.round_trips, ROUND_TRIP_BUCKETS);
     }
     let sends: Vec<_> = peers.iter().map(|(id, peer)| (to(*id), &peer.snapshot_send)).collect();
     render_snapshots(text, &SENT, &sends, None);
@@ -149,25 +137,25 @@ fn render_snapshots(
     unknown: Option<&(String, u64)>,
 ) {
     let [success, failures, inflight, seconds] = names;
-    let mut family = Family::new(text, success.0, "counter", success.1);
+    let mut family = network(text, success.0, "counter", success.1);
     for (label, snapshots) in of {
-        family.count(label, snapshots.success.value());
+        count(&mut family, label, snapshots.success.value());
     }
-    let mut family = Family::new(text, failures.0, "counter", failures.1);
+    let mut family = network(text, failures.0, "counter", failures.1);
     for (label, snapshots) in of {
-        family.count(label, snapshots.failures.value());
+        count(&mut family, label, snapshots.failures.value());
     }
-    if let Some((label, count)) = unknown {
-        family.count(label, *count);
+    if let Some((label, refused)) = unknown {
+        count(&mut family, label, *refused);
     }
-    let mut family = Family::new(text, inflight.0, "gauge", inflight.1);
+    let mut family = network(text, inflight.0, "gauge", inflight.1);
     for (label, snapshots) in of {
         if let Some(count) = snapshots.inflight.value() {
-            family.line("", label, count);
+            family.sample(label, count);
         }
     }
-    let mut family = Family::new(text, seconds.0, "histogram", seconds.1);
+    let mut family = network(text, seconds.0, "histogram", seconds.1);
     for (label, snapshots) in of {
-        family.histogram(label, &snapshots.seconds, &SNAPSHOT_BUCKETS);
+        histogram(&mut family, label, &snapshots.seconds, SNAPSHOT_BUCKETS);
     }
 }

@@ -95,7 +95,12 @@ fn gates(files: &[TextFile]) -> BTreeSet<String> {
 
 /// Names of metrics in the server's sources. A few are put together there; a test on both servers sees those.
 fn metrics(files: &[TextFile]) -> BTreeSet<String> {
-    let folders = ["crates/metrics/src/", "crates/api/src/grpc/metrics.rs", "crates/api/src/http/"];
+    let folders = [
+        "crates/metrics/src/",
+        "crates/exposition/src/",
+        "crates/api/src/grpc/metrics.rs",
+        "crates/api/src/http/",
+    ];
     let own =
         files.iter().filter(|file| folders.iter().any(|folder| file.path.starts_with(folder)));
     let quoted = own.flat_map(|file| file.text.split('"').skip(1));

@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 35] = [
+const ROOMS: [Room; 36] = [
     Room { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
     Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -75,7 +75,13 @@ const ROOMS: [Room; 35] = [
     },
     Room {
         name: "etched-metrics",
-        may_use: &["etched-proto", "etched-transport", "etched-cluster", "etched-apply"],
+        may_use: &[
+            "etched-proto",
+            "etched-transport",
+            "etched-cluster",
+            "etched-apply",
+            "etched-exposition",
+        ],
         must_not_reach: &["h2", "tonic"],
     },
     Room {
@@ -137,6 +143,7 @@ const ROOMS: [Room; 35] = [
             "etched-tls",
             "etched-datadir",
             "etched-client",
+            "etched-exposition",
         ],
         must_not_reach: &[],
     },
@@ -167,6 +174,7 @@ const ROOMS: [Room; 35] = [
             "etched-authentication",
             "etched-metrics",
             "etched-datadir",
+            "etched-exposition",
         ],
         must_not_reach: &["h2", "tonic"],
     },
@@ -189,6 +197,7 @@ const ROOMS: [Room; 35] = [
             "etched-metrics",
             "etched-datadir",
             "etched-member",
+            "etched-exposition",
         ],
         must_not_reach: &[],
     },
@@ -222,7 +231,14 @@ const ROOMS: [Room; 35] = [
     },
     Room {
         name: "etched-proxy",
-        may_use: &["etched-proto", "etched-tls", "etched-client", "etched-api", "etched-server"],
+        may_use: &[
+            "etched-proto",
+            "etched-tls",
+            "etched-client",
+            "etched-api",
+            "etched-server",
+            "etched-exposition",
+        ],
         must_not_reach: &[],
     },
     Room {
@@ -269,6 +285,7 @@ const ROOMS: [Room; 35] = [
         ],
         must_not_reach: &[],
     },
+    Room { name: "etched-exposition", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-fuzz", may_use: &[], must_not_reach: &PURE },
     Room { name: "floor", may_use: &["etched-proto"], must_not_reach: &["raft", "redb"] },
     Room { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },

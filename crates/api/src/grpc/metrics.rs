@@ -1,9 +1,9 @@
 //! Counters for each gRPC method. They are plain atomics, because every request changes them.
 
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use etched_exposition::Family;
 use tonic::Code;
 
 use super::{METHODS, Method};
@@ -102,16 +102,15 @@ impl MethodCounters {
             "Total number of gRPC stream messages sent by the server.",
             |c| &c.sent,
         );
-        head(
-            text,
-            "handled_total",
-            "Total number of RPCs completed on the server, regardless of success or failure.",
-            "counter",
-        );
+        let help =
+            "Total number of RPCs completed on the server, regardless of success or failure.";
+        let mut handled = Family::new(text, "grpc_server_handled_total", "counter", help);
         for (counters, labels) in self.labelled() {
             for (code, count) in CODES.iter().zip(&counters.handled) {
-                let count = count.load(Ordering::Relaxed);
-                line(text, format_args!("handled_total{{grpc_code=\"{code}\",{labels}}} {count}"));
+                handled.sample(
+                    &format!("grpc_code=\"{code}\",{labels}"),
+                    count.load(Ordering::Relaxed),
+                );
             }
         }
         if extensive {
@@ -120,34 +119,24 @@ impl MethodCounters {
     }
 
     fn family(&self, text: &mut String, name: &str, help: &str, pick: fn(&Counters) -> &AtomicU64) {
-        head(text, name, help, "counter");
+        let mut family = Family::new(text, format!("grpc_server_{name}"), "counter", help);
         for (counters, labels) in self.labelled() {
-            let count = pick(counters).load(Ordering::Relaxed);
-            line(text, format_args!("{name}{{{labels}}} {count}"));
+            family.sample(&labels, pick(counters).load(Ordering::Relaxed));
         }
     }
 
     fn render_handling(&self, text: &mut String) {
-        head(
-            text,
-            "handling_seconds",
-            "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.",
-            "histogram",
-        );
+        let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
+        let mut family = Family::new(text, "grpc_server_handling_seconds", "histogram", help);
         for (counters, labels) in self.labelled() {
             let mut count = 0;
-            for (place, bucket) in counters.handling.iter().enumerate() {
+            let cumulative = counters.handling.each_ref().map(|bucket| {
                 count += bucket.load(Ordering::Relaxed);
-                let bound = HANDLING_MS.get(place).map(|bound| *bound as f64 / 1000.0);
-                let bound = bound.map_or_else(|| "+Inf".to_owned(), |bound| bound.to_string());
-                line(
-                    text,
-                    format_args!("handling_seconds_bucket{{{labels},le=\"{bound}\"}} {count}"),
-                );
-            }
+                count
+            });
+            let bounds = HANDLING_MS.map(|bound| bound as f64 / 1000.0);
             let sum = counters.handling_ns.load(Ordering::Relaxed) as f64 / 1e9;
-            line(text, format_args!("handling_seconds_sum{{{labels}}} {sum}"));
-            line(text, format_args!("handling_seconds_count{{{labels}}} {count}"));
+            family.histogram(&labels, bounds.into_iter().zip(cumulative), sum, count);
         }
     }
 
@@ -159,14 +148,6 @@ impl MethodCounters {
             (counters, labels)
         })
     }
-}
-
-fn head(text: &mut String, name: &str, help: &str, kind: &str) {
-    let _ = writeln!(text, "# HELP grpc_server_{name} {help}\n# TYPE grpc_server_{name} {kind}");
-}
-
-fn line(text: &mut String, rest: std::fmt::Arguments<'_>) {
-    let _ = writeln!(text, "grpc_server_{rest}");
 }
 
 #[cfg(test)]

@@ -44,6 +44,17 @@ pub(super) fn version(shared: &Api) -> String {
     )
 }
 
+/// The body of `/debug/vars`: Go's expvar layout, one key a line.
+pub(super) fn vars() -> String {
+    let command: Vec<String> = std::env::args().collect();
+    let command = serde_json::to_string(&command).expect("strings always serialize");
+    let process = etched_exposition::Process::observe();
+    format!(
+        "{{\n\"cmdline\": {command},\n\"file_descriptor_limit\": {},\n\"memstats\": {{\"Sys\":{}}}\n}}\n",
+        process.max_fds, process.resident
+    )
+}
+
 /// Values of a query parameter.
 pub(super) fn values<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item = &'a str> {
     query.unwrap_or_default().split('&').filter_map(move |pair| {

@@ -8,7 +8,6 @@ mod health;
 mod own_metrics;
 mod peer;
 pub mod pprof;
-pub mod process;
 mod repair;
 pub mod request_body;
 mod websocket;
@@ -17,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use etched_exposition::Process;
 use etched_transport::Transport;
 use http::header::{CONNECTION, DATE, EXPECT, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
@@ -298,7 +298,7 @@ async fn route(
             response
         }
         "/debug/vars" if client => get_only(request, || {
-            let mut response = Response::new(Body::text(process::vars()));
+            let mut response = Response::new(Body::text(answers::vars()));
             set_type(&mut response, "application/json; charset=utf-8");
             response
         }),
@@ -315,10 +315,11 @@ async fn route(
 }
 
 fn render_metrics(shared: &Api) -> Vec<u8> {
-    let (mut values, mut totals) = shared.observe();
-    process::observe(&mut values, &mut totals);
+    let ((mut values, totals), process) = (shared.observe(), Process::observe());
+    (values.fd_used, values.fd_limit) = (process.open_fds, process.max_fds);
     let mut out = shared.metrics.render(&values, &totals);
     let mut text = String::new();
+    process.render(&mut text);
     shared.methods.render(&mut text, shared.config.extensive_metrics);
     etched_metrics::peers::render_known(&mut text, shared.member_id, &shared.cluster.read());
     if let Some(transport) = shared.transport.get() {

@@ -1,6 +1,8 @@
 //! Metrics that etcd does not have. Their names begin with `etched_`.
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
+
+use etched_exposition::Family;
 
 use crate::state::Api;
 
@@ -8,7 +10,7 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     let repairs = shared.repair.history.get().map_or(&[][..], Vec::as_slice);
     text.push_str(&etched_member::repair::state::metrics(repairs, false));
     let others = shared.repair.others_under_repair(|id| shared.active_since(id)).into_iter();
-    let others = others.map(|id| (format!("{{peer=\"{id:x}\"}}"), 1));
+    let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
     let free = shared.disk_available_bytes();
@@ -18,7 +20,7 @@ pub(super) fn render(text: &mut String, shared: &Api) {
         "Free bytes on the volume of the store or of the write-ahead log, whichever has less.";
     family(text, "disk_available_bytes", "gauge", help, free);
     let expiries = shared.certificate_expiries().into_iter();
-    let expiries = expiries.map(|(port, time)| (format!("{{port=\"{port}\"}}"), time));
+    let expiries = expiries.map(|(port, time)| (format!("port=\"{port}\""), time));
     let help =
         "When the certificate for clients or for other members expires, in seconds since 1970.";
     family(text, "certificate_expiry_timestamp_seconds", "gauge", help, expiries);
@@ -39,7 +41,7 @@ pub(super) fn render(text: &mut String, shared: &Api) {
 
 fn clients(text: &mut String, shared: &Api) {
     let loads = shared.clients.loads();
-    let all = || loads.iter().map(|load| (format!("{{client=\"{}\"}}", load.client), load));
+    let all = || loads.iter().map(|load| (format!("client=\"{}\"", load.client), load));
     let help = "The total number of gRPC requests from each client, by its address.";
     family(text, "client_requests_total", "counter", help, all().map(|(at, of)| (at, of.requests)));
     let help =
@@ -69,8 +71,8 @@ fn family(
     help: &str,
     lines: impl IntoIterator<Item = (String, impl Display)>,
 ) {
-    let mut head = format!("# HELP etched_{name} {help}\n# TYPE etched_{name} {kind}\n");
+    let mut family = Family::new(text, format!("etched_{name}"), kind, help);
     for (labels, value) in lines {
-        let _ = writeln!(text, "{}etched_{name}{labels} {value}", std::mem::take(&mut head));
+        family.sample(&labels, value);
     }
 }

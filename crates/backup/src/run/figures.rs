@@ -1,6 +1,5 @@
 //! What `/metrics` says of a running backup.
 
-use std::fmt::Write as _;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,6 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
+use etched_exposition::Family;
 use tokio::net::TcpListener;
 
 use super::writing::Writing;
@@ -101,8 +101,7 @@ impl Figures {
                 self.clock_steps.get() as f64,
             ),
         ] {
-            let name = format!("etched_backup_{name}");
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+            Family::new(&mut text, format!("etched_backup_{name}"), kind, help).sample("", value);
         }
         text
     }

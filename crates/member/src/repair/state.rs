@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use etched_exposition::Family;
 use etched_storage::Storage;
 use etched_wal::disk::Disk;
 use parking_lot::Mutex;
@@ -94,19 +95,18 @@ impl RepairState {
 
 /// The metrics of repairs, in the text format of Prometheus.
 pub fn metrics(history: &[PastRepair], is_in_progress: bool) -> String {
-    let mut text = format!(
-        "# HELP etched_repair_in_progress Whether this member is being repaired, or waits for that.\n\
-         # TYPE etched_repair_in_progress gauge\netched_repair_in_progress {}\n\
-         # HELP etched_last_repair_timestamp_seconds When this member was last repaired, in seconds since 1970; 0 is never.\n\
-         # TYPE etched_last_repair_timestamp_seconds gauge\netched_last_repair_timestamp_seconds {}\n\
-         # HELP etched_repairs_total The repairs in the history of this data directory.\n\
-         # TYPE etched_repairs_total counter\n",
-        u8::from(is_in_progress),
-        history.last().map_or(0, |repair| repair.time)
-    );
+    let mut text = String::new();
+    let help = "Whether this member is being repaired, or waits for that.";
+    Family::new(&mut text, "etched_repair_in_progress", "gauge", help)
+        .sample("", u8::from(is_in_progress));
+    let help = "When this member was last repaired, in seconds since 1970; 0 is never.";
+    Family::new(&mut text, "etched_last_repair_timestamp_seconds", "gauge", help)
+        .sample("", history.last().map_or(0, |repair| repair.time));
+    let help = "The repairs in the history of this data directory.";
+    let mut repairs = Family::new(&mut text, "etched_repairs_total", "counter", help);
     for kind in Kind::ALL {
         let count = history.iter().filter(|repair| repair.kind == kind).count();
-        text += &format!("etched_repairs_total{{kind=\"{}\"}} {count}\n", kind.name());
+        repairs.sample(&format!("kind=\"{}\"", kind.name()), count);
     }
     text
 }

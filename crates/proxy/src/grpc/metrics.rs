@@ -1,10 +1,9 @@
 //! `/proxy/metrics`: what this process does, with etcd's names.
 
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use etched_api::grpc::MethodCounters;
-use etched_api::http::process;
+use etched_exposition::{Family, Process};
 
 #[derive(Debug, Default)]
 pub(super) struct Metrics {
@@ -35,16 +34,10 @@ impl Metrics {
                 saved_watchers as f64,
             ),
         ] {
-            family(&mut text, &format!("etcd_grpc_proxy_{name}"), help, kind, value);
+            Family::new(&mut text, format!("etcd_grpc_proxy_{name}"), kind, help).sample("", value);
         }
         methods.render(&mut text, false);
-        for (name, help, kind, value) in process::metrics() {
-            family(&mut text, name, help, kind, value);
-        }
+        Process::observe().render(&mut text);
         text
     }
-}
-
-fn family(text: &mut String, name: &str, help: &str, kind: &str, value: f64) {
-    let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
 }

@@ -1,24 +1,30 @@
 //! The data about this process on a system without `/proc`, such as macOS. It has no counters of network bytes.
 
-use etched_metrics::{CounterValues, GaugeValues};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-pub(super) fn observe(values: &mut GaugeValues, totals: &mut CounterValues) {
+use super::Process;
+
+pub(super) fn observe() -> Process {
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
-    totals.cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
-    values.open_fds = std::fs::read_dir("/dev/fd").map_or(0.0, |entries| entries.count() as f64);
-    values.fd_used = values.open_fds;
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX) as f64;
-    values.max_fds = limit(Resource::Nofile);
-    values.fd_limit = values.max_fds;
-    values.virtual_memory_max = limit(Resource::As);
+    let values = Process {
+        cpu_seconds: cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9,
+        open_fds: super::entries("/dev/fd"),
+        max_fds: limit(Resource::Nofile),
+        virtual_memory_max: limit(Resource::As),
+        ..Process::default()
+    };
     #[cfg(target_os = "macos")]
     if let Some(libc::proc_taskallinfo { pbsd, ptinfo }) = task() {
-        values.resident = ptinfo.pti_resident_size as f64;
-        values.virtual_memory = ptinfo.pti_virtual_size as f64;
-        values.start_time = pbsd.pbi_start_tvsec as f64 + pbsd.pbi_start_tvusec as f64 / 1e6;
+        return Process {
+            resident: ptinfo.pti_resident_size as f64,
+            virtual_memory: ptinfo.pti_virtual_size as f64,
+            start_time: pbsd.pbi_start_tvsec as f64 + pbsd.pbi_start_tvusec as f64 / 1e6,
+            ..values
+        };
     }
+    values
 }
 
 #[cfg(target_os = "macos")]
@@ -41,14 +47,8 @@ mod tests {
 
     #[test]
     fn the_values_without_proc_are_those_that_linux_has_there() {
-        let observed = |observe: fn(&mut GaugeValues, &mut CounterValues)| {
-            let (mut values, mut totals) = (GaugeValues::default(), CounterValues::default());
-            observe(&mut values, &mut totals);
-            (values, totals.cpu_seconds)
-        };
-        let (usual, cpu_before) = observed(super::super::observe);
-        let (values, cpu) = observed(observe);
-        let (_, cpu_after) = observed(super::super::observe);
+        let (usual, values, after) = (Process::observe(), observe(), Process::observe());
+        let [cpu_before, cpu, cpu_after] = [&usual, &values, &after].map(|of| of.cpu_seconds);
         assert_eq!(values.max_fds, usual.max_fds);
         assert_eq!(values.virtual_memory_max, usual.virtual_memory_max);
         assert!(values.open_fds >= 1.0 && values.open_fds <= values.max_fds);

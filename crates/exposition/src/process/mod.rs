@@ -1,0 +1,158 @@
+//! Reads the kernel's data about this process.
+
+mod portable;
+
+use crate::Family;
+
+/// Clock ticks of `/proc/<pid>/stat` in a second; fixed by the kernel's interface.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// What this process uses. Values that cannot be read are 0.
+#[derive(Debug, Default)]
+pub struct Process {
+    /// Bytes in memory.
+    pub resident: f64,
+    /// Open files.
+    pub open_fds: f64,
+    /// The limit of open files.
+    pub max_fds: f64,
+    cpu_seconds: f64,
+    virtual_memory: f64,
+    virtual_memory_max: f64,
+    start_time: f64,
+    /// Bytes received and sent in the network namespace of the process, as etcd's library counts them.
+    network: (u64, u64),
+}
+
+impl Process {
+    /// The present values.
+    pub fn observe() -> Self {
+        if !cfg!(target_os = "linux") {
+            return portable::observe();
+        }
+        let stat = read("/proc/self/stat");
+        // The name of the command may have spaces, so fields are counted after its closing bracket.
+        let fields: Vec<f64> = stat
+            .rsplit_once(") ")
+            .map(|(_, rest)| rest.split(' ').map(|field| field.parse().unwrap_or(0.0)).collect())
+            .unwrap_or_default();
+        let field = |number: usize| fields.get(number - 3).copied().unwrap_or_default();
+        Self {
+            resident: resident(&read("/proc/self/status")),
+            open_fds: entries("/proc/self/fd"),
+            max_fds: limit("Max open files"),
+            cpu_seconds: (field(14) + field(15)) / TICKS_PER_SECOND,
+            virtual_memory: field(23),
+            virtual_memory_max: limit("Max address space"),
+            start_time: boot_time() + field(22) / TICKS_PER_SECOND,
+            network: network(),
+        }
+    }
+
+    /// Appends the metrics whose names begin with `process_`.
+    pub fn render(&self, text: &mut String) {
+        let mut add = |name: &str, help, value: f64| {
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+            Family::new(text, name, kind, help).sample("", value);
+        };
+        add(
+            "process_cpu_seconds_total",
+            "Total user and system CPU time spent in seconds.",
+            self.cpu_seconds,
+        );
+        add("process_max_fds", "Maximum number of open file descriptors.", self.max_fds);
+        add(
+            "process_network_receive_bytes_total",
+            "Number of bytes received by the process over the network.",
+            self.network.0 as f64,
+        );
+        add(
+            "process_network_transmit_bytes_total",
+            "Number of bytes sent by the process over the network.",
+            self.network.1 as f64,
+        );
+        add("process_open_fds", "Number of open file descriptors.", self.open_fds);
+        add("process_resident_memory_bytes", "Resident memory size in bytes.", self.resident);
+        add(
+            "process_start_time_seconds",
+            "Start time of the process since unix epoch in seconds.",
+            self.start_time,
+        );
+        add("process_virtual_memory_bytes", "Virtual memory size in bytes.", self.virtual_memory);
+        add(
+            "process_virtual_memory_max_bytes",
+            "Maximum amount of virtual memory available in bytes.",
+            self.virtual_memory_max,
+        );
+    }
+}
+
+fn entries(folder: &str) -> f64 {
+    std::fs::read_dir(folder).map_or(0.0, |entries| entries.count() as f64)
+}
+
+/// Bytes in memory. `/proc/self/stat` counts them in pages, which have several sizes.
+fn resident(status: &str) -> f64 {
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kilobytes = line.and_then(|line| line.split_whitespace().next());
+    kilobytes.and_then(|number| number.parse().ok()).unwrap_or(0.0) * 1024.0
+}
+
+fn boot_time() -> f64 {
+    read("/proc/stat")
+        .lines()
+        .find_map(|line| line.strip_prefix("btime "))
+        .and_then(|seconds| seconds.parse().ok())
+        .unwrap_or_default()
+}
+
+/// A soft limit. No limit is the largest number, as in etcd's library.
+fn limit(name: &str) -> f64 {
+    let limits = read("/proc/self/limits");
+    let soft = limits
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .and_then(|rest| rest.split_whitespace().next());
+    match soft {
+        Some("unlimited") => u64::MAX as f64,
+        soft => soft.and_then(|soft| soft.parse().ok()).unwrap_or_default(),
+    }
+}
+
+/// Bytes received and sent over IP. The file has a line of names and then a line of values.
+fn network() -> (u64, u64) {
+    let text = read("/proc/self/net/netstat");
+    let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt: "));
+    let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
+    let value = |wanted: &str| {
+        let mut both = names.split(' ').zip(values.split(' '));
+        both.find(|(name, _)| *name == wanted)
+            .and_then(|(_, value)| value.parse().ok())
+            .unwrap_or(0)
+    };
+    (value("InOctets"), value("OutOctets"))
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_counted_in_bytes_whatever_the_size_of_a_page() {
+        assert_eq!(resident("VmHWM:\t  128 kB\nVmRSS:\t  64 kB\n"), 65536.0);
+        assert_eq!(resident(""), 0.0);
+    }
+
+    #[test]
+    fn this_process_has_memory_files_and_a_start() {
+        let values = Process::observe();
+        assert!(values.resident > 100_000.0);
+        assert!(values.open_fds >= 1.0 && values.max_fds >= values.open_fds);
+        assert!(values.start_time > 1_000_000_000.0);
+        assert!(values.virtual_memory_max > values.resident);
+    }
+}
