@@ -9,7 +9,7 @@ use etched_wal::disk::RealDisk;
 use tokio::net::TcpSocket;
 
 use crate::run::{Handle, start};
-use crate::{bind, chosen_ports, system};
+use crate::{chosen_ports, system, tcp};
 
 /// Starts the members of a new cluster in this process. Each one needs a name and a directory of its own.
 ///
@@ -70,7 +70,7 @@ fn hold_peer_ports(config: &mut Config) -> Vec<TcpSocket> {
     let mut held = Vec::new();
     let chosen = chosen_ports::choose_each(&mut config.peer, |host| {
         // If this fails, the start of the member fails too, and says why.
-        let (socket, port) = bind::reserve_port(host).ok()?;
+        let (socket, port) = tcp::reserve_port(host).ok()?;
         held.push(socket);
         Some(port)
     });

@@ -26,6 +26,7 @@
 mod bind;
 mod builder;
 mod chosen_ports;
+mod descriptors;
 mod embed_cluster;
 mod former_names;
 #[cfg(all(test, debug_assertions))]
@@ -50,8 +51,10 @@ mod stall_tests;
 mod stop_tests;
 mod system;
 mod systemd;
+mod tcp;
 mod terminal;
 mod tls_accept;
+mod tls_settings;
 // The record is of unoptimized code: what an optimizer leaves out is not ours to count.
 #[cfg(all(test, debug_assertions))]
 mod work_tests;
@@ -80,11 +83,15 @@ pub use etched_tls::{TlsInfo, Version as TlsVersion, check_cipher_suites, self_s
 #[doc(hidden)]
 pub mod parts {
     pub use crate::bind::{ListenSocket, bind};
+    pub use crate::descriptors::raise_descriptors;
     pub use crate::gather_writes::{BufferedSocket, run_buffered};
-    pub use crate::limits::raise_descriptors;
-    pub use crate::listen::{pause_after, probe};
+    /// TCP addresses.
+    pub mod tcp {
+        pub use crate::tcp::bind;
+    }
     pub use crate::systemd::ready;
-    pub use crate::tls_accept::TlsAcceptor;
+    pub use crate::tcp::{pause_after, probe};
+    pub use crate::tls_accept::{TlsAcceptor, warn_of_suites};
 }
 
 pub use builder::{AuditLog, Builder};

@@ -4,7 +4,6 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use etched_datadir::error::StartError;
 use etched_storage::Storage;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use etched_member::config::Config;
 
@@ -70,23 +69,6 @@ pub(crate) fn warn_of_permissions(config: &Config) {
 fn letters(mode: u32) -> String {
     let letter = |(at, letter)| if mode >> (8 - at) & 1 == 1 { letter } else { '-' };
     "rwxrwxrwx".chars().enumerate().map(letter).collect()
-}
-
-/// Raises the limit of open files to the maximum that the system allows, as Go's runtime does. Returns the limit.
-pub fn raise_descriptors() {
-    let limit = getrlimit(Resource::Nofile);
-    let wanted = crate::system::descriptors_max(limit.current, limit.maximum);
-    if limit.current != wanted {
-        let all = Rlimit { current: wanted, maximum: limit.maximum };
-        if let Err(error) = setrlimit(Resource::Nofile, all) {
-            tracing::warn!(error = %error, "cannot raise the limit of open files");
-        }
-    }
-}
-
-/// How many open files the process may have.
-pub(crate) fn descriptors() -> u64 {
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Defragments the store's file if it has enough free pages. If that fails, the member starts with the file as it is.

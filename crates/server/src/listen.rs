@@ -29,8 +29,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
-use rustix::io::Errno;
-use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -38,14 +36,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use crate::bind::{self, ListenSocket};
 use crate::gather_writes;
 use crate::service::Service;
-use crate::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient, TlsSettings};
+use crate::tcp::{self, pause_after, probe};
+use crate::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient};
+use crate::tls_settings::TlsSettings;
 
 /// Most headers of an HTTP/1 request. Each request reserves room for all of them.
 const HEADERS_MAX: usize = 4096;
 /// How long the head of an HTTP/1 request may take.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
-/// Idle time before the first probe of a connection, and between two probes, as in etcd.
-const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long requests may take at the end of a member if its restart waits for them.
 const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -154,7 +152,7 @@ impl Ports {
     #[cfg(test)]
     pub(crate) fn for_peers() -> (Self, u16) {
         static RESERVED: Mutex<Vec<tokio::net::TcpSocket>> = Mutex::new(Vec::new());
-        let (socket, port) = bind::reserve_port("127.0.0.1").expect("a free port");
+        let (socket, port) = tcp::reserve_port("127.0.0.1").expect("a free port");
         RESERVED.lock().push(socket);
         (Self::default(), port)
     }
@@ -274,13 +272,6 @@ async fn permit(room: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePermit> {
     Arc::clone(room).acquire_owned().await.map_err(io::Error::other)
 }
 
-/// If there are no descriptors left, other connections must end first. To try again at once would only waste processor
-/// time.
-pub async fn pause_after(error: &io::Error) {
-    tracing::warn!(error = %error, "failed to accept a connection");
-    tokio::time::sleep(Duration::from_millis(50)).await;
-}
-
 /// Serves one connection on this thread, until it ends or the server stops.
 pub(crate) async fn serve(
     shared: Arc<Api>,
@@ -305,10 +296,10 @@ pub(crate) async fn serve(
                 // works.
                 let _ = stream.set_nodelay(true);
                 let _ = probe(&stream);
-                let remote = stream.peer_addr().ok().map(bind::canonical);
+                let remote = stream.peer_addr().ok().map(tcp::canonical);
                 // Only spans use this address.
                 let local = shared.tracer.get().and_then(|_| stream.local_addr().ok());
-                let info = info(local.map(bind::canonical), remote);
+                let info = info(local.map(tcp::canonical), remote);
                 accept_tls(shared, endpoint, stream, info).await
             }
             Err(error) => Err(error.into()),
@@ -324,13 +315,6 @@ pub(crate) async fn serve(
     if let Err(error) = result {
         tracing::debug!(error, "connection ended");
     }
-}
-
-/// Lets the kernel notice when the other side is gone without closing the connection.
-pub fn probe(stream: &TcpStream) -> Result<(), Errno> {
-    set_tcp_keepidle(stream, PROBE_INTERVAL)?;
-    set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
-    set_socket_keepalive(stream, true)
 }
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -473,15 +457,18 @@ where
     if !is_http2 {
         return Box::pin(serve_by_hyper(shared, connection, socket, stop)).await;
     }
-    let (config, remote) = (Arc::clone(&shared), connection.remote);
+    let (api, remote) = (Arc::clone(&shared), connection.remote);
+    let config = &api.config;
+    let keepalive = config.keepalive_interval.map(|interval| (interval, config.keepalive_timeout));
+    let settings = http2::Settings { max_streams: config.max_concurrent_streams, keepalive };
     let answer = move |request| answer(Arc::clone(&shared), &connection, request);
-    let mut connection = http2::Connection::new(socket.handle(), remote, &config.config, answer);
+    let mut connection = http2::Connection::new(socket.handle(), remote, settings, answer);
     tokio::select! {
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
         () = wait_for_stop(stop) => connection.end(),
     }
     let rest = gather_writes::run_buffered(&socket, Pin::new(&mut connection));
-    tokio::time::timeout(drain_timeout(&config, false), rest).await.unwrap_or(Ok(()))
+    tokio::time::timeout(drain_timeout(&api, false), rest).await.unwrap_or(Ok(()))
 }
 
 /// On an address for HTTP only, the first byte of a client has the same timeout as the headers of a request.

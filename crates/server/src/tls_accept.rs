@@ -15,13 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use etched_api::http::PortKind;
-use etched_datadir::error::StartError;
-use etched_member::config::{Config, Listen, Tls};
-use etched_member::peers::ask::PeerClient;
-use etched_member::peers::local_address::local_address;
 use etched_tls::{Hello, Identity, PlainClient};
-use etched_transport::{ClientTls, Dialer};
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
@@ -32,7 +26,6 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use crate::reverse_dns::Lookups;
-use crate::service::Service;
 
 /// How long the handshake of a client may take, including its wait for a turn, as in etcd. On an address that also
 /// accepts connections without TLS, the client has the same time for its first byte.
@@ -53,6 +46,7 @@ const PLAIN_REQUEST: &[u8] =
 pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// Accepts TLS connections of clients or of members, with their certificates and rules.
+#[derive(Clone)]
 pub struct TlsAcceptor {
     side: Arc<TlsSide>,
     /// Whether the names in a client's certificate are compared with its address, as etcd does for members and on
@@ -67,15 +61,6 @@ struct TlsSide {
     lookups: Lookups,
     /// Its name in the log.
     endpoint: &'static str,
-    /// Whether this server generated its certificate.
-    is_generated: bool,
-}
-
-/// The settings for clients and for members, if they have certificates.
-#[derive(Clone, Default)]
-pub(crate) struct TlsSettings {
-    client: Option<Arc<TlsSide>>,
-    peer: Option<Arc<TlsSide>>,
 }
 
 /// An accepted client.
@@ -87,123 +72,24 @@ pub struct TlsClient<S> {
     pub(crate) common_name: Option<String>,
 }
 
-impl TlsSettings {
-    /// Reads the configured certificates, or generates them.
-    ///
-    /// # Errors
-    /// [`StartError::Tls`].
-    pub(crate) fn new(config: &Config) -> Result<Self, StartError> {
-        let hosts = |addresses: &[&[Listen]]| {
-            addresses.iter().flat_map(|some| some.iter()).filter_map(Listen::host).collect()
-        };
-        let peer_hosts = hosts(&[&config.peer]);
-        let client_hosts = hosts(&[&config.client, &config.client_http]);
-        let folder = config.data_dir.join("fixtures");
-        let peer = side(&config.peer_tls, "peer", &folder.join("peer"), peer_hosts)?;
-        let client = side(&config.client_tls, "client", &folder.join("client"), client_hosts)?;
-        warn_of_suites(config);
-        Ok(Self { client, peer })
-    }
-
-    /// Makes the client for connections to other members.
-    ///
-    /// # Errors
-    /// [`StartError::Tls`].
-    pub(crate) fn dialing(&self, config: &Config) -> Result<PeerClient, StartError> {
-        let client = match &self.peer {
-            Some(side) => etched_tls::Client::new(side.tls.info(), side.is_generated),
-            None => etched_tls::Client::new(&config.peer_tls.info, false),
-        }?;
-        let client = match &config.peer_server_name {
-            Some(name) => client.expecting(name)?,
-            None => client,
-        };
-        let config_now = Arc::new(move || client.config().map_err(io::Error::other));
-        let tls = ClientTls { config: config_now, reason: etched_tls::reason };
-        let timeout = config.election_timeout + Duration::from_secs(1);
-        let dialer = Dialer::new(timeout, Some(tls));
-        Ok(PeerClient::new(dialer.with_local_address(local_address(config))))
-    }
-
-    /// When the certificates for clients and for members expire, in seconds since 1970.
-    pub(crate) fn expiries(&self) -> Vec<(&'static str, i64)> {
-        let sides = [&self.client, &self.peer].into_iter().flatten();
-        sides.filter_map(|side| Some((side.endpoint, side.tls.expiry()?))).collect()
-    }
-
-    /// The acceptor for the addresses of a service. None if there is no certificate.
-    pub(crate) fn acceptor(&self, service: Service) -> Option<TlsAcceptor> {
-        let (side, compare_names) = match service {
-            Service::Http(PortKind::Peer) => (&self.peer, true),
-            Service::Http(PortKind::Metrics) => (&self.client, true),
-            Service::Http(PortKind::Client) | Service::Everything | Service::Grpc => {
-                (&self.client, false)
-            }
-        };
-        let side = Arc::clone(side.as_ref()?);
-        let skip = side.tls.info().skip_client_san_verification;
-        Some(TlsAcceptor { side, compare_names: compare_names && !skip })
-    }
-}
-
-fn warn_of_suites(config: &Config) {
-    let names = [&config.client_tls, &config.peer_tls]
-        .into_iter()
-        .flat_map(|tls| etched_tls::unsupported_cipher_suites(&tls.info.cipher_suites));
-    for name in names.collect::<BTreeSet<_>>() {
-        tracing::warn!(
-            "cipher-suite" = name,
-            "ignoring a TLS cipher suite that etched does not support"
-        );
-    }
-}
-
-fn side(
-    tls: &Tls,
-    endpoint: &'static str,
-    folder: &std::path::Path,
-    hosts: Vec<String>,
-) -> Result<Option<Arc<TlsSide>>, StartError> {
-    etched_tls::check_cipher_suites(&tls.info.cipher_suites)?;
-    let (mut info, mut is_generated) = (tls.info.clone(), false);
-    if let Some(years) = tls.auto_years {
-        if info.is_empty() {
-            // As in etcd, other settings for certificates are ignored then.
-            let given =
-                std::mem::replace(&mut info, etched_tls::self_signed(folder, &hosts, years)?);
-            is_generated = true;
-            info.cipher_suites = given.cipher_suites;
-            (info.min_version, info.max_version) = (given.min_version, given.max_version);
-        } else {
-            tracing::warn!("ignoring {endpoint} auto TLS since certs given");
-        }
-    }
-    if info.is_empty() {
-        return Ok(None);
-    }
-    tracing::info!(
-        "tls-info" = %info,
-        "cipher-suites" = info.cipher_suites.join(","),
-        "starting with {endpoint} TLS"
-    );
-    let tls = etched_tls::Server::new(info)?;
-    Ok(Some(Arc::new(TlsSide {
-        tls,
-        silent: Silent::default(),
-        turns: Semaphore::new(HANDSHAKES_MAX),
-        lookups: Lookups::default(),
-        endpoint,
-        is_generated,
-    })))
-}
-
 impl TlsAcceptor {
-    /// The acceptor for client ports. None if there is no certificate.
-    ///
-    /// # Errors
-    /// [`StartError::Tls`].
-    pub fn for_clients(config: &Config) -> Result<Option<Self>, StartError> {
-        Ok(TlsSettings::new(config)?.acceptor(Service::Everything))
+    /// `endpoint` is its name in the log, such as `client`.
+    pub fn new(tls: etched_tls::Server, endpoint: &'static str) -> Self {
+        let (silent, turns) = (Silent::default(), Semaphore::new(HANDSHAKES_MAX));
+        let side = TlsSide { tls, silent, turns, lookups: Lookups::default(), endpoint };
+        Self { side: Arc::new(side), compare_names: false }
+    }
+
+    /// An acceptor that shares the limits of this one, and compares the names in a client's certificate with its address,
+    /// unless the settings skip that.
+    #[must_use]
+    pub fn comparing_names(&self) -> Self {
+        Self { compare_names: !self.tls().info().skip_client_san_verification, ..self.clone() }
+    }
+
+    /// The certificates and rules.
+    pub fn tls(&self) -> &etched_tls::Server {
+        &self.side.tls
     }
 
     /// Whether a client begins with a TLS handshake, on an address that also accepts connections without TLS. None if
@@ -297,6 +183,16 @@ impl TlsAcceptor {
         let server_name = cut(hello.as_ref().map_or("", |hello| hello.server_name()));
         let error = cut(error);
         tracing::warn!("remote-addr" = remote, "server-name" = server_name, error, "{message}");
+    }
+}
+
+/// Logs each of these cipher suites that etched does not support, once.
+pub fn warn_of_suites(names: &[String]) {
+    for name in etched_tls::unsupported_cipher_suites(names).collect::<BTreeSet<_>>() {
+        tracing::warn!(
+            "cipher-suite" = name,
+            "ignoring a TLS cipher suite that etched does not support"
+        );
     }
 }
 
@@ -515,13 +411,9 @@ mod tests {
 
     fn acceptor() -> (tempfile::TempDir, TlsAcceptor) {
         let folder = tempfile::tempdir().expect("a folder");
-        let config = Config {
-            data_dir: folder.path().to_owned(),
-            client_tls: Tls { auto_years: Some(1), ..Tls::default() },
-            ..Config::default()
-        };
-        let secured = TlsSettings::new(&config).expect("a certificate").acceptor(Service::Grpc);
-        (folder, secured.expect("a side with a certificate"))
+        let info = etched_tls::self_signed(folder.path(), &["localhost".to_owned()], 1);
+        let tls = etched_tls::Server::new(info.expect("a certificate")).expect("its files");
+        (folder, TlsAcceptor::new(tls, "client"))
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]

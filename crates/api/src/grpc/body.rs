@@ -1,5 +1,6 @@
 //! The body type of all answers, for gRPC and plain HTTP.
 
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -34,8 +35,8 @@ pub enum Body {
     Trailers,
     /// Chunks of plain HTTP. An error ends the answer early.
     Chunks(Pin<Box<dyn ChunkSource>>),
-    /// An answer of the transport to another member.
-    Raft(Box<etched_transport::Body>),
+    /// The body of another service, such as the transport between members.
+    Other(Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible> + Send>>),
     /// A stream of messages.
     Stream(Pin<Box<dyn ChunkSource>>),
 }
@@ -83,8 +84,8 @@ impl http_body::Body for Body {
                 }
                 Poll::Ready(None) => None,
             },
-            Self::Raft(body) => {
-                return Pin::new(&mut **body).poll_frame(cx).map_err(|never| match never {});
+            Self::Other(body) => {
+                return body.as_mut().poll_frame(cx).map_err(|never| match never {});
             }
             Self::Stream(source) => match source.as_mut().poll_chunk(cx) {
                 Poll::Pending => return Poll::Pending,
@@ -104,7 +105,7 @@ impl http_body::Body for Body {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Raft(body) => body.is_end_stream(),
+            Self::Other(body) => body.is_end_stream(),
             _ => matches!(self, Self::Empty | Self::Full(None)),
         }
     }
@@ -115,7 +116,7 @@ impl http_body::Body for Body {
             Self::Full(data) => {
                 SizeHint::with_exact(data.as_ref().map_or(0, |data| data.len() as u64))
             }
-            Self::Raft(body) => body.size_hint(),
+            Self::Other(body) => body.size_hint(),
             _ => SizeHint::default(),
         }
     }

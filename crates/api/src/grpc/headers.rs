@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use etched_authentication::Credentials;
 use http::header::HeaderValue;
 use http::{Method, Request, Response, StatusCode};
 use tonic::Status;
@@ -26,7 +25,7 @@ pub struct GrpcHeaders<'a> {
     /// Whether the request names a host.
     names_host: bool,
     /// Whether the request comes from the JSON gateway.
-    through_gateway: bool,
+    pub through_gateway: bool,
     /// Whether the client requires a member that knows a leader.
     pub(crate) wants_leader: bool,
 }
@@ -126,10 +125,9 @@ impl<'a> GrpcHeaders<'a> {
         self.timeout.as_ref().ok().copied().flatten()
     }
 
-    /// The credentials of the call. `common_name` is the one of the client's certificate, if clients must have
-    /// certificates.
-    pub fn credentials(&self, common_name: Option<&str>) -> Credentials {
-        Credentials::new(self.token.or(self.authorization), common_name, self.through_gateway)
+    /// The header with the client's token.
+    pub fn token(&self) -> Option<&'a HeaderValue> {
+        self.token.or(self.authorization)
     }
 
     /// The request's compression.

@@ -1,9 +1,10 @@
 //! Answers of plain HTTP as Go's library makes them.
 
-use http::header::{ALLOW, CONTENT_TYPE, HeaderValue, LOCATION};
+use http::header::{ALLOW, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode};
 
 use crate::grpc::Body;
+use crate::http::plain::{set_type, text};
 use crate::state::Api;
 
 /// Go's answer to the path of a folder without its slash at the end.
@@ -55,14 +56,6 @@ pub(super) fn vars() -> String {
     )
 }
 
-/// Values of a query parameter.
-pub(super) fn values<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item = &'a str> {
-    query.unwrap_or_default().split('&').filter_map(move |pair| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (key == name).then_some(value)
-    })
-}
-
 pub(super) fn get_only<B>(
     request: &Request<B>,
     answer: impl FnOnce() -> Response<Body>,
@@ -83,18 +76,4 @@ pub(super) fn json(body: String) -> Response<Body> {
     let mut response = Response::new(Body::text(body));
     set_type(&mut response, "application/json");
     response
-}
-
-/// A plain text answer as Go's helper makes it.
-pub fn text(status: StatusCode, body: impl Into<bytes::Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::text(body));
-    *response.status_mut() = status;
-    set_type(&mut response, "text/plain; charset=utf-8");
-    let nosniff = HeaderValue::from_static("nosniff");
-    response.headers_mut().insert("x-content-type-options", nosniff);
-    response
-}
-
-pub(super) fn set_type(response: &mut Response<Body>, value: &'static str) {
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(value));
 }

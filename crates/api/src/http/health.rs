@@ -5,8 +5,8 @@ use std::sync::Arc;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 
-use super::answers::{text, values};
 use crate::grpc::Body;
+use crate::http::plain::{text, values};
 use crate::state::Api;
 
 /// The checks of the two endpoints, in the order they are run and shown.

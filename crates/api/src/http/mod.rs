@@ -7,6 +7,7 @@ pub mod half_close;
 mod health;
 mod own_metrics;
 mod peer;
+pub mod plain;
 pub mod pprof;
 mod repair;
 pub mod request_body;
@@ -23,12 +24,13 @@ use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 
 use crate::grpc::Body;
-use crate::http::answers::{get_only, json, not_get, redirect, set_type, to_folder, version};
+use crate::http::answers::{get_only, json, not_get, redirect, to_folder, version};
 use crate::http::half_close::PendingAnswer;
+use crate::http::plain::set_type;
 use crate::state::Api;
 use crate::{gateway, v3rpc};
 
-pub use answers::text;
+pub use plain::text;
 pub use request_body::{HttpRequestBody, unread};
 pub use websocket::{Upgraded, WebSocketCall};
 

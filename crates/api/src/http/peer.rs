@@ -23,8 +23,9 @@ use hyper::body::Incoming;
 use prost::Message;
 use serde_json::{Map, Value};
 
-use super::answers::{get_only, json, not_get, set_type, text, to_folder, version};
+use super::answers::{get_only, json, not_get, to_folder, version};
 use crate::grpc::Body;
+use crate::http::plain::{set_type, text};
 use crate::state::Api;
 
 /// Most bytes in the body of a request, as in etcd.
@@ -41,7 +42,7 @@ pub(super) async fn serve(
             Some(transport) => {
                 let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
                 let answer = transport.serve(&remote, request).await;
-                answer.map(|body| Body::Raft(Box::new(body)))
+                answer.map(|body| Body::Other(Box::pin(body)))
             }
             None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         },

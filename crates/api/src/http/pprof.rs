@@ -10,8 +10,8 @@ use http::header::HeaderValue;
 use http::{Response, StatusCode};
 use prost::Message;
 
-use super::answers::{set_type, text, values};
 use crate::grpc::{Body, gzip};
+use crate::http::plain::{set_type, text, values};
 
 /// All paths begin with this.
 pub const PREFIX: &str = "/debug/pprof/";

@@ -18,8 +18,9 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::answers::{json, text};
+use super::answers::json;
 use crate::grpc::{Body, ChunkSource};
+use crate::http::plain::text;
 
 /// Answers a POST to `path`. A path whose gate is off does not exist.
 pub(super) async fn serve(shared: &Arc<MemberState>, path: &str, body: &[u8]) -> Response<Body> {

@@ -36,8 +36,8 @@ use tokio_tungstenite::tungstenite::protocol::frame::{Frame, Utf8Bytes};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 
 use super::HttpRequestBody;
-use super::answers::text;
 use crate::grpc::Body;
+use crate::http::plain::text;
 use crate::state::Api;
 use crate::{gateway, v3rpc};
 

@@ -36,7 +36,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_member::config::Config;
 use h2::server::{Builder, Handshake};
 use http::{Method, Request, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -62,6 +61,15 @@ const RESET_STREAMS_MAX: usize = 100_000;
 /// Bytes of answers that may wait in one stream.
 const SEND_BUFFER: usize = 256 << 10;
 
+/// The settings of a connection.
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    /// Most streams at the same time.
+    pub max_streams: u32,
+    /// The silence after which a client gets a ping, and the time for its answer. None: no pings.
+    pub keepalive: Option<(Duration, Duration)>,
+}
+
 /// A connection. It ends when the client closes it, or after [`Self::end`] when all requests are answered.
 pub struct Connection<S, A> {
     state: State<S>,
@@ -85,12 +93,12 @@ where
     F: Future<Output = Response<Body>> + 'static,
 {
     /// Serves the client of `socket`, from which nothing has been read yet. `answer` is called for each request.
-    pub fn new(socket: S, remote: Option<SocketAddr>, config: &Config, answer: A) -> Self {
+    pub fn new(socket: S, remote: Option<SocketAddr>, settings: Settings, answer: A) -> Self {
         let mut builder = Builder::new();
         builder
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_concurrent_streams(config.max_concurrent_streams)
+            .max_concurrent_streams(settings.max_streams)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
             .max_local_error_reset_streams(Some(RESET_STREAMS_MAX))
@@ -98,8 +106,7 @@ where
         let heard = Heard::new(Cell::new(Instant::now()));
         let socket = FilteredSocket::new(socket, remote, Heard::clone(&heard));
         let state = State::Beginning(builder.handshake(socket));
-        let silence =
-            config.keepalive_interval.map(|interval| (interval, config.keepalive_timeout));
+        let silence = settings.keepalive;
         Self { state, answer, silence, heard, keep_alive: None, ends: false }
     }
 

@@ -3,18 +3,18 @@
 use std::future::pending;
 use std::time::Duration;
 
-use etched_member::config::Config;
 use http::Response;
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use super::{Connection, PREFACE};
+use super::{Connection, PREFACE, Settings};
 use crate::grpc::Body;
 
 /// Bytes that a client's socket accepts before the client reads. The server has more to send.
 const UNREAD_MAX: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
+const PINGS: Settings = Settings { max_streams: u32::MAX, keepalive: Some((SECOND, SECOND)) };
 
 /// Runs a test in simulated time, which passes while all tasks wait.
 fn in_short_time(test: impl Future<Output = ()>) {
@@ -25,15 +25,10 @@ fn in_short_time(test: impl Future<Output = ()>) {
 #[test]
 fn a_client_that_neither_reads_nor_answers_a_ping_is_given_up() {
     in_short_time(async {
-        let config = Config {
-            keepalive_interval: Some(SECOND),
-            keepalive_timeout: SECOND,
-            ..Config::default()
-        };
         let (own, mut client) = tokio::io::duplex(UNREAD_MAX);
         let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
         client.write_all(&[PREFACE, &settings].concat()).await.expect("there is room");
-        let connection = Connection::new(own, None, &config, |_| pending::<Response<Body>>());
+        let connection = Connection::new(own, None, PINGS, |_| pending::<Response<Body>>());
         let ended = timeout(10 * SECOND, connection).await;
         ended.expect("nobody waits for the client").expect("it is no failure");
     });
@@ -44,7 +39,8 @@ fn a_client_that_has_said_nothing_does_not_hold_up_the_end() {
     in_short_time(async {
         let (own, _client) = tokio::io::duplex(1024);
         let answer = |_| pending::<Response<Body>>();
-        let mut connection = Connection::new(own, None, &Config::default(), answer);
+        let mut connection =
+            Connection::new(own, None, Settings { keepalive: None, ..PINGS }, answer);
         assert!(timeout(SECOND, &mut connection).await.is_err(), "it may still come");
         connection.end();
         timeout(SECOND, connection).await.expect("it ends at once").expect("it is no failure");

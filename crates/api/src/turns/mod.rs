@@ -18,8 +18,9 @@ use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
 
+pub(crate) use origin::CallerId;
 use queue::{Admission, FairQueue};
-pub(crate) use queue::{CallerId, Claim, Rule, Used, Verdict};
+pub(crate) use queue::{Claim, Rule, Used, Verdict};
 
 /// A fair queue for tasks of any thread.
 #[derive(Debug)]

@@ -5,17 +5,13 @@
 
 use std::cell::Cell;
 use std::future::Future;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_authentication::Credentials;
-use etched_member::member_state::MemberState;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
-
-use super::queue::CallerId;
 
 /// A connection may always have so many unsent bytes, and one more answer.
 const UNSENT_BYTES_OWN: usize = 1 << 20;
@@ -35,6 +31,15 @@ static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 tokio::task_local! {
     static CURRENT: Origin;
+}
+
+/// Whose request it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum CallerId {
+    /// The number of a connection.
+    Connection(u64),
+    /// A hash of the name of a user.
+    User(u64),
 }
 
 /// The caller of a call, and its connection.
@@ -117,18 +122,18 @@ impl Origins {
         &self.memory
     }
 
-    /// The caller with these credentials. This grants nothing: permissions are checked for each call.
-    pub(crate) fn caller(&self, shared: &MemberState, credentials: &Credentials) -> CallerId {
-        if !shared.auth.is_enabled() {
-            return self.connection;
-        }
+    /// The caller with these credentials. `user` finds their user. This grants nothing: permissions are checked for each
+    /// call.
+    pub(crate) fn caller<U: Hash>(
+        &self,
+        credentials: impl Hash,
+        user: impl FnOnce() -> Option<U>,
+    ) -> CallerId {
         let hash = HASHER.hash_one(credentials);
         if let Some((_, caller)) = self.last.get().filter(|(last, _)| *last == hash) {
             return caller;
         }
-        let user = shared.caller(credentials).ok().filter(|user| !user.username.is_empty());
-        let caller =
-            user.map_or(self.connection, |user| CallerId::User(HASHER.hash_one(user.username)));
+        let caller = user().map_or(self.connection, |user| CallerId::User(HASHER.hash_one(user)));
         self.last.set(Some((hash, caller)));
         caller
     }

@@ -10,14 +10,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::task::Waker;
 
-/// Whose request it is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum CallerId {
-    /// The number of a connection.
-    Connection(u64),
-    /// A hash of the name of a user.
-    User(u64),
-}
+use super::origin::CallerId;
 
 /// What a request needs.
 #[derive(Debug, Clone, Copy)]

@@ -77,8 +77,14 @@ impl Call {
     /// The same call, as one of the user with these credentials.
     pub(super) fn of(mut self, credentials: &Credentials) -> Self {
         // These streams take no turns.
-        if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive) {
-            self.caller = self.connection.origins.caller(&self.shared, credentials);
+        if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive)
+            && self.shared.auth.is_enabled()
+        {
+            let name = || self.shared.caller(credentials).ok().map(|user| user.username);
+            self.caller = self
+                .connection
+                .origins
+                .caller(credentials, || name().filter(|name| !name.is_empty()));
         }
         self
     }

@@ -74,9 +74,10 @@ pub fn serve(
     shared.methods.started(method);
     connection.requests.add();
     let begun = begin(&shared, method, &head);
-    let sender = || (head.credentials(common_name), connection.remote);
+    let credentials = || Credentials::new(head.token(), common_name, head.through_gateway);
+    let sender = || (credentials(), connection.remote);
     let ending = Ending::new(&shared, method, head.wants_leader, &connection.requests, sender);
-    let (answer_type, credentials) = (head.answer_type(), head.credentials(common_name));
+    let (answer_type, credentials) = (head.answer_type(), credentials());
     let lacks_leader = head.wants_leader && shared.leader() == 0;
     let answer = move || match begun {
         Ok((encoding, deadline)) => {

@@ -14,8 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use etched_client::discovery::dns::SrvRecord;
-use etched_server::ListenAddress;
-use etched_server::parts::{ListenSocket, bind, pause_after, probe, raise_descriptors, ready};
+use etched_server::parts::{pause_after, probe, raise_descriptors, ready, tcp};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
@@ -70,10 +69,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
 /// The line that Go prints.
 pub(crate) fn listen(address: &str) -> Result<TcpListener, StartError> {
     let failed = |error| StartError::line(format!("listen tcp {address}: bind: {error}"));
-    match bind(&ListenAddress::Tcp(address.to_owned()), false).map_err(failed)? {
-        ListenSocket::Tcp(listener) => TcpListener::from_std(listener).map_err(failed),
-        ListenSocket::Unix(_) => unreachable!("a TCP address has a TCP socket"),
-    }
+    tcp::bind(address, false).and_then(TcpListener::from_std).map_err(failed)
 }
 
 async fn serve(listener: &TcpListener, endpoints: &Rc<Endpoints>) {

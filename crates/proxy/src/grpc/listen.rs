@@ -12,8 +12,9 @@ use etched_api::grpc::Body;
 use etched_api::http2::{self, PREFACE, RequestBody};
 use etched_server::parts::{
     BufferedSocket, TlsAcceptor, pause_after, probe, raise_descriptors, run_buffered,
+    warn_of_suites,
 };
-use etched_server::{Config, Tls};
+use etched_tls::TlsInfo;
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -36,9 +37,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct Listener {
     tcp: TcpListener,
-    secured: Option<Rc<TlsAcceptor>>,
-    /// What is of use for connections of clients.
-    config: Rc<Config>,
+    secured: Option<TlsAcceptor>,
+    http2: http2::Settings,
     only_metrics: bool,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Listener {
 #[derive(Clone)]
 struct Shared {
     proxy: Rc<Proxy>,
-    config: Rc<Config>,
+    http2: http2::Settings,
     secure: bool,
     only_metrics: bool,
 }
@@ -60,25 +60,22 @@ impl Listener {
         raise_descriptors();
         let tcp = listen(&settings.listen_addr)?;
         let pings = !settings.ping_interval.is_zero() && !settings.ping_timeout.is_zero();
-        let mut config = Config {
+        let http2 = http2::Settings {
             // Zero is no limit, as in Go's gRPC.
-            max_concurrent_streams: match settings.max_streams {
+            max_streams: match settings.max_streams {
                 0 => u32::MAX,
                 streams => streams,
             },
-            keepalive_interval: pings.then_some(settings.ping_interval),
-            keepalive_timeout: settings.ping_timeout,
-            ..Config::default()
+            keepalive: pings.then_some((settings.ping_interval, settings.ping_timeout)),
         };
         let mut secured = None;
         if let Some(info) = &settings.client_tls {
             tracing::info!("tls-info" = %info, "gRPC proxy server TLS");
-            config.client_tls = Tls { info: info.clone(), auto_years: None };
-            secured = TlsAcceptor::for_clients(&config).map_err(StartError::line)?.map(Rc::new);
+            secured = acceptor(info).map_err(StartError::line)?;
         }
         let address = &settings.listen_addr;
         tracing::info!(address, "listening for gRPC proxy client requests");
-        Ok(Self { tcp, secured, config: Rc::new(config), only_metrics: false })
+        Ok(Self { tcp, secured, http2, only_metrics: false })
     }
 
     /// Binds the address that is only for health and metrics, if there is one.
@@ -105,14 +102,14 @@ impl Listener {
             )));
         }
         tracing::info!(address = url, "gRPC proxy listening for metrics");
-        Ok(Some(Self { tcp, secured, config: Rc::clone(&clients.config), only_metrics: true }))
+        Ok(Some(Self { tcp, secured, http2: clients.http2, only_metrics: true }))
     }
 
     /// Serves connections until the process ends.
     pub(super) async fn serve(self, proxy: Rc<Proxy>) {
         let secure = self.secured.is_some();
-        let (config, only_metrics) = (self.config, self.only_metrics);
-        let shared = Shared { proxy, config, secure, only_metrics };
+        let (http2, only_metrics) = (self.http2, self.only_metrics);
+        let shared = Shared { proxy, http2, secure, only_metrics };
         loop {
             match self.tcp.accept().await {
                 Ok((stream, remote)) => {
@@ -129,10 +126,18 @@ impl Listener {
     }
 }
 
+/// None if there is no certificate.
+fn acceptor(info: &TlsInfo) -> Result<Option<TlsAcceptor>, etched_tls::Error> {
+    etched_tls::check_cipher_suites(&info.cipher_suites)?;
+    warn_of_suites(&info.cipher_suites);
+    let tls = (!info.is_empty()).then(|| etched_tls::Server::new(info.clone())).transpose()?;
+    Ok(tls.map(|tls| TlsAcceptor::new(tls, "client")))
+}
+
 /// Goes through the handshake where there is one.
 async fn enter(
     shared: Shared,
-    secured: Option<Rc<TlsAcceptor>>,
+    secured: Option<TlsAcceptor>,
     stream: TcpStream,
     remote: SocketAddr,
 ) -> Result<(), Failure> {
@@ -155,9 +160,9 @@ where
     if !socket.begins_with(PREFACE).await? {
         return talk_http1(shared, socket).await;
     }
-    let config = Rc::clone(&shared.config);
+    let settings = shared.http2;
     let answer = move |request| answer(shared.clone(), request, remote);
-    let mut connection = http2::Connection::new(socket.handle(), Some(remote), &config, answer);
+    let mut connection = http2::Connection::new(socket.handle(), Some(remote), settings, answer);
     run_buffered(&socket, Pin::new(&mut connection)).await
 }
 

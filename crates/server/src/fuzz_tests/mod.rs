@@ -270,7 +270,11 @@ fn fuzzed_heads_are_judged() {
         }
         let Ok(request) = request.body(()) else { return 0 };
         let head = grpc::GrpcHeaders::new(&request);
-        let _ = head.credentials(Some("name"));
+        let _ = etched_authentication::Credentials::new(
+            head.token(),
+            Some("name"),
+            head.through_gateway,
+        );
         match head.refusal(true) {
             Some(response) => {
                 let text = response.headers().get("grpc-message").map(|text| text.as_bytes());

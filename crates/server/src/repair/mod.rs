@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
 use crate::listen::Ports;
-use crate::tls_accept::TlsSettings;
+use crate::tls_settings::TlsSettings;
 
 /// The pause before the others are asked again.
 const PAUSE: Duration = Duration::from_millis(250);

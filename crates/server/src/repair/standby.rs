@@ -20,10 +20,9 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 
-use crate::limits;
 use crate::listen::{self, AcceptedStream, ConnectionLimits, ListenEndpoint, Ports};
 use crate::service::Service;
-use crate::tls_accept::TlsSettings;
+use crate::tls_settings::TlsSettings;
 
 /// A connection has one request, and is closed after this time.
 const CONNECTION_TIME: Duration = Duration::from_secs(10);
@@ -43,7 +42,7 @@ pub(super) fn listen(
     pages: Pages,
 ) -> Result<(), StartError> {
     let config = Config { client: Vec::new(), client_http: Vec::new(), ..config.clone() };
-    let (limits, pages) = (ConnectionLimits::of(limits::descriptors()), Rc::new(pages));
+    let (limits, pages) = (ConnectionLimits::of(crate::descriptors::descriptors()), Rc::new(pages));
     for listener in listen::bind_all(&config, sides, &limits, ports)? {
         let pages = Rc::clone(&pages);
         let hand_over = move |endpoint, stream, permit| {
@@ -70,7 +69,7 @@ async fn serve(
         }
         AcceptedStream::Tcp(stream) => {
             let stream = TcpStream::from_std(stream).ok()?;
-            let remote = stream.peer_addr().ok().map(crate::bind::canonical);
+            let remote = stream.peer_addr().ok().map(crate::tcp::canonical);
             match &endpoint.tls {
                 Some(tls) if !endpoint.plain || tls.begins_secure(&stream).await.ok()?? => {
                     answer(tls.accept(stream, remote).await?.stream, &endpoint, &pages).await

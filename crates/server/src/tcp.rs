@@ -1,0 +1,153 @@
+//! Listens on TCP addresses as Go's `net.Listen` does.
+//!
+//! For Go, `0.0.0.0`, `[::]` and an empty host are the same: all addresses of the machine, IPv4 and IPv6, on one IPv6
+//! socket. So a member with `0.0.0.0` can be reached in a pod that has IPv6 only.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::net::sockopt::{
+    set_ipv6_v6only, set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl,
+};
+use tokio::net::{TcpSocket, TcpStream};
+
+/// Connections the kernel keeps while the accept loop is busy.
+const BACKLOG: u32 = 4096;
+/// Idle time before the first probe of a connection, and between two probes, as in etcd.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Takes a port that somebody else can listen on while this socket exists.
+///
+/// # Errors
+/// The system's reason.
+pub(crate) fn reserve_port(host: &str) -> io::Result<(TcpSocket, u16)> {
+    let socket = bound(resolve(&format!("{host}:0"))?, false)?;
+    let port = socket.local_addr()?.port();
+    Ok((socket, port))
+}
+
+/// Whether `host:port` means all addresses of the machine.
+pub(crate) fn is_everywhere(name: &str) -> bool {
+    resolve(name).is_ok_and(|address| is_unspecified(&address))
+}
+
+/// The address of a client. If it has connected by IPv4 to an IPv6 socket, this is its IPv4 address.
+pub(crate) fn canonical(remote: SocketAddr) -> SocketAddr {
+    SocketAddr::new(remote.ip().to_canonical(), remote.port())
+}
+
+/// Binds `host:port` and listens there. To be called inside a runtime.
+///
+/// # Errors
+/// The system's reason.
+pub fn bind(name: &str, reuse_port: bool) -> io::Result<std::net::TcpListener> {
+    let address = resolve(name)?;
+    if !is_unspecified(&address) {
+        return listen(address, reuse_port);
+    }
+    let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
+    let error = match listen(everywhere, reuse_port) {
+        Ok(listener) => return Ok(listener),
+        Err(error) => error,
+    };
+    match error.raw_os_error().map(Errno::from_raw_os_error) {
+        // The machine has no IPv6.
+        Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT | Errno::ADDRNOTAVAIL) => {}
+        // Another program may have the port on IPv6 only.
+        Some(Errno::ADDRINUSE) if address.is_ipv4() => {}
+        _ => return Err(error),
+    }
+    let listener = listen(address, reuse_port)?;
+    tracing::warn!(address = name, error = %error, "listening on one address family only");
+    Ok(listener)
+}
+
+/// If there are no descriptors left, other connections must end first. To try again at once would only waste processor
+/// time.
+pub async fn pause_after(error: &io::Error) {
+    tracing::warn!(error = %error, "failed to accept a connection");
+    tokio::time::sleep(Duration::from_millis(50)).await;
+}
+
+/// Lets the kernel notice when the other side is gone without closing the connection.
+pub fn probe(stream: &TcpStream) -> Result<(), Errno> {
+    set_tcp_keepidle(stream, PROBE_INTERVAL)?;
+    set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
+    set_socket_keepalive(stream, true)
+}
+
+/// `localhost` is its IPv4 address, as in Go. An empty host means all addresses.
+fn resolve(name: &str) -> io::Result<SocketAddr> {
+    if let Some(port) = name.strip_prefix(':').and_then(|port| port.parse().ok()) {
+        return Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
+    }
+    let mut addresses: Vec<SocketAddr> = name.to_socket_addrs()?.collect();
+    addresses.sort_by_key(SocketAddr::is_ipv6);
+    Ok(*addresses.first().ok_or(io::ErrorKind::AddrNotAvailable)?)
+}
+
+fn is_unspecified(address: &SocketAddr) -> bool {
+    address.ip().to_canonical().is_unspecified()
+}
+
+fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
+    bound(address, reuse_port)?.listen(BACKLOG)?.into_std()
+}
+
+fn bound(address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+    if address.is_ipv6() {
+        // This overrides the default of the machine.
+        set_ipv6_v6only(&socket, !is_unspecified(&address))?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.set_reuseport(reuse_port)?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    fn port(listener: &TcpListener) -> u16 {
+        listener.local_addr().expect("bound").port()
+    }
+
+    #[tokio::test]
+    async fn every_spelling_of_everywhere_listens_on_both_families() {
+        for name in ["0.0.0.0:0", "[::]:0", ":0", "[::ffff:0.0.0.0]:0"] {
+            let listener = bind(name, false).expect(name);
+            for host in ["127.0.0.1", "::1"] {
+                assert!(TcpStream::connect((host, port(&listener))).is_ok(), "{name}: {host}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn one_address_is_one_address() {
+        for (name, other) in [("127.0.0.1:0", "::1"), ("[::1]:0", "127.0.0.1")] {
+            let listener = bind(name, false).expect(name);
+            assert!(TcpStream::connect((other, port(&listener))).is_err(), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_port_that_somebody_has_on_ipv6_is_listened_on_by_ipv4() {
+        let other = listen("[::1]:0".parse().expect("an address"), false).expect("a port");
+        let name = format!("0.0.0.0:{}", port(&other));
+        let listener = bind(&name, false).expect("the other family is free");
+        assert!(listener.local_addr().is_ok_and(|address| address.is_ipv4()));
+        assert!(bind(&name, false).is_err(), "now both are taken");
+    }
+
+    #[test]
+    fn a_client_on_a_socket_of_both_families_has_its_own_address() {
+        let mapped = "[::ffff:10.0.0.1]:7".parse().expect("an address");
+        assert_eq!(canonical(mapped).to_string(), "10.0.0.1:7");
+    }
+}
