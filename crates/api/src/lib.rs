@@ -8,9 +8,7 @@
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
 pub mod gateway;
-pub mod grpc;
 pub mod http;
-pub mod http2;
 pub mod state;
 mod turns;
 pub mod v3rpc;

@@ -16,9 +16,9 @@ use etched_member::member_state::MemberState;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use crate::grpc::{Method, MethodCounters};
 use crate::turns::writes::Writes;
 use crate::v3rpc::slow_reads::SlowReads;
+use etched_net::grpc::{Method, MethodCounters};
 
 use clients::Clients;
 pub use clients::RequestCount;

@@ -4,7 +4,7 @@ use std::io;
 
 use etched_member::config::ListenAddress;
 
-use crate::tcp;
+use etched_net::tcp;
 
 /// A listening socket.
 pub enum ListenSocket {

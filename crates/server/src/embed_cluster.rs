@@ -9,7 +9,8 @@ use etched_wal::disk::RealDisk;
 use tokio::net::TcpSocket;
 
 use crate::run::{Handle, start};
-use crate::{chosen_ports, system, tcp};
+use crate::{chosen_ports, system};
+use etched_net::tcp;
 
 /// Starts the members of a new cluster in this process. Each one needs a name and a directory of its own.
 ///

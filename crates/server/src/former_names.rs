@@ -34,3 +34,36 @@ pub type Place = ListenAddress;
 pub fn go_back(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, ExportError> {
     crate::export(plan, progress)
 }
+
+/// Parts of the server that are now in `etched_net`.
+pub mod parts {
+    pub use etched_net::descriptors::raise_descriptors;
+    pub use etched_net::gather_writes::{BufferedSocket, run_buffered};
+    pub use etched_net::systemd::ready;
+    pub use etched_net::tcp::{pause_after, probe};
+
+    pub use crate::bind::{ListenSocket, bind};
+    use crate::service::Service;
+    use crate::tls_settings::TlsSettings;
+
+    /// Accepts TLS connections.
+    pub struct TlsAcceptor(etched_net::tls_accept::TlsAcceptor);
+
+    impl TlsAcceptor {
+        /// The acceptor for client ports. None if there is no certificate.
+        ///
+        /// # Errors
+        /// The certificates cannot be used.
+        pub fn for_clients(config: &crate::Config) -> Result<Option<Self>, crate::StartError> {
+            Ok(TlsSettings::new(config)?.acceptor(Service::Everything).map(Self))
+        }
+    }
+
+    impl std::ops::Deref for TlsAcceptor {
+        type Target = etched_net::tls_accept::TlsAcceptor;
+
+        fn deref(&self) -> &Self::Target {
+            &self.0
+        }
+    }
+}

@@ -26,12 +26,10 @@
 mod bind;
 mod builder;
 mod chosen_ports;
-mod descriptors;
 mod embed_cluster;
 mod former_names;
 #[cfg(all(test, debug_assertions))]
 mod fuzz_tests;
-mod gather_writes;
 mod join_cluster;
 mod limits;
 mod listen;
@@ -40,7 +38,6 @@ mod memory_limit;
 #[cfg(target_os = "linux")]
 mod memory_lock;
 mod repair;
-mod reverse_dns;
 mod run;
 mod service;
 #[cfg(all(test, debug_assertions))]
@@ -50,10 +47,7 @@ mod stall_tests;
 #[cfg(test)]
 mod stop_tests;
 mod system;
-mod systemd;
-mod tcp;
 mod terminal;
-mod tls_accept;
 mod tls_settings;
 // The record is of unoptimized code: what an optimizer leaves out is not ours to count.
 #[cfg(all(test, debug_assertions))]
@@ -79,23 +73,9 @@ pub use etched_migrate::plan::{Copied, CopyError, CopyPlan};
 pub use etched_mvcc::KvHash;
 pub use etched_tls::{TlsInfo, Version as TlsVersion, check_cipher_suites, self_signed};
 
-/// Parts of the server that the proxies use too; not for other programs.
-#[doc(hidden)]
-pub mod parts {
-    pub use crate::bind::{ListenSocket, bind};
-    pub use crate::descriptors::raise_descriptors;
-    pub use crate::gather_writes::{BufferedSocket, run_buffered};
-    /// TCP addresses.
-    pub mod tcp {
-        pub use crate::tcp::bind;
-    }
-    pub use crate::systemd::ready;
-    pub use crate::tcp::{pause_after, probe};
-    pub use crate::tls_accept::{TlsAcceptor, warn_of_suites};
-}
-
 pub use builder::{AuditLog, Builder};
 pub use embed_cluster::start_cluster;
+#[doc(hidden)]
 pub use former_names::*;
 pub use member_error::MemberError;
 pub use run::{Handle, report_damage_on_panic, run, start};

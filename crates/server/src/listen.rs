@@ -17,11 +17,12 @@ use etched_api::http::{
     ConnectionSecurity, HEAD_BYTES_MAX, HttpRequestBody, PortKind, RequestContext, Upgraded,
     WebSocketCall,
 };
-use etched_api::http2::{self, RequestBody};
 use etched_api::state::Api;
-use etched_api::{grpc, v3rpc};
+use etched_api::v3rpc;
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Listen, ListenAddress};
+use etched_net::grpc;
+use etched_net::http2::{self, RequestBody};
 use etched_transport::Idle;
 use http::header::CONTENT_TYPE;
 use http::{Request, Version};
@@ -34,11 +35,11 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::bind::{self, ListenSocket};
-use crate::gather_writes;
 use crate::service::Service;
-use crate::tcp::{self, pause_after, probe};
-use crate::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient};
 use crate::tls_settings::TlsSettings;
+use etched_net::gather_writes;
+use etched_net::tcp::{self, pause_after, probe};
+use etched_net::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient};
 
 /// Most headers of an HTTP/1 request. Each request reserves room for all of them.
 const HEADERS_MAX: usize = 4096;
@@ -285,7 +286,7 @@ pub(crate) async fn serve(
             local,
             remote,
             requests,
-            origins: v3rpc::Origins::default(),
+            origins: etched_net::origin::Origins::default(),
             stop,
         })
     };

@@ -43,7 +43,8 @@ use crate::listen::{
 use crate::repair::{Briefing, Repairs};
 use crate::service::Service;
 use crate::tls_settings::TlsSettings;
-use crate::{chosen_ports, join_cluster, limits, memory_limit, systemd};
+use crate::{chosen_ports, join_cluster, limits, memory_limit};
+use etched_net::systemd;
 
 mod embed;
 mod restart;
@@ -284,15 +285,15 @@ pub(crate) fn start_on<D: Disk>(
         root_user::check(&config).map_err(StartError::Bootstrap)?;
     }
     if config.raise_open_files {
-        crate::descriptors::raise_descriptors();
+        etched_net::descriptors::raise_descriptors();
     }
     limits::warn_of_limits(&config);
     limits::warn_of_permissions(&config);
     crate::system::lock_memory(&config)?;
-    let rooms = ConnectionLimits::of(crate::descriptors::descriptors());
+    let rooms = ConnectionLimits::of(etched_net::descriptors::descriptors());
     let first = runtime().map_err(io("start a runtime"))?;
     let sides = TlsSettings::new(&config)?;
-    let peer_client = sides.dialing(&config)?.within(crate::descriptors::descriptors());
+    let peer_client = sides.dialing(&config)?.within(etched_net::descriptors::descriptors());
     // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
     // which start together do not wait for each other's answers.
     let Briefing { joined, survey } = briefing;
@@ -476,7 +477,7 @@ fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
 /// its own, so there are fewer threads under a low limit.
 fn network_threads(config: &Config) -> usize {
     let cores = etched_budgets::cores();
-    let most = usize::try_from(crate::descriptors::descriptors() / 64).unwrap_or(usize::MAX);
+    let most = usize::try_from(etched_net::descriptors::descriptors() / 64).unwrap_or(usize::MAX);
     config.network_threads.unwrap_or(most.min(cores / 2)).max(1)
 }
 

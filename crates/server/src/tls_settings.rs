@@ -12,7 +12,7 @@ use etched_member::peers::local_address::local_address;
 use etched_transport::{ClientTls, Dialer};
 
 use crate::service::Service;
-use crate::tls_accept::{TlsAcceptor, warn_of_suites};
+use etched_net::tls_accept::{TlsAcceptor, warn_of_suites};
 
 /// The settings for clients and for members, if they have certificates.
 #[derive(Clone, Default)]

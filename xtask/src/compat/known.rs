@@ -98,7 +98,7 @@ fn metrics(files: &[TextFile]) -> BTreeSet<String> {
     let folders = [
         "crates/metrics/src/",
         "crates/exposition/src/",
-        "crates/api/src/grpc/metrics.rs",
+        "crates/net/src/grpc/metrics.rs",
         "crates/api/src/http/",
     ];
     let own =

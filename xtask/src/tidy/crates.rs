@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 36] = [
+const ROOMS: [Room; 37] = [
     Room { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
     Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -198,6 +198,7 @@ const ROOMS: [Room; 36] = [
             "etched-datadir",
             "etched-member",
             "etched-exposition",
+            "etched-net",
         ],
         must_not_reach: &[],
     },
@@ -226,6 +227,7 @@ const ROOMS: [Room; 36] = [
             "etched-migrate",
             "etched-member",
             "etched-api",
+            "etched-net",
         ],
         must_not_reach: &[],
     },
@@ -235,11 +237,10 @@ const ROOMS: [Room; 36] = [
             "etched-proto",
             "etched-tls",
             "etched-client",
-            "etched-api",
-            "etched-server",
             "etched-exposition",
+            "etched-net",
         ],
-        must_not_reach: &[],
+        must_not_reach: &["raft", "redb"],
     },
     Room {
         name: "etched-recover",
@@ -286,6 +287,11 @@ const ROOMS: [Room; 36] = [
         must_not_reach: &[],
     },
     Room { name: "etched-exposition", may_use: &[], must_not_reach: &NET_AND_RAFT },
+    Room {
+        name: "etched-net",
+        may_use: &["etched-budgets", "etched-exposition", "etched-proto", "etched-tls"],
+        must_not_reach: &["raft", "redb"],
+    },
     Room { name: "etched-fuzz", may_use: &[], must_not_reach: &PURE },
     Room { name: "floor", may_use: &["etched-proto"], must_not_reach: &["raft", "redb"] },
     Room { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },
@@ -307,7 +313,7 @@ const OWNED: [(&str, &[&str]); 5] = [
             "floor",
         ],
     ),
-    ("h2", &["etched-api", "etched-proxy", "etched-server"]),
+    ("h2", &["etched-net", "etched-proxy", "etched-server"]),
     ("prometheus", &["etched-metrics"]),
 ];
 

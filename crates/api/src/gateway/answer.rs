@@ -12,7 +12,7 @@ use http_body::Body as _;
 use tonic::Status;
 
 use super::error;
-use crate::grpc::{Body, ChunkSource, PREFIX};
+use etched_net::grpc::{Body, ChunkSource, PREFIX};
 
 /// Converts the answer of a unary method.
 ///
@@ -251,7 +251,7 @@ mod tests {
     use etched_proto::schema::Schema;
 
     use super::*;
-    use crate::grpc;
+    use etched_net::grpc;
 
     type Chunk = Result<Bytes, Status>;
 

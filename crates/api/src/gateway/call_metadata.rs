@@ -6,7 +6,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderVal
 use http::{Method, Request};
 use tonic::Status;
 
-use crate::grpc::{self, bad_base64};
+use etched_net::grpc::{self, bad_base64};
 
 /// Headers with this prefix become metadata without it.
 const METADATA: &str = "grpc-metadata-";

@@ -5,7 +5,7 @@ use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
 use tonic::{Code, Status};
 
-use crate::grpc::Body;
+use etched_net::grpc::Body;
 
 /// An answer that is only a status.
 pub(super) fn response(status: &Status) -> Response<Body> {

@@ -27,10 +27,10 @@ use etched_proto::schema::Schema;
 use http::{Method, Request, Response};
 use tonic::Status;
 
-use crate::grpc::{self, Body};
 use crate::http::request_body::{HttpRequestBody, unread};
 use crate::state::Api;
 use crate::v3rpc;
+use etched_net::grpc::{self, Body};
 
 /// All paths of the gateway begin with this.
 pub const PREFIX: &str = "/v3/";

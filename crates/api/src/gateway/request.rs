@@ -10,9 +10,9 @@ use etched_proto::schema::MessageId;
 use http_body::Body as _;
 use tonic::Status;
 
-use crate::grpc::{self, ChunkSource, MemoryPermit, PREFIX};
 use crate::http::request_body::HttpRequestBody;
 use crate::state::Api;
+use etched_net::grpc::{self, ChunkSource, MemoryPermit, PREFIX};
 
 /// A JSON value may be this many times as long as the largest message. Base64 needs a third more, and the rest is for
 /// names, white space and escapes.

@@ -3,9 +3,9 @@
 use http::header::{ALLOW, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode};
 
-use crate::grpc::Body;
-use crate::http::plain::{set_type, text};
 use crate::state::Api;
+use etched_net::grpc::Body;
+use etched_net::plain::{set_type, text};
 
 /// Go's answer to the path of a folder without its slash at the end.
 pub(super) fn to_folder<B>(request: &Request<B>, folder: &'static str) -> Response<Body> {

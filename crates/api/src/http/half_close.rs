@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
-use crate::grpc::{Body, ChunkSource};
+use etched_net::grpc::{Body, ChunkSource};
 
 /// Time to read the rest of a request after the client has closed its side. The rest is in buffers already.
 const HALF_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 
-use crate::grpc::Body;
-use crate::http::plain::{text, values};
 use crate::state::Api;
+use etched_net::grpc::Body;
+use etched_net::plain::{text, values};
 
 /// The checks of the two endpoints, in the order they are run and shown.
 const LIVEZ: &[&str] = &["serializable_read"];

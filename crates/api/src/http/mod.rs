@@ -7,8 +7,6 @@ pub mod half_close;
 mod health;
 mod own_metrics;
 mod peer;
-pub mod plain;
-pub mod pprof;
 mod repair;
 pub mod request_body;
 mod websocket;
@@ -23,14 +21,14 @@ use http::header::{CONNECTION, DATE, EXPECT, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 
-use crate::grpc::Body;
 use crate::http::answers::{get_only, json, not_get, redirect, to_folder, version};
 use crate::http::half_close::PendingAnswer;
-use crate::http::plain::set_type;
 use crate::state::Api;
 use crate::{gateway, v3rpc};
+use etched_net::grpc::Body;
+use etched_net::plain::{set_type, text};
+use etched_net::pprof;
 
-pub use plain::text;
 pub use request_body::{HttpRequestBody, unread};
 pub use websocket::{Upgraded, WebSocketCall};
 

@@ -24,9 +24,9 @@ use prost::Message;
 use serde_json::{Map, Value};
 
 use super::answers::{get_only, json, not_get, to_folder, version};
-use crate::grpc::Body;
-use crate::http::plain::{set_type, text};
 use crate::state::Api;
+use etched_net::grpc::Body;
+use etched_net::plain::{set_type, text};
 
 /// Most bytes in the body of a request, as in etcd.
 const BODY_BYTES_MAX: usize = 64 << 10;

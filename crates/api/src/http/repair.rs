@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::answers::json;
-use crate::grpc::{Body, ChunkSource};
-use crate::http::plain::text;
+use etched_net::grpc::{Body, ChunkSource};
+use etched_net::plain::text;
 
 /// Answers a POST to `path`. A path whose gate is off does not exist.
 pub(super) async fn serve(shared: &Arc<MemberState>, path: &str, body: &[u8]) -> Response<Body> {

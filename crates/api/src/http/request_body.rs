@@ -11,9 +11,9 @@ use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
 
-use crate::grpc::Body as Answer;
 use crate::http::half_close::Receipt;
-use crate::http2::RequestBody;
+use etched_net::grpc::Body as Answer;
+use etched_net::http2::RequestBody;
 
 /// Most bytes of an unused body that are read.
 pub(super) const UNREAD_BYTES_MAX: usize = 256 << 10;

@@ -36,10 +36,10 @@ use tokio_tungstenite::tungstenite::protocol::frame::{Frame, Utf8Bytes};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 
 use super::HttpRequestBody;
-use crate::grpc::Body;
-use crate::http::plain::text;
 use crate::state::Api;
 use crate::{gateway, v3rpc};
+use etched_net::grpc::Body;
+use etched_net::plain::text;
 
 /// A server hashes the client's key and this text (RFC 6455).
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -232,7 +232,7 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::grpc::ChunkSource;
+    use etched_net::grpc::ChunkSource;
 
     fn token_of(fields: &[(&'static str, &'static str)]) -> Option<String> {
         let mut headers = HeaderMap::new();

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::turns::origin::Origin;
 use crate::turns::{Claim, Rule, Turn, Turns, Used, Verdict};
+use etched_net::origin::Origin;
 
 /// How long a client may keep a share while others wait.
 pub(crate) const HOLD: Duration = Duration::from_secs(1);
@@ -126,7 +126,7 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
-    use crate::turns::origin::Origins;
+    use etched_net::origin::Origins;
 
     async fn gets(share: impl Future<Output = Share>) -> Option<Share> {
         tokio::time::timeout(HOLD, share).await.ok()

@@ -7,7 +7,6 @@
 //! the client has called. So apply is not concerned, and a follower forwards in turn too. Renewals of leases, health
 //! checks and the traffic between members take no turn.
 
-pub(crate) mod origin;
 mod queue;
 pub(crate) mod writes;
 
@@ -18,7 +17,7 @@ use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
 
-pub(crate) use origin::CallerId;
+pub(crate) use etched_net::origin::CallerId;
 use queue::{Admission, FairQueue};
 pub(crate) use queue::{Claim, Rule, Used, Verdict};
 

@@ -10,7 +10,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::task::Waker;
 
-use super::origin::CallerId;
+use etched_net::origin::CallerId;
 
 /// What a request needs.
 #[derive(Debug, Clone, Copy)]

@@ -23,8 +23,8 @@ use etched_member::member_state::MemberState;
 use etched_member::network_thread::deadlines::{Elapsed, within};
 use tokio::time::Instant;
 
-use super::origin::Origin;
 use super::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
+use etched_net::origin::Origin;
 
 /// Work is counted in bytes. Each entry costs as much as so many bytes.
 const ENTRY_COST: usize = 8 << 10;

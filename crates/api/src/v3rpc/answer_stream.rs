@@ -10,8 +10,8 @@ use etched_proto::raw::Wire;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::grpc::{ChunkSource, Method, push_frame};
 use crate::state::Api;
+use etched_net::grpc::{ChunkSource, Method, push_frame};
 
 /// Chunks of one stream that may wait for the connection. With more, the task that makes them waits.
 const WAITING_MAX: usize = 16;

@@ -16,8 +16,8 @@ use prost::Message;
 use tonic::Status;
 
 use super::reply::reply;
-use crate::grpc::Framed;
 use crate::state::Api;
+use etched_net::grpc::Framed;
 
 /// Most bytes in the name of a user or role. This is the limit for a key in a bbolt file, and snapshots have the names
 /// there.

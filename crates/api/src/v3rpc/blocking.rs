@@ -6,8 +6,8 @@ use etched_apply::error::Error;
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use crate::turns::origin::Origin;
 use crate::turns::{Claim, Rule, Turns, Used, Verdict};
+use etched_net::origin::Origin;
 
 /// Threads of the read pool of each network thread.
 pub const READ_THREADS: usize = 4;
@@ -84,7 +84,7 @@ mod tests {
     use tokio::task::{LocalSet, spawn_local, yield_now};
 
     use super::*;
-    use crate::turns::origin::Origins;
+    use etched_net::origin::Origins;
 
     #[test]
     fn a_read_does_not_wait_for_the_long_reads_of_other_callers() {

@@ -23,12 +23,12 @@ use super::blocking::on_read_pool;
 use super::ending::Ending;
 use super::slow::{PendingRequest, SlowRequest};
 use super::whole_answer;
-use crate::grpc::{
-    self, Body, Encoding, Framed, GrpcRequestBody, MemoryPermit, MessageReader, Method,
-};
 use crate::state::{Api, RequestCount};
 use crate::turns::CallerId;
-use crate::turns::origin::{Origin, Origins};
+use etched_net::grpc::{
+    self, Body, Encoding, Framed, GrpcRequestBody, MemoryPermit, MessageReader, Method,
+};
+use etched_net::origin::{Origin, Origins};
 
 /// Answers up to this size are compressed on the network thread.
 const GZIP_INLINE_BYTES: usize = 64 << 10;

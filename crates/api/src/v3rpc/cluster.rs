@@ -14,8 +14,8 @@ use etched_proto::etcdserverpb as pb;
 use tonic::Status;
 
 use super::reply::reply;
-use crate::grpc::Framed;
 use crate::state::Api;
+use etched_net::grpc::Framed;
 
 pub(super) async fn member_list(
     shared: Arc<Api>,

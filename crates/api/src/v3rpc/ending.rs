@@ -21,8 +21,8 @@ use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
 use super::require_leader;
-use crate::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
 use crate::state::{Api, RequestCount};
+use etched_net::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
 
 use audited::AuditedCall;
 

@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::call::Call;
 use super::reply::reply;
-use crate::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
 use crate::state::Api;
+use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
 
 /// `HealthCheckRequest`.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -26,10 +26,10 @@ use super::large_range::{self, LARGE_BYTES};
 use super::reply::reply;
 use super::whole_answer;
 use super::write::Write;
-use crate::grpc::{Framed, Method};
 use crate::state::Api;
 use crate::state::large_answers::Share;
-use crate::turns::origin::Origin;
+use etched_net::grpc::{Framed, Method};
+use etched_net::origin::Origin;
 
 /// Ranges up to this number of keys are answered on the network thread. Larger ones use the read pool, so that other
 /// requests of the thread do not wait for them.

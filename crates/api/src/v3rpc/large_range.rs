@@ -24,10 +24,10 @@ use tonic::Status;
 use super::blocking::read_bytes;
 use super::pieces::{self, Sender, TICK, gone, next_permit};
 use super::reply::check_length;
-use crate::grpc::Framed;
 use crate::state::Api;
 use crate::state::large_answers::{HOLD, Share};
-use crate::turns::origin::{Origin, Unsent};
+use etched_net::grpc::Framed;
+use etched_net::origin::{Origin, Unsent};
 
 /// Larger answers use the memory budget.
 pub(crate) const LARGE_BYTES: usize = 1 << 20;

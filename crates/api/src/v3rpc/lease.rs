@@ -18,8 +18,8 @@ use super::blocking::on_read_pool;
 use super::estimate::{DELETE_COST, KEY_BYTES};
 use super::reply::{mismatch, reply};
 use super::whole_answer;
-use crate::grpc::Framed;
 use crate::state::Api;
+use etched_net::grpc::Framed;
 
 /// A longer list of leases is sorted and encoded on the read pool. So is a list whose keys have to be checked.
 const INLINE_LEASES_MAX: usize = 1000;

@@ -17,8 +17,8 @@ use tonic::Status;
 
 use super::blocking::on_read_pool;
 use super::reply::{mismatch, reply};
-use crate::grpc::Framed;
 use crate::state::Api;
+use etched_net::grpc::Framed;
 
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;

@@ -39,10 +39,9 @@ use http::{Request, Response};
 use tokio::time::Instant as Deadline;
 use tonic::Status;
 
-use crate::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
 use crate::state::Api;
+use etched_net::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
 
-pub use crate::turns::origin::Origins;
 pub use blocking::READ_THREADS;
 use call::Call;
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};

@@ -10,9 +10,9 @@ use etched_apply::error::Error;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::grpc::{ChunkSource, Framed};
 use crate::state::large_answers::Share;
-use crate::turns::origin::Origin;
+use etched_net::grpc::{ChunkSource, Framed};
+use etched_net::origin::Origin;
 
 /// Time between two checks of a client that reads nothing.
 pub(super) const TICK: Duration = Duration::from_millis(100);

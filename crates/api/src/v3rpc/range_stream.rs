@@ -22,9 +22,9 @@ use super::call::Call;
 use super::kv::{read_whole, status};
 use super::pieces::{self, Receiver, Sender, gone};
 use super::whole_answer;
-use crate::grpc::{Body, ChunkSource, GrpcRequestBody, Method, frame};
 use crate::state::Api;
-use crate::turns::origin::Origin;
+use etched_net::grpc::{Body, ChunkSource, GrpcRequestBody, Method, frame};
+use etched_net::origin::Origin;
 
 /// Most bytes before the keys in a message of a stream: two lengths, and a header with four numbers.
 const START_BYTES: usize = 64;

@@ -23,8 +23,8 @@ use tonic::Status;
 
 use super::answer_stream::{self, Answers, Gone};
 use super::call::{Call, decode_streamed};
-use crate::grpc::{Body, GrpcRequestBody, MessageReader, Method};
 use crate::state::Api;
+use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
 
 /// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
 const BATCH_MAX: usize = 2048;

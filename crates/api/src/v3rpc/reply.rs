@@ -3,7 +3,7 @@
 use etched_proto::raw::Wire;
 use tonic::Status;
 
-use crate::grpc::{Framed, frame};
+use etched_net::grpc::{Framed, frame};
 
 /// Largest message that etcd sends.
 pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;

@@ -12,7 +12,7 @@ use http::Response;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::grpc::{Body, ChunkSource};
+use etched_net::grpc::{Body, ChunkSource};
 
 /// Streams end after so many election timeouts without a leader, as in etcd.
 const PATIENCE: u32 = 3;

@@ -16,8 +16,8 @@ use etched_proto::text;
 use prost::Message as _;
 use tonic::Status;
 
-use crate::grpc::{Framed, Method, PREFIX};
 use crate::state::Api;
+use etched_net::grpc::{Framed, Method, PREFIX};
 
 thread_local! {
     /// The requests in progress on a network thread. They are here and not in the futures of the calls, because each

@@ -22,8 +22,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::Status;
 
 use super::call::Call;
-use crate::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_frame};
 use crate::state::Api;
+use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_frame};
 
 /// Bytes of messages in one chunk, so that not every message wakes a thread.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -9,7 +9,7 @@ use http::Response;
 use tonic::{Code, Status};
 
 use super::call::ResponseFuture;
-use crate::grpc::{Body, ChunkSource};
+use etched_net::grpc::{Body, ChunkSource};
 
 /// Runs `serve` as a part of `call`. The span ends with the answer, or when the client leaves.
 pub(super) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> ResponseFuture {

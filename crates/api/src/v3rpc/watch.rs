@@ -28,9 +28,9 @@ use tokio::time::Sleep;
 use tonic::Status;
 
 use super::call::{Call, decode_streamed};
-use crate::grpc::{Body, ChunkSource, GrpcRequestBody, MessageReader, Method, push_frame};
 use crate::state::Api;
-use crate::turns::origin::{UNSENT_BYTES_MIN, Unsent};
+use etched_net::grpc::{Body, ChunkSource, GrpcRequestBody, MessageReader, Method, push_frame};
+use etched_net::origin::{UNSENT_BYTES_MIN, Unsent};
 
 use pb::watch_request::RequestUnion;
 

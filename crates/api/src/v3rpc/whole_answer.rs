@@ -24,10 +24,10 @@ use super::blocking::{on_read_pool, read_bytes};
 use super::large_range::LARGE_BYTES;
 use super::pieces::{self, Sender, gone, next_permit};
 use super::reply::reply;
-use crate::grpc::{Framed, GzipMessage, PREFIX};
 use crate::state::Api;
 use crate::state::large_answers::{HOLD, Share};
-use crate::turns::origin::{Origin, Unsent};
+use etched_net::grpc::{Framed, GzipMessage, PREFIX};
+use etched_net::origin::{Origin, Unsent};
 
 /// Bytes of a piece.
 const PIECE_BYTES: usize = 256 << 10;

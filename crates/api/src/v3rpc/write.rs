@@ -16,9 +16,9 @@ use super::blocking::on_read_pool;
 use super::estimate::{Estimate, Estimator};
 use super::reply::{mismatch, reply};
 use super::whole_answer;
-use crate::grpc::Framed;
 use crate::state::Api;
-use crate::turns::origin::{Origin, UNSENT_BYTES_MIN};
+use etched_net::grpc::Framed;
+use etched_net::origin::{Origin, UNSENT_BYTES_MIN};
 
 /// A write that has passed its checks, with a quick estimate.
 pub(super) struct Write {

@@ -14,7 +14,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use etched_client::discovery::dns::SrvRecord;
-use etched_server::parts::{pause_after, probe, raise_descriptors, ready, tcp};
+use etched_net::descriptors::raise_descriptors;
+use etched_net::systemd::ready;
+use etched_net::tcp::{self, pause_after, probe};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_api::grpc::{ChunkSource, Method, MethodCounters, PREFIX, too_large};
+use etched_net::grpc::{ChunkSource, Method, MethodCounters, PREFIX, too_large};
 use tonic::{Code, Status};
 
 use super::message_log::MessageLog;

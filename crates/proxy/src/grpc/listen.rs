@@ -8,12 +8,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use etched_api::grpc::Body;
-use etched_api::http2::{self, PREFACE, RequestBody};
-use etched_server::parts::{
-    BufferedSocket, TlsAcceptor, pause_after, probe, raise_descriptors, run_buffered,
-    warn_of_suites,
-};
+use etched_net::descriptors::raise_descriptors;
+use etched_net::gather_writes::{BufferedSocket, run_buffered};
+use etched_net::grpc::Body;
+use etched_net::http2::{self, PREFACE, RequestBody};
+use etched_net::tcp::{pause_after, probe};
+use etched_net::tls_accept::{TlsAcceptor, warn_of_suites};
 use etched_tls::TlsInfo;
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_api::grpc::Method;
+use etched_net::grpc::Method;
 use etched_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, Member, MemberListRequest,
     MemberListResponse, PutRequest, RangeRequest, RangeResponse,

@@ -1,7 +1,7 @@
 //! Single messages: reads them from clients and servers, and frames them.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use etched_api::grpc::{PREFIX, too_large};
+use etched_net::grpc::{PREFIX, too_large};
 use prost::Message;
 use tonic::Status;
 

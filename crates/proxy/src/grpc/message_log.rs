@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use etched_api::grpc::Method;
+use etched_net::grpc::Method;
 use etched_proto::json::{Encoder, Escape, Malformed};
 use etched_proto::schema::{MessageId, Schema};
 use tonic::Status;

@@ -56,7 +56,7 @@ pub fn run(settings: Settings) -> Result<(), StartError> {
             tokio::task::spawn_local(metrics.serve(Rc::clone(&proxy)));
         }
         tracing::info!(address = proxy.settings.listen_addr, "started gRPC proxy");
-        etched_server::parts::ready();
+        etched_net::systemd::ready();
         listener.serve(proxy).await;
         Ok(())
     })

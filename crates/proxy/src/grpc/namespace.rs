@@ -3,7 +3,7 @@
 //! etcd's proxy leaves out the services for locks and elections. Here they are part of the namespace.
 
 use bytes::{Bytes, BytesMut};
-use etched_api::grpc::Method;
+use etched_net::grpc::Method;
 use etched_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseOp, TxnRequest,

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use etched_api::grpc::Method;
+use etched_net::grpc::Method;
 use etched_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use prost::Message;
 use tonic::Status;

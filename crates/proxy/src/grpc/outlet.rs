@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use etched_api::grpc::{ChunkSource, PREFIX};
+use etched_net::grpc::{ChunkSource, PREFIX};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
@@ -241,7 +241,7 @@ impl Drop for Answer {
 
 #[cfg(test)]
 mod tests {
-    use etched_api::grpc::Method;
+    use etched_net::grpc::Method;
 
     use super::*;
 

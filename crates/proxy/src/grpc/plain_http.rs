@@ -4,9 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_api::grpc::{Body, Method as Call};
-use etched_api::http::{pprof, text};
 use etched_client::endpoint::Endpoint;
+use etched_net::grpc::{Body, Method as Call};
+use etched_net::plain::text;
+use etched_net::pprof;
 use etched_proto::etcdserverpb::watch_request::RequestUnion;
 use etched_proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use http::header::{CONTENT_TYPE, HOST, HeaderValue};

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_api::grpc::{Method, MethodCounters};
+use etched_net::grpc::{Method, MethodCounters};
 use etched_tls::{Identity, TlsInfo};
 use http::HeaderMap;
 use rustls::pki_types::CertificateDer;

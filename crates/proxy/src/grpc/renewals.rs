@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_api::grpc::{self, Body, Encoding, MessageReader};
+use etched_net::grpc::{self, Body, Encoding, MessageReader};
 use etched_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use http::{HeaderMap, Response};
 use tokio::sync::{mpsc, oneshot};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_api::grpc::{
+use etched_net::grpc::{
     self, Body, ChunkSource, Encoding, Framed, GrpcHeaders, GrpcRequestBody, MessageReader, Method,
     MethodKind,
 };
-use etched_api::http2::RequestBody;
+use etched_net::http2::RequestBody;
 use http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 

@@ -21,7 +21,7 @@ use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tonic::{Code, Status};
 
-use etched_api::grpc::{self, ChunkSource, Encoding, GrpcRequestBody, MessageReader};
+use etched_net::grpc::{self, ChunkSource, Encoding, GrpcRequestBody, MessageReader};
 
 const FOLDER: &str = env!("CARGO_MANIFEST_DIR");
 

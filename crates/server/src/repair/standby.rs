@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_api::grpc::Body;
 use etched_api::http::PortKind;
 use etched_datadir::error::StartError;
 use etched_member::config::Config;
 use etched_member::repair::protocol::{STATUS, Status};
+use etched_net::grpc::Body;
 use http::{Response, StatusCode};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -42,7 +42,8 @@ pub(super) fn listen(
     pages: Pages,
 ) -> Result<(), StartError> {
     let config = Config { client: Vec::new(), client_http: Vec::new(), ..config.clone() };
-    let (limits, pages) = (ConnectionLimits::of(crate::descriptors::descriptors()), Rc::new(pages));
+    let (limits, pages) =
+        (ConnectionLimits::of(etched_net::descriptors::descriptors()), Rc::new(pages));
     for listener in listen::bind_all(&config, sides, &limits, ports)? {
         let pages = Rc::clone(&pages);
         let hand_over = move |endpoint, stream, permit| {
@@ -69,7 +70,7 @@ async fn serve(
         }
         AcceptedStream::Tcp(stream) => {
             let stream = TcpStream::from_std(stream).ok()?;
-            let remote = stream.peer_addr().ok().map(crate::tcp::canonical);
+            let remote = stream.peer_addr().ok().map(etched_net::tcp::canonical);
             match &endpoint.tls {
                 Some(tls) if !endpoint.plain || tls.begins_secure(&stream).await.ok()?? => {
                     answer(tls.accept(stream, remote).await?.stream, &endpoint, &pages).await

@@ -165,7 +165,7 @@ pub(super) fn refusal(status: &Status) -> Status {
         (status.code() as i32, status.message()) == (code as i32, text)
     };
     if is(Error::Timeout) {
-        return crate::grpc::deadline_exceeded();
+        return etched_net::grpc::deadline_exceeded();
     }
     match status.code() {
         _ if is(Error::Stopped) => status.clone(),

@@ -22,8 +22,8 @@ use super::client::{
 };
 use super::queue::QueuedKey;
 use super::watching::{EventKind, KeyWatch};
-use crate::grpc::{Body, Framed, GrpcRequestBody, Method};
 use crate::state::Api;
+use etched_net::grpc::{Body, Framed, GrpcRequestBody, Method};
 
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op;

@@ -14,8 +14,8 @@ use tonic::Status;
 use super::super::reply::reply;
 use super::client::{Client, lease_of, refusal};
 use super::queue::QueuedKey;
-use crate::grpc::Framed;
 use crate::state::Api;
+use etched_net::grpc::Framed;
 
 /// etcd's text for a waiter whose key was deleted.
 const SESSION_EXPIRED: &str = "mutex: session is expired";

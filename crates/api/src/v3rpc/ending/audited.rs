@@ -8,8 +8,8 @@ use etched_audit::{Audit, Origin, Outcome, may_change};
 use etched_authentication::Credentials;
 use tonic::{Code, Status};
 
-use crate::grpc::{Method, MethodKind};
 use crate::state::Api;
+use etched_net::grpc::{Method, MethodKind};
 
 /// The error in the log for a call whose client has gone.
 const CANCELLED: &str = "the client has cancelled the call";

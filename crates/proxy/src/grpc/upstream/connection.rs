@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_client::endpoint::Endpoint;
-use etched_server::parts::{BufferedSocket, run_buffered};
+use etched_net::gather_writes::{BufferedSocket, run_buffered};
 use h2::client::{Builder, SendRequest};
 use h2::{Ping, PingPong};
 use tokio::sync::Notify;

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_api::grpc::ChunkSource;
+use etched_net::grpc::ChunkSource;
 use h2::RecvStream;
 use http::{HeaderMap, Response, StatusCode};
 use tonic::{Code, Status};

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_api::grpc::MessageReader;
+use etched_net::grpc::MessageReader;
 use etched_proto::etcdserverpb::watch_request::RequestUnion;
 use etched_proto::etcdserverpb::{
     ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,

@@ -24,7 +24,7 @@ mod tests;
 
 use std::rc::Rc;
 
-use etched_api::grpc::{self, Body, Encoding, MessageReader};
+use etched_net::grpc::{self, Body, Encoding, MessageReader};
 use http::{HeaderMap, Response};
 
 use super::answer::Counting;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use etched_api::grpc::{ChunkSource as _, Method};
+use etched_net::grpc::{ChunkSource as _, Method};
 use etched_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use tokio::sync::mpsc;
 

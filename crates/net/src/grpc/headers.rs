@@ -18,7 +18,7 @@ pub struct GrpcHeaders<'a> {
     bad_binary: Option<String>,
     encoding: Option<&'a HeaderValue>,
     /// `client-api-version`.
-    pub(crate) client_version: Option<&'a HeaderValue>,
+    pub client_version: Option<&'a HeaderValue>,
     /// The header `token`, or another header with the same meaning.
     token: Option<&'a HeaderValue>,
     authorization: Option<&'a HeaderValue>,
@@ -27,7 +27,7 @@ pub struct GrpcHeaders<'a> {
     /// Whether the request comes from the JSON gateway.
     pub through_gateway: bool,
     /// Whether the client requires a member that knows a leader.
-    pub(crate) wants_leader: bool,
+    pub wants_leader: bool,
 }
 
 impl<'a> GrpcHeaders<'a> {
@@ -146,7 +146,7 @@ impl<'a> GrpcHeaders<'a> {
     }
 
     /// The content type of the answer. It has the subtype of the request, if there is one.
-    pub(crate) fn answer_type(&self) -> Option<HeaderValue> {
+    pub fn answer_type(&self) -> Option<HeaderValue> {
         let subtype = subtype(self.content_type).filter(|tail| !tail.is_empty())?;
         HeaderValue::from_bytes(&[b"application/grpc+", subtype].concat()).ok()
     }

@@ -79,7 +79,7 @@ impl Framed {
     }
 
     /// Whether the message comes in pieces.
-    pub(crate) fn is_large(&self) -> bool {
+    pub fn is_large(&self) -> bool {
         matches!(self, Self::Large(_))
     }
 
@@ -194,7 +194,7 @@ impl MessageReader {
     }
 
     /// Ends the reading. Returns the memory permit of the last message.
-    pub(crate) fn into_permit(self) -> MemoryPermit {
+    pub fn into_permit(self) -> MemoryPermit {
         self.permit
     }
 
@@ -215,7 +215,7 @@ impl MessageReader {
     }
 
     /// Whether the client ended its side in the middle of a message.
-    pub(crate) fn is_cut_short(&self) -> bool {
+    pub fn is_cut_short(&self) -> bool {
         self.ended && self.buffer.len() >= PREFIX
     }
 

@@ -28,7 +28,7 @@ impl MethodKind {
 
 impl Method {
     /// Whether a learner answers this method. It answers only those ranges that are not linearizable.
-    pub(crate) fn is_for_learners(self) -> bool {
+    pub fn is_for_learners(self) -> bool {
         matches!(self, Self::Status | Self::Snapshot | Self::Range)
     }
 }

@@ -22,19 +22,19 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// The system's reason.
-pub(crate) fn reserve_port(host: &str) -> io::Result<(TcpSocket, u16)> {
+pub fn reserve_port(host: &str) -> io::Result<(TcpSocket, u16)> {
     let socket = bound(resolve(&format!("{host}:0"))?, false)?;
     let port = socket.local_addr()?.port();
     Ok((socket, port))
 }
 
 /// Whether `host:port` means all addresses of the machine.
-pub(crate) fn is_everywhere(name: &str) -> bool {
+pub fn is_everywhere(name: &str) -> bool {
     resolve(name).is_ok_and(|address| is_unspecified(&address))
 }
 
 /// The address of a client. If it has connected by IPv4 to an IPv6 socket, this is its IPv4 address.
-pub(crate) fn canonical(remote: SocketAddr) -> SocketAddr {
+pub fn canonical(remote: SocketAddr) -> SocketAddr {
     SocketAddr::new(remote.ip().to_canonical(), remote.port())
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 /// A connection may always have so many unsent bytes, and one more answer.
 const UNSENT_BYTES_OWN: usize = 1 << 20;
 /// Smaller answers are not counted. They need less memory than their request.
-pub(crate) const UNSENT_BYTES_MIN: usize = 4 << 10;
+pub const UNSENT_BYTES_MIN: usize = 4 << 10;
 /// How often a connection that waits for its client checks whether other connections have freed memory.
 const UNSENT_CHECK: Duration = Duration::from_millis(100);
 /// Answers of one connection that are made at the same time, for each kind of them. Further ones wait.
@@ -35,7 +35,7 @@ tokio::task_local! {
 
 /// Whose request it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum CallerId {
+pub enum CallerId {
     /// The number of a connection.
     Connection(u64),
     /// A hash of the name of a user.
@@ -44,16 +44,16 @@ pub(crate) enum CallerId {
 
 /// The caller of a call, and its connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Origin {
-    pub(crate) caller: CallerId,
-    pub(crate) memory: Arc<ConnectionMemory>,
+pub struct Origin {
+    pub caller: CallerId,
+    pub memory: Arc<ConnectionMemory>,
     /// Whether its answer is compressed.
-    pub(crate) compresses: bool,
+    pub compresses: bool,
 }
 
 impl Origin {
     /// The origin of the call that runs. Work outside of a call counts as that of one further connection.
-    pub(crate) fn current() -> Self {
+    pub fn current() -> Self {
         let caller = CallerId::Connection(0);
         Self::try_current().unwrap_or_else(|| Self {
             caller,
@@ -64,30 +64,30 @@ impl Origin {
 
     /// Whether much waits to be sent on the connection of the call that runs. Then its reads go to the read pool. There
     /// they wait for the client, and other connections of the thread do not wait for them.
-    pub(crate) fn has_unsent_answers() -> bool {
+    pub fn has_unsent_answers() -> bool {
         CURRENT.try_with(|origin| origin.memory.answers.has_much()).unwrap_or_default()
     }
 
     /// Where the pieces of a large answer are counted. Pieces that wait for their compression do not wait for the
     /// client, so they must not stop other answers of the connection.
-    pub(crate) fn unsent_pieces() -> Arc<Unsent> {
+    pub fn unsent_pieces() -> Arc<Unsent> {
         match Self::current() {
             Self { compresses: true, .. } => Unsent::new(&UNSENT_ANSWERS),
             Self { memory, .. } => Arc::clone(&memory.answers),
         }
     }
 
-    pub(crate) fn try_current() -> Option<Self> {
+    pub fn try_current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
 
     /// The caller of [`Self::current`].
-    pub(crate) fn caller() -> CallerId {
+    pub fn caller() -> CallerId {
         CURRENT.try_with(|origin| origin.caller).unwrap_or(CallerId::Connection(0))
     }
 
     /// Runs `work` as a part of a call with this origin.
-    pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
     }
 }
@@ -110,21 +110,21 @@ impl Default for Origins {
 
 impl Origins {
     /// The origin of a call without a user.
-    pub(crate) fn anonymous(&self) -> Origin {
+    pub fn anonymous(&self) -> Origin {
         Origin { caller: self.connection, memory: Arc::clone(&self.memory), compresses: false }
     }
 
-    pub(crate) const fn connection(&self) -> CallerId {
+    pub const fn connection(&self) -> CallerId {
         self.connection
     }
 
-    pub(crate) fn memory(&self) -> &ConnectionMemory {
+    pub fn memory(&self) -> &ConnectionMemory {
         &self.memory
     }
 
     /// The caller with these credentials. `user` finds their user. This grants nothing: permissions are checked for each
     /// call.
-    pub(crate) fn caller<U: Hash>(
+    pub fn caller<U: Hash>(
         &self,
         credentials: impl Hash,
         user: impl FnOnce() -> Option<U>,
@@ -141,14 +141,14 @@ impl Origins {
 
 /// The memory that one connection holds.
 #[derive(Debug)]
-pub(crate) struct ConnectionMemory {
+pub struct ConnectionMemory {
     /// Bytes of its large requests.
-    pub(crate) requests: AtomicUsize,
+    pub requests: AtomicUsize,
     /// Answers of unary calls.
-    pub(crate) answers: Arc<Unsent>,
+    pub answers: Arc<Unsent>,
     /// Messages of streams. They are counted apart, because a client may leave a stream unread while it waits for an
     /// answer.
-    pub(crate) messages: Arc<Unsent>,
+    pub messages: Arc<Unsent>,
 }
 
 impl Default for ConnectionMemory {
@@ -161,7 +161,7 @@ impl Default for ConnectionMemory {
 /// Bytes that were made for a connection, and that its client has not taken yet. When all connections together have
 /// used up the budget, those that have much get nothing new until their clients have read.
 #[derive(Debug)]
-pub(crate) struct Unsent {
+pub struct Unsent {
     bytes: AtomicUsize,
     of_all: &'static AtomicUsize,
     sent: Notify,
@@ -187,7 +187,7 @@ impl Unsent {
     }
 
     /// Whether the client has to read before it gets more.
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.has_much() && self.of_all.load(Ordering::Relaxed) >= etched_budgets::get().unsent
     }
 
@@ -196,18 +196,18 @@ impl Unsent {
     }
 
     /// Waits until the connection may get more. The caller keeps the slot until it has counted its answer.
-    pub(crate) async fn slot(&self) -> SemaphorePermit<'_> {
+    pub async fn slot(&self) -> SemaphorePermit<'_> {
         self.wait_in(&self.slots).await
     }
 
     /// As [`Self::slot`], for a large answer.
-    pub(crate) async fn large_slot(&self) -> SemaphorePermit<'_> {
+    pub async fn large_slot(&self) -> SemaphorePermit<'_> {
         self.wait_in(&self.large_slots).await
     }
 
     /// While the connection is full, lets one caller go on for each message that is sent, and one after each
     /// [`UNSENT_CHECK`] without any. So streams that the client reads go on, even if it leaves others unread.
-    pub(crate) async fn pace(&self) {
+    pub async fn pace(&self) {
         let _first = self.paced.acquire().await.expect("never closed");
         let sent = self.sent.notified();
         if self.is_full() {
@@ -227,14 +227,14 @@ impl Unsent {
     }
 
     /// Counts so many bytes until the result is dropped.
-    pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> Reservation {
+    pub fn reserve(self: &Arc<Self>, bytes: usize) -> Reservation {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.of_all.fetch_add(bytes, Ordering::Relaxed);
         Reservation { unsent: Arc::clone(self), bytes }
     }
 
     /// Counts `data` until the connection has written it.
-    pub(crate) fn count(self: &Arc<Self>, data: Bytes) -> Bytes {
+    pub fn count(self: &Arc<Self>, data: Bytes) -> Bytes {
         if data.len() < UNSENT_BYTES_MIN {
             return data;
         }
@@ -244,7 +244,7 @@ impl Unsent {
 
 /// See [`Unsent::reserve`].
 #[derive(Debug)]
-pub(crate) struct Reservation {
+pub struct Reservation {
     unsent: Arc<Unsent>,
     bytes: usize,
 }

@@ -11,7 +11,7 @@ use http::{Response, StatusCode};
 use prost::Message;
 
 use crate::grpc::{Body, gzip};
-use crate::http::plain::{set_type, text, values};
+use crate::plain::{set_type, text, values};
 
 /// All paths begin with this.
 pub const PREFIX: &str = "/debug/pprof/";

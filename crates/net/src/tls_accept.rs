@@ -43,7 +43,7 @@ const FIRST_MESSAGE_BYTES_MAX: usize = 16 << 10;
 const PLAIN_REQUEST: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 /// The first byte of a TLS connection: a handshake record. HTTP never begins with it.
-pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
+pub const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// Accepts TLS connections of clients or of members, with their certificates and rules.
 #[derive(Clone)]
@@ -69,7 +69,7 @@ pub struct TlsClient<S> {
     pub stream: TlsStream<S>,
     /// The common name of the client's certificate, if `client_cert_auth` requires one. With only a CA file, the server
     /// also asks for a certificate, but ignores the name in it, as in etcd.
-    pub(crate) common_name: Option<String>,
+    pub common_name: Option<String>,
 }
 
 impl TlsAcceptor {
@@ -94,7 +94,7 @@ impl TlsAcceptor {
 
     /// Whether a client begins with a TLS handshake, on an address that also accepts connections without TLS. None if
     /// it sends nothing in time, or if too many others wait.
-    pub(crate) async fn begins_secure(&self, stream: &impl Peek) -> io::Result<Option<bool>> {
+    pub async fn begins_secure(&self, stream: &impl Peek) -> io::Result<Option<bool>> {
         let first = self.side.silent.wait_for(stream.begins_secure());
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, first).await {
             Ok(Ok(begins)) => begins.map(Some),
@@ -382,7 +382,8 @@ impl From<io::Error> for Refusal {
 }
 
 /// A socket whose first byte can be read without removing it.
-pub(crate) trait Peek {
+#[allow(async_fn_in_trait, reason = "a connection stays on its thread")]
+pub trait Peek {
     /// Waits for the first byte. Returns whether the client begins with a TLS handshake.
     async fn begins_secure(&self) -> io::Result<bool>;
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tonic::Status;
 
-use crate::turns::origin::{ConnectionMemory, Origin};
+use crate::origin::{ConnectionMemory, Origin};
 
 /// Bytes of all requests of the process.
 static TAKEN: AtomicUsize = AtomicUsize::new(0);
@@ -42,7 +42,7 @@ impl MemoryPermit {
     ///
     /// # Errors
     /// The status of a call that would exceed `budget`.
-    pub(crate) fn grow_to(&mut self, bytes: usize, budget: usize) -> Result<(), Status> {
+    pub fn grow_to(&mut self, bytes: usize, budget: usize) -> Result<(), Status> {
         if self.bytes == 0 {
             self.connection = Origin::try_current().map(|origin| origin.memory);
         }
@@ -79,7 +79,7 @@ impl Drop for MemoryPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::turns::origin::Origins;
+    use crate::origin::Origins;
 
     #[test]
     fn the_largest_message_fits_however_large_it_may_be() {

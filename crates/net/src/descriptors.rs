@@ -18,7 +18,7 @@ pub fn raise_descriptors() {
 }
 
 /// How many open files the process may have.
-pub(crate) fn descriptors() -> u64 {
+pub fn descriptors() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
