@@ -139,8 +139,7 @@ const STAGES: [Stage; 13] = [
 ];
 
 fn rust() -> Vec<Command> {
-    // The package `etchedutl` is empty, and its pages would have the name of the program's.
-    let mut doc = tools::cargo(&["doc", "--workspace", "--exclude=etchedutl", "--no-deps"]);
+    let mut doc = tools::cargo(&["doc", "--workspace", "--no-deps"]);
     // Private items have pages too, so links to them work.
     doc.args(["--document-private-items", "--keep-going"]);
     doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private_intra_doc_links");

@@ -5,8 +5,8 @@ pub mod hints;
 use std::fmt;
 
 use crate::flags::{Flag, Kind, find};
-use crate::go_values::{ValueError, quote};
 use crate::values::{ValueOrigin, Values};
+use etched_cli::go_values::{ValueError, quote};
 
 /// An argument cannot be read; exit code 2.
 #[derive(Debug, Clone, PartialEq, Eq)]

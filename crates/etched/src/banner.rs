@@ -14,7 +14,7 @@ use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 use crate::help::{ETCD_VERSION, ETCHED_VERSION};
 use crate::settings::Settings;
 use crate::terminal::print_err;
-use crate::urls::{Url, join};
+use etched_cli::urls::{Url, join};
 
 /// The line by which scripts, too, know that etcd and etched are ready.
 const READY: &str = "ready to serve client requests";

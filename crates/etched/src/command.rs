@@ -14,12 +14,12 @@ use tracing::{error, info, warn};
 
 use crate::arguments::{self, ArgumentError, hints};
 use crate::environment::{self, Environment, EnvironmentError};
-use crate::go_values::quote;
 use crate::logging::{Level, LogSubscriber, Options, Output};
 use crate::settings::{Logging, Refused, Settings, logging};
 use crate::terminal::{default_format, print_err, print_out};
 use crate::values::Values;
 use crate::{banner, config_file, flags, help, proxies, start, starting, terminal, texts};
+use etched_cli::go_values::quote;
 
 /// Runs the command of this process to its end.
 pub fn main() -> ExitCode {

@@ -11,11 +11,11 @@ use std::str::FromStr;
 
 use tracing::warn;
 
-use crate::arguments::hints::nearest;
 use crate::flags::{self, Flag, Kind};
-use crate::go_values::{GoDuration, ValueError, io_reason};
 use crate::values::{Value, ValueOrigin, Values, parse_origins, parse_urls, set_of};
 use crate::yaml::Node;
+use etched_cli::go_values::{GoDuration, ValueError, io_reason};
+use etched_cli::spelling::nearest;
 
 /// The config file keeps the server from starting.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl fmt::Display for ConfigFileError {
             }
             Self::Gates(reason) => write!(formatter, "{reason}"),
             Self::ClusterState(word) => {
-                write!(formatter, "unexpected clusterState {}", crate::go_values::quote(word))
+                write!(formatter, "unexpected clusterState {}", etched_cli::go_values::quote(word))
             }
         }
     }
@@ -244,7 +244,7 @@ fn wrong_kind(key: &str, wanted: &'static str, node: &Node) -> ConfigFileError {
     let found = match node {
         Node::Number(number) => number.clone(),
         Node::Text(text) if text.len() <= 40 => {
-            format!("the text {}", crate::go_values::quote(text))
+            format!("the text {}", etched_cli::go_values::quote(text))
         }
         other => other.kind().to_owned(),
     };

@@ -15,8 +15,8 @@ use tracing::{info, warn};
 
 use crate::feature_gates::FeatureGates;
 use crate::flags::{self, Flag};
-use crate::go_values::{self, ValueError, quote};
 use crate::values::{ValueOrigin, Values};
+use etched_cli::go_values::{self, ValueError, quote};
 
 /// The password of root, and a file that has it. Bitnami's image of etcd has the same variables.
 const ROOT_PASSWORD: &str = "ETCD_ROOT_PASSWORD";

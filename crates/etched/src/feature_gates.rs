@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::flags::FlagSupport;
-use crate::go_values::{NumberError, ValueError, parse_bool};
+use etched_cli::go_values::{NumberError, ValueError, parse_bool};
 
 /// One feature that can be switched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,14 +16,11 @@
 pub mod arguments;
 pub mod banner;
 pub mod bootstrap;
-pub mod cobra;
 pub mod command;
-pub mod completion;
 pub mod config_file;
 pub mod environment;
 pub mod feature_gates;
 pub mod flags;
-pub mod go_values;
 pub mod help;
 pub mod logging;
 pub mod manual;
@@ -34,7 +31,6 @@ pub mod start;
 mod starting;
 mod terminal;
 pub mod texts;
-pub mod urls;
 pub mod values;
 mod yaml;
 

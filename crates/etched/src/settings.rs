@@ -20,8 +20,8 @@ use etched_server::RootPassword;
 
 use crate::feature_gates::FeatureGates;
 use crate::logging::{Format, Level, Output, Rotation};
-use crate::urls::Url;
 use crate::values::{Allowed, Values};
+use etched_cli::urls::Url;
 
 pub use build::logging;
 pub use refused::Refused;

@@ -13,19 +13,21 @@ use etched_server::{
 };
 use tracing::error;
 
-use crate::bootstrap::{InitialCluster, find_by_dns};
+use crate::bootstrap::{self, find_by_dns};
 use crate::logging::AuditOptions;
 use crate::settings::{self, Security, Settings};
 use crate::signals;
-use crate::urls::Url;
 use crate::values::Allowed;
+use etched_cli::initial_cluster::InitialCluster;
+use etched_cli::urls::Url;
 
 /// Runs a server with these settings until it ends; what keeps it from starting or goes wrong later is one
 /// line of the log and exit code 1.
 pub fn start(mut settings: Settings) -> ExitCode {
     // A member that has data finds its cluster there; then these settings are not even looked at.
     if !has_log(&settings.member.effective_wal_dir())
-        && let Err(reason) = find_by_dns(&mut settings).and_then(|()| InitialCluster::of(&settings))
+        && let Err(reason) =
+            find_by_dns(&mut settings).and_then(|()| bootstrap::initial_cluster(&settings))
     {
         error!(level = "fatal", error = %reason, "discovery failed");
         return ExitCode::FAILURE;

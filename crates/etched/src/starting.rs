@@ -10,11 +10,11 @@ use serde::Serialize;
 use tracing::info;
 
 use crate::flags::{self, Group};
-use crate::go_values::GoDuration;
 use crate::help::{ETCD_VERSION, ETCHED_VERSION, GIT_SHA, GO_VERSION, platform};
 use crate::settings::{AutoCompaction, Settings};
-use crate::urls::Url;
 use crate::values::{Allowed, Value, Values};
+use etched_cli::go_values::GoDuration;
+use etched_cli::urls::Url;
 
 /// Flags whose value stands in a field of another name.
 const OTHERWISE_NAMED: [(&str, &str); 3] = [

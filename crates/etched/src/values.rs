@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::feature_gates::FeatureGates;
 use crate::flags::{self, Flag, Kind};
-use crate::go_values::{GoDuration, ValueError, parse_bool, parse_signed, parse_unsigned};
-use crate::urls::Url;
+use etched_cli::go_values::{GoDuration, ValueError, parse_bool, parse_signed, parse_unsigned};
+use etched_cli::urls::Url;
 
 /// The value of a flag.
 #[derive(Debug, Clone, PartialEq)]
@@ -244,7 +244,9 @@ const STAGES: [&str; 4] = ["write-only", "write-only-skip-check", "write-only-dr
 
 fn parse_stages(text: &str) -> Result<String, ValueError> {
     match text.split(',').find(|word| !STAGES.contains(word)) {
-        Some(word) => Err(ValueError(format!("invalid value {}", crate::go_values::quote(word)))),
+        Some(word) => {
+            Err(ValueError(format!("invalid value {}", etched_cli::go_values::quote(word))))
+        }
         None => Ok(text.to_owned()),
     }
 }

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
-use crate::go_values::{parse_signed, parse_unsigned};
+use etched_cli::go_values::{parse_signed, parse_unsigned};
 
 /// A piece of a document.
 #[derive(Debug, Clone, PartialEq)]

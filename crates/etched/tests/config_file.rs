@@ -5,8 +5,8 @@ use std::time::Duration;
 use etched::Settings;
 use etched::config_file::{ConfigFileError, load, read};
 use etched::settings::{AutoCompaction, Refused, logging};
-use etched::urls::join;
 use etched::values::Allowed;
+use etched_cli::urls::join;
 
 fn try_settings(text: &str) -> Result<Settings, Refused> {
     let values = read(text).expect("a file that can be read");

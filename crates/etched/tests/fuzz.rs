@@ -3,11 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
 use etched::environment::{self, Environment};
-use etched::go_values::{GoDuration, parse_signed, parse_unsigned};
 use etched::settings::logging;
-use etched::urls::Url;
 use etched::values::Values;
 use etched::{Settings, arguments, config_file, flags};
+use etched_cli::go_values::{GoDuration, parse_signed, parse_unsigned};
+use etched_cli::urls::Url;
 use etched_fuzz::{Target, outcome, shape};
 
 const FOLDER: &str = env!("CARGO_MANIFEST_DIR");

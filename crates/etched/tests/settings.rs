@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use etched::Settings;
 use etched::arguments;
-use etched::bootstrap::InitialCluster;
+use etched::bootstrap::initial_cluster;
 use etched::flags;
 use etched::logging::{Format, Level, Output};
 use etched::settings::{AutoCompaction, ClusterState, Refused, logging};
-use etched::urls::join;
 use etched::values::{Allowed, Values};
+use etched_cli::urls::join;
 
 fn try_settings(arguments: &[&str]) -> Result<Settings, Refused> {
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
@@ -65,7 +65,7 @@ fn the_name_alone_moves_data_dir_and_cluster() {
     let settings = settings(&["--name=a", "--initial-advertise-peer-urls=http://h:2,http://h:1"]);
     assert_eq!(settings.member.data_dir, PathBuf::from("a.etcd"));
     assert_eq!(settings.clustering.initial_cluster, "a=http://h:1,a=http://h:2");
-    assert!(InitialCluster::of(&settings).is_ok());
+    assert!(initial_cluster(&settings).is_ok());
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn logs_go_where_they_are_sent() {
 #[test]
 fn an_initial_cluster_is_checked_in_the_words_of_etcd() {
     let refused = |arguments: &[&str]| {
-        InitialCluster::of(&settings(arguments)).expect_err("no cluster").to_string()
+        initial_cluster(&settings(arguments)).expect_err("no cluster").to_string()
     };
     assert_eq!(
         refused(&["--initial-cluster=a=http://localhost:2380"]),
@@ -190,7 +190,7 @@ fn an_initial_cluster_is_checked_in_the_words_of_etcd() {
         "initial cluster x=http://localhost:2380,y=http://localhost:2380 has duplicate url"
     );
     let several = "--initial-cluster=default=http://localhost:2380,b=http://b:1";
-    let of = |arguments: &[&str]| InitialCluster::of(&settings(arguments));
+    let of = |arguments: &[&str]| initial_cluster(&settings(arguments));
     assert_eq!(of(&[several]).expect("two members").members.len(), 2);
     // Who joins has told the cluster of its URLs already; only that they are no one else's is looked at.
     let joins = "--initial-cluster-state=existing";
@@ -201,7 +201,7 @@ fn an_initial_cluster_is_checked_in_the_words_of_etcd() {
             .ends_with("has duplicate url")
     );
     let same = settings(&["--initial-cluster=default=http://127.0.0.1:2380"]);
-    assert!(InitialCluster::of(&same).is_ok(), "localhost is 127.0.0.1");
+    assert!(initial_cluster(&same).is_ok(), "localhost is 127.0.0.1");
 }
 
 #[test]

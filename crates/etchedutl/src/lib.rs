@@ -1,4 +1,86 @@
-//! Nothing: the program `etchedutl` is a part of the package `etched`, in `crates/etched/src/bin/etchedutl`.
+//! `etchedutl`: the commands of `etcdutl` for data directories of etched. They need no server.
 //!
-//! `cargo install --git` takes the only package of a repository that has programs, so one package has both. This one is
-//! there for scripts that name it: `cargo build --package etched --package etchedutl`.
+//! ```text
+//! arguments ──> commands ──> status ──> output
+//!                  │    ├──> restore
+//!                  │    ├──> offline (hashkv, defrag)
+//!                  │    ├──> migrate ──> copy
+//!                  │    ├──> console
+//!                  │    ├──> recover ──> report
+//!                  │    ├──> backup
+//!                  │    └──> about (completion, man)
+//!                  └──> usage ──> descriptions
+//! ```
+//! Commands, flags, texts and exit codes are etcdutl's (3.7.1), so that scripts work unchanged. The tool refuses by
+//! name what it does not have.
+
+mod about;
+mod access;
+mod backup;
+mod commands;
+mod console;
+mod descriptions;
+mod migrate;
+mod offline;
+mod output;
+mod progress;
+mod recover;
+mod restore;
+mod usage;
+
+use std::process::ExitCode;
+
+use etched_cli::cobra::ArgumentError;
+
+/// Runs the command that the arguments of the process name.
+pub fn main() -> ExitCode {
+    let words: Vec<String> =
+        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    match commands::run(&words) {
+        Ok(text) => {
+            // An error only means that the reader has closed the pipe.
+            let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
+            ExitCode::SUCCESS
+        }
+        Err(failure) => {
+            eprint!("{failure}");
+            ExitCode::from(failure.code())
+        }
+    }
+}
+
+/// The reason why a command has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    /// The arguments do not parse; etcdutl shows how it is called and repeats the error.
+    #[error("Error: {error}\n{usage}\nError: {error}\n")]
+    Arguments { error: ArgumentError, usage: String },
+    /// There is no such command; `who` has no subcommand of that name.
+    #[error(
+        "Error: unknown command {name} for \"{who}\"\nRun '{who} --help' for usage.\nError: unknown command {name} for \"{who}\"\n"
+    )]
+    Command { name: String, who: String },
+    /// etcdutl has this form of the command, and etched does not.
+    #[error("Error: {0}\n")]
+    Unsupported(&'static str),
+    /// Arguments that parse and make no sense.
+    #[error("Error: {0}\n")]
+    BadArguments(String),
+    /// `--write-out` with a format that is none, or that the command does not have.
+    #[error("Error: {0}\n")]
+    Format(String),
+    /// What was attempted failed.
+    #[error("Error: {0}\n")]
+    Failed(String),
+}
+
+impl Failure {
+    /// etcdutl's exit code.
+    fn code(&self) -> u8 {
+        match self {
+            Self::Arguments { .. } | Self::Command { .. } | Self::Failed(_) => 1,
+            Self::Format(_) | Self::Unsupported(_) => 4,
+            Self::BadArguments(_) => 128,
+        }
+    }
+}

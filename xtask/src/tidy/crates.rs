@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 37] = [
+const ROOMS: [Room; 38] = [
     Room { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
     Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -261,20 +261,23 @@ const ROOMS: [Room; 37] = [
     },
     Room {
         name: "etched",
+        may_use: &["etched-failpoints", "etched-server", "etched-proxy", "etched-cli", "etchedutl"],
+        must_not_reach: &[],
+    },
+    Room {
+        name: "etchedutl",
         may_use: &[
-            "etched-failpoints",
             "etched-bolt",
             "etched-client",
             "etched-migrate",
-            "etched-server",
-            "etched-proxy",
             "etched-backup",
             "etched-recover",
             "etched-console",
+            "etched-cli",
+            "etched-server",
         ],
         must_not_reach: &[],
     },
-    Room { name: "etchedutl", may_use: &[], must_not_reach: &[] },
     Room {
         name: "etched-sim",
         may_use: &[
@@ -292,6 +295,7 @@ const ROOMS: [Room; 37] = [
         may_use: &["etched-budgets", "etched-exposition", "etched-proto", "etched-tls"],
         must_not_reach: &["raft", "redb"],
     },
+    Room { name: "etched-cli", may_use: &["etched-cluster"], must_not_reach: &NET },
     Room { name: "etched-fuzz", may_use: &[], must_not_reach: &PURE },
     Room { name: "floor", may_use: &["etched-proto"], must_not_reach: &["raft", "redb"] },
     Room { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },

@@ -7,7 +7,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata};
 
 use super::{Format, Level};
-use crate::go_values::with_gos_reasons;
+use etched_cli::go_values::with_gos_reasons;
 
 /// Message and level of an event: what has to be known before it is worth encoding.
 #[derive(Default)]

@@ -10,7 +10,7 @@ use tracing::Metadata;
 use super::Level;
 use super::journal::Journal;
 use super::rotate::{RotatingFile, Rotation};
-use crate::go_values::{io_reason, quote};
+use etched_cli::go_values::{io_reason, quote};
 
 /// One place that every line goes to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

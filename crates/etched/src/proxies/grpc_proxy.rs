@@ -9,9 +9,9 @@ use etched_server::{TlsInfo, TlsVersion, check_cipher_suites, self_signed};
 use super::{
     DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN, discovery, duration, flag, path,
 };
-use crate::cobra::{Flag, Kind, ParsedArguments};
-use crate::go_values::quote;
 use crate::logging::Level;
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::go_values::quote;
 
 const SYNC: Flag = flag(
     "endpoints-auto-sync-interval",

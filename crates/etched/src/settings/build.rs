@@ -11,10 +11,10 @@ use super::{
     Auth, AutoCompaction, ClusterState, Clustering, Discovery, Features, Logging, Member,
     Monitoring, Refused, Security, Settings, Tls, TlsVersion, Tracing, UnsafeFeatures,
 };
-use crate::go_values::GoDuration;
 use crate::logging::{AuditOptions, Format, Level, Output, Rotation};
-use crate::urls::{Url, join};
 use crate::values::{Allowed, ValueOrigin, Values};
+use etched_cli::go_values::GoDuration;
+use etched_cli::urls::{Url, join};
 
 const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
 const WATCH_PROGRESS_DEFAULT: Duration = Duration::from_secs(600);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::Token;
-use crate::go_values::GoDuration;
+use etched_cli::go_values::GoDuration;
 
 /// How long a signed token is good when nobody says.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);

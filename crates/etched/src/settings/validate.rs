@@ -8,8 +8,8 @@ use super::build::{auto_compaction, tls_version};
 use super::refused::Refused;
 use super::{Security, Settings, Tls, TlsVersion, Token};
 use crate::flags::FlagSupport;
-use crate::urls::{Scheme, Url};
 use crate::values::Values;
+use etched_cli::urls::{Scheme, Url};
 
 const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
 

@@ -1,0 +1,73 @@
+//! Writes manual pages in the format of man(7).
+
+/// A manual page that is being written.
+#[derive(Debug)]
+pub struct Page(String);
+
+impl Page {
+    /// The page of a command, with its head and the section NAME.
+    pub fn new(command: &str, about: &str) -> Self {
+        let (title, version) = (escaped(&command.to_uppercase()), env!("CARGO_PKG_VERSION"));
+        let head = format!(".TH {title} 1 \"\" \"etched {version}\" \"\"\n");
+        Self(head).section("NAME").text(&format!("{command} - {about}"))
+    }
+
+    /// Begins a section; its title is in capitals.
+    #[must_use]
+    pub fn section(self, title: &str) -> Self {
+        self.line(&format!(".SH \"{}\"", escaped(title)))
+    }
+
+    /// Begins a part of a section.
+    #[must_use]
+    pub fn part(self, title: &str) -> Self {
+        self.line(&format!(".SS \"{}\"", escaped(title)))
+    }
+
+    /// Adds a paragraph.
+    #[must_use]
+    pub fn text(self, text: &str) -> Self {
+        self.line(".PP").line(&escaped(text))
+    }
+
+    /// Adds lines that are printed as they are.
+    #[must_use]
+    pub fn lines(self, lines: &str) -> Self {
+        let all = lines.lines().map(escaped).collect::<Vec<_>>().join("\n");
+        self.line(".PP\n.nf").line(&all).line(".fi")
+    }
+
+    /// Adds a word, and below it what it means.
+    #[must_use]
+    pub fn entry(self, word: &str, meaning: &str) -> Self {
+        self.line(".TP").line(&format!("\\fB{}\\fR", escaped(word))).line(&escaped(meaning))
+    }
+
+    /// The whole page.
+    pub fn into_text(self) -> String {
+        self.0
+    }
+
+    fn line(mut self, line: &str) -> Self {
+        self.0.push_str(line);
+        self.0.push('\n');
+        self
+    }
+}
+
+/// A line of text that `man` prints as it is: a backslash, a dash and a dot at the beginning have a meaning there.
+fn escaped(text: &str) -> String {
+    let text = text.replace('\\', "\\e").replace('-', "\\-").replace('"', "\\(dq");
+    if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_means_something_to_man_is_printed_as_it_is() {
+        assert_eq!(escaped(".a\\b-c\"d"), "\\&.a\\eb\\-c\\(dqd");
+        assert_eq!(escaped("'a'"), "\\&'a'");
+    }
+}

@@ -1,0 +1,98 @@
+//! What the tool says about itself to shells and to `man`, made from the table of commands.
+
+use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::completion::{CompletionContext, Tool, Value};
+use etched_cli::manual::Page;
+
+use crate::output::FORMATS;
+use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
+use crate::{Failure, descriptions};
+
+/// The completion script that the arguments ask for; `usage` is how the command is called.
+///
+/// # Errors
+/// [`Failure::Arguments`].
+pub(crate) fn completion(
+    given: &ParsedArguments,
+    usage: String,
+    root: &Command,
+) -> Result<String, Failure> {
+    let [shell] = given.words.as_slice() else {
+        let error = ArgumentError::Count { wanted: 1, given: given.words.len() };
+        return Err(Failure::Arguments { error, usage });
+    };
+    let tool = Tool { name: TOOL, places: places(root), value };
+    tool.script(shell).ok_or_else(|| {
+        let error = ArgumentError::Word { word: shell.clone(), who: format!("{TOOL} completion") };
+        Failure::Arguments { error, usage }
+    })
+}
+
+fn value(flag: &Flag) -> Value {
+    match flag {
+        Flag { kind: Kind::Switch, .. } => Value::Nothing,
+        flag if flag.name == WRITE_OUT.name => Value::Words(&FORMATS),
+        flag if flag.name.ends_with("-dir") => Value::Folder,
+        _ => Value::Free,
+    }
+}
+
+fn places(root: &Command) -> Vec<CompletionContext> {
+    let mut places = Vec::new();
+    add(root, "", &mut places);
+    let commands = places[0].words.clone();
+    let help = places.iter_mut().find(|place| place.at == "help");
+    help.expect("there is a command help").words = commands;
+    places
+}
+
+fn add(command: &Command, at: &str, places: &mut Vec<CompletionContext>) {
+    let below = command.subcommands.iter().map(|below| (below.name(), below.about));
+    let words = command.valid_arguments.iter().map(|word| (*word, ""));
+    places.push(CompletionContext {
+        at: at.to_owned(),
+        words: below.chain(words).collect(),
+        flags: command.flags.iter().chain(&GLOBAL).chain([&HELP_FLAG]).copied().collect(),
+        file: ["<filename>", "<directory>"].iter().any(|it| command.usage_line.contains(it)),
+    });
+    for below in command.subcommands {
+        let name = below.name();
+        add(below, &if at.is_empty() { name.to_owned() } else { format!("{at} {name}") }, places);
+    }
+}
+
+/// The manual page.
+pub(crate) fn manual(root: &Command) -> String {
+    let page = Page::new(TOOL, "the offline tool of the key-value server etched")
+        .section("SYNOPSIS")
+        .lines(&format!("{TOOL} COMMAND [flags]"))
+        .section("DESCRIPTION")
+        .text("The commands work on snapshots, data directories and backups. Some of them connect to a cluster.")
+        .section("COMMANDS");
+    let page = root.subcommands.iter().fold(page, |page, command| describe(page, command, ""));
+    let page = GLOBAL.iter().fold(page.section("OPTIONS OF ALL COMMANDS"), option);
+    page.section("SEE ALSO").text("etched(1)").into_text()
+}
+
+/// A command that does something, or those below one.
+fn describe(page: Page, command: &Command, at: &str) -> Page {
+    if !command.subcommands.is_empty() {
+        let at = format!("{at}{} ", command.name());
+        return command.subcommands.iter().fold(page, |page, below| describe(page, below, &at));
+    }
+    let (description, examples) =
+        descriptions::of(&format!("{at}{}", command.name())).unwrap_or((command.about, &[]));
+    let page =
+        page.part(&format!("{at}{}", command.usage_line)).text(&description.replace('\n', " "));
+    let page = examples.iter().fold(page, |page, line| page.lines(&format!("{TOOL} {line}")));
+    command.flags.iter().fold(page, option)
+}
+
+fn option(page: Page, flag: &Flag) -> Page {
+    let short = flag.short.map(|short| format!("-{short}, ")).unwrap_or_default();
+    let default = match flag.default {
+        "" | "0" | "0s" => String::new(),
+        default => format!(" (default {default})"),
+    };
+    page.entry(&format!("{short}--{}", flag.name), &format!("{}{default}", flag.help))
+}

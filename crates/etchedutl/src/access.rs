@@ -1,0 +1,240 @@
+//! The flags for a cluster. They are etcdctl's, and so are the variables `ETCDCTL_...` that stand for them.
+//!
+//! A mistake in them ends the command here, with the name of the flag.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::go_values::{GoDuration, parse_bool};
+use etched_client::discovery::clients::find_client_urls;
+use etched_client::endpoint::Endpoint;
+use etched_client::{Access, Client, Timeouts};
+use etched_server::TlsInfo;
+
+use crate::Failure;
+use crate::usage::joined;
+
+const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
+    Flag { name, short: None, kind, default: "", help }
+}
+
+/// etcdctl's default.
+const LOCAL: &str = "127.0.0.1:2379";
+
+const ENDPOINTS: Flag = flag("endpoints", Kind::Texts, "gRPC endpoints of the cluster");
+const DOMAIN: Flag =
+    flag("discovery-srv", Kind::Text, "domain whose SRV records name the endpoints");
+const SERVICE: Flag =
+    flag("discovery-srv-name", Kind::Text, "with --discovery-srv: suffix of the service names");
+const CA: Flag = flag(
+    "cacert",
+    Kind::Text,
+    "verify certificates of TLS-enabled secure servers using this CA bundle",
+);
+const CERT: Flag =
+    flag("cert", Kind::Text, "identify secure client using this TLS certificate file");
+const KEY: Flag = flag("key", Kind::Text, "identify secure client using this TLS key file");
+const SKIP_VERIFY: Flag = flag(
+    "insecure-skip-tls-verify",
+    Kind::Switch,
+    "do not check the server's certificate (only for tests)",
+);
+const INSECURE: Flag = flag(
+    "insecure-transport",
+    Kind::Switch,
+    "with =false, endpoints without a scheme use TLS also without --cacert or --cert",
+);
+const USER: Flag = flag("user", Kind::Text, "username[:password] for authentication");
+const PASSWORD: Flag = flag(
+    "password",
+    Kind::Text,
+    "password of --user. Use ETCDCTL_PASSWORD instead, so that other users of this machine cannot see it",
+);
+const DIAL: Flag = flag("dial-timeout", Kind::Duration, "time limit for a connection (default 5s)");
+const COMMAND: Flag = flag(
+    "command-timeout",
+    Kind::Duration,
+    "time limit for a short request (default 10s, and 30s in the console)",
+);
+const PING: Flag = flag("keepalive-time", Kind::Duration, "time between two pings (default 10s)");
+const PONG: Flag = flag("keepalive-timeout", Kind::Duration, "time limit for a ping (default 30s)");
+
+/// The flags for a command that gets its endpoints in another way.
+pub(crate) const CONNECTION: [Flag; 11] =
+    [CA, CERT, KEY, SKIP_VERIFY, INSECURE, USER, PASSWORD, DIAL, COMMAND, PING, PONG];
+pub(crate) const FLAGS: [Flag; 14] = joined(&[&[ENDPOINTS, DOMAIN, SERVICE], &CONNECTION]);
+
+/// The cluster that the flags name, or the one at etcdctl's default address.
+pub(crate) fn access(given: &ParsedArguments) -> Result<Access, Failure> {
+    named_access(given)?.map_or_else(|| access_at(given, ENDPOINTS.name, LOCAL), Ok)
+}
+
+/// The cluster that the flags name; None without endpoints.
+pub(crate) fn named_access(given: &ParsedArguments) -> Result<Option<Access>, Failure> {
+    let (endpoints, domain) = (value(given, &ENDPOINTS), value(given, &DOMAIN));
+    if !given.text(&ENDPOINTS).is_empty() && !given.text(&DOMAIN).is_empty() {
+        return Err(refused(DOMAIN.name, "it cannot be used together with --endpoints"));
+    }
+    if domain.is_empty() || !given.text(&ENDPOINTS).is_empty() {
+        let is_named = !endpoints.is_empty();
+        return is_named.then(|| access_at(given, ENDPOINTS.name, &endpoints)).transpose();
+    }
+    let found = etched_backup::block_on(find_client_urls(&domain, &value(given, &SERVICE)));
+    let found = found.unwrap_or_else(|error| Err(error.to_string()));
+    let found = found.map_err(|error| Failure::Failed(format!("--{}: {error}", DOMAIN.name)))?;
+    let mut urls: Vec<String> = found.into_iter().map(|found| found.url).collect();
+    // A record must not turn TLS off.
+    if urls.iter().any(|url| url.starts_with("https:")) || !value(given, &CA).is_empty() {
+        urls.retain(|url| url.starts_with("https:"));
+    }
+    access_at(given, DOMAIN.name, &urls.join(",")).map(Some)
+}
+
+/// The cluster at these endpoints, which come from the flag with the name `source`.
+pub(crate) fn access_at(
+    given: &ParsedArguments,
+    source: &str,
+    endpoints: &str,
+) -> Result<Access, Failure> {
+    let endpoints: Vec<&str> = endpoints.split(',').filter(|text| !text.is_empty()).collect();
+    if endpoints.is_empty() {
+        return Err(refused(source, "there is no endpoint"));
+    }
+    for text in &endpoints {
+        // A URL may have a password.
+        let shown = text.rsplit('@').next().unwrap_or(text);
+        let wrong = |reason| refused(source, &format!("{shown:?} is no endpoint: {reason}"));
+        Endpoint::check(text).map_err(wrong)?;
+    }
+    // A variable that is not set must not turn TLS off.
+    let is_empty = |flag: &Flag| is_given(given, flag) && value(given, flag).is_empty();
+    if let Some(flag) = [CA, CERT, KEY].into_iter().find(is_empty)
+        && endpoints.iter().any(|text| !text.contains("://"))
+    {
+        return Err(refused(
+            flag.name,
+            "it is empty; for no TLS, write http:// before each endpoint",
+        ));
+    }
+    let (skip_verify, usual) = (switch(given, &SKIP_VERIFY)?.unwrap_or(false), Timeouts::default());
+    Ok(Access {
+        endpoints: endpoints.into_iter().map(str::to_owned).collect(),
+        tls: tls(given, skip_verify)?,
+        skip_verify,
+        needs_tls: switch(given, &INSECURE)? == Some(false),
+        user: user(given)?,
+        timeouts: Timeouts {
+            dial: duration(given, &DIAL)?.unwrap_or(usual.dial),
+            command: duration(given, &COMMAND)?,
+            // etcd disconnects clients that ping more often.
+            keepalive: duration(given, &PING)?.unwrap_or_default().max(usual.keepalive),
+            keepalive_answer: duration(given, &PONG)?.unwrap_or(usual.keepalive_answer),
+        },
+    })
+}
+
+fn refused(flag: &str, reason: &str) -> Failure {
+    Failure::BadArguments(format!("--{flag}: {reason}"))
+}
+
+/// The value of a flag, or of etcdctl's variable for it.
+fn value(given: &ParsedArguments, flag: &Flag) -> String {
+    let variable = || format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
+    match given.text(flag) {
+        "" => std::env::var(variable()).unwrap_or_default(),
+        text => text.to_owned(),
+    }
+}
+
+/// Whether a flag is among the arguments, also with an empty value.
+pub(crate) fn is_given(given: &ParsedArguments, flag: &Flag) -> bool {
+    // No argument can contain this character.
+    given.text(&Flag { default: "\0", ..*flag }) != "\0"
+}
+
+fn switch(given: &ParsedArguments, flag: &Flag) -> Result<Option<bool>, Failure> {
+    let text = Some(value(given, flag)).filter(|text| !text.is_empty());
+    let wrong = |text: &str| refused(flag.name, &format!("{text:?} is neither true nor false"));
+    text.map(|text| parse_bool(&text).map_err(|_| wrong(&text))).transpose()
+}
+
+/// None for an empty value, and for 0.
+fn duration(given: &ParsedArguments, flag: &Flag) -> Result<Option<Duration>, Failure> {
+    let text = value(given, flag);
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let read = GoDuration::parse(&text).map_err(|error| refused(flag.name, &error.to_string()))?;
+    let nanos = u64::try_from(read.0).map_err(|_| refused(flag.name, "it is negative"))?;
+    Ok((nanos > 0).then(|| Duration::from_nanos(nanos)))
+}
+
+/// The files of TLS, if they can be used.
+fn tls(given: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
+    let file = |flag| Some(value(given, flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let ca = TlsInfo { trusted_ca_file: file(&CA), ..TlsInfo::default() };
+    let all = TlsInfo { cert_file: file(&CERT), key_file: file(&KEY), ..ca.clone() };
+    for (flags, tls) in [("--cacert", ca), ("--cert and --key", all.clone())] {
+        if tls != TlsInfo::default() {
+            let client = Client::new(&Access { tls, skip_verify, ..Access::default() });
+            let usable = client.and_then(|client| client.tls().config());
+            usable.map_err(|error| Failure::Failed(format!("{flags}: {error}")))?;
+        }
+    }
+    Ok(all)
+}
+
+/// Name and password, as etcdctl takes them.
+fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
+    let (user, password) = (value(given, &USER), value(given, &PASSWORD));
+    let has_flag = !given.text(&PASSWORD).is_empty();
+    let (name, password) = match user.split_once(':') {
+        _ if user.is_empty() => return Ok(None),
+        Some((name, password)) if !has_flag => (name, password.to_owned()),
+        _ => (&*user, password),
+    };
+    if password.is_empty() {
+        let text = "--user needs a password: give it as NAME:PASSWORD, in --password or in ETCDCTL_PASSWORD";
+        return Err(Failure::BadArguments(text.to_owned()));
+    }
+    Ok(Some((name.to_owned(), password)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(line: &str) -> Result<Access, Failure> {
+        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        access(&ParsedArguments::parse(&words, &FLAGS).unwrap())
+    }
+
+    #[test]
+    fn the_flags_and_the_default_endpoint_are_those_of_etcdctl() {
+        assert_eq!(of("").unwrap().endpoints, ["127.0.0.1:2379"]);
+        let access = of("--endpoints a:1,b:2 --user root:a:b --command-timeout 1m").unwrap();
+        assert_eq!(access.endpoints, ["a:1", "b:2"]);
+        assert_eq!(access.user, Some(("root".to_owned(), "a:b".to_owned())));
+        assert_eq!(access.timeouts.command, Some(Duration::from_secs(60)));
+        let root = of("--user root --password x --insecure-transport=false").unwrap();
+        assert!(root.needs_tls && root.user == Some(("root".to_owned(), "x".to_owned())));
+    }
+
+    #[test]
+    fn a_mistake_is_refused_with_the_name_of_its_flag() {
+        for (line, flag) in [
+            ("--user root", "--user"),
+            ("--endpoints htps://a:1", "--endpoints"),
+            ("--cacert missing.pem", "--cacert"),
+            ("--cert missing.pem --key missing.key", "--cert and --key"),
+            ("--key missing.key", "--cert and --key"),
+            ("--cacert=", "--cacert"),
+            ("--cert= --key=", "--cert"),
+            ("--dial-timeout -1s", "--dial-timeout"),
+        ] {
+            let said = of(line).unwrap_err().to_string();
+            assert!(said.starts_with(&format!("Error: {flag}")), "{line}: {said}");
+        }
+    }
+}

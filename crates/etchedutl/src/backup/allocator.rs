@@ -1,0 +1,23 @@
+//! Lets the allocator give free memory back at once.
+//!
+//! mimalloc keeps it for a second. A running backup frees many buffers of some megabytes in that time, which doubles its
+//! memory.
+
+#![allow(unsafe_code, reason = "the crate mimalloc has no call for its options")]
+
+use std::ffi::{c_int, c_long};
+
+// This links the library that has the function below.
+use mimalloc as _;
+
+/// `mi_option_purge_delay`, in milliseconds. mimalloc keeps the numbers of its options in all versions.
+const PURGE_DELAY: c_int = 15;
+
+// SAFETY: this is the declaration in `mimalloc.h`, and the function accepts all numbers.
+unsafe extern "C" {
+    safe fn mi_option_set(option: c_int, value: c_long);
+}
+
+pub(super) fn keep_no_free_memory() {
+    mi_option_set(PURGE_DELAY, 0);
+}

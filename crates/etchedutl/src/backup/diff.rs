@@ -1,0 +1,83 @@
+//! `etchedutl backup diff`.
+
+use std::env::temp_dir;
+
+use etched_backup::{Backup, Keys, View, differences};
+use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use jiff::ZonedDateTime;
+
+use super::last_changes::LastChanges;
+use super::moment::{Found, Wanted, message};
+use super::show::{self, Words};
+use super::{FROM, IDENTITY, TIMELINE, flag, is_json, with_backup};
+use crate::Failure;
+
+const PREFIX: Flag = flag("prefix", Kind::Text, "", "Compare only keys with this prefix");
+pub(super) const FLAGS: [Flag; 4] = [FROM, IDENTITY, TIMELINE, PREFIX];
+
+const WORDS: Words = ["created", "changed", "deleted"];
+
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let is_json = is_json(given)?;
+    let (first, second) = match given.words.as_slice() {
+        [first] => (&**first, "now"),
+        [first, second] => (&**first, &**second),
+        words => {
+            let error = ArgumentError::Count { wanted: 2, given: words.len() };
+            return Err(Failure::Arguments { error, usage });
+        }
+    };
+    if first.parse::<jiff::civil::Date>().is_ok()
+        && first.len() == 10
+        && second.find(':').is_some_and(|at| at < 3)
+    {
+        return Err(Failure::BadArguments(format!(
+            "a time with a space needs quotes: \"{first} {second}\""
+        )));
+    }
+    let now = ZonedDateTime::now();
+    let moments = [Wanted::argument(first, &now)?, Wanted::argument(second, &now)?];
+    let keys = Keys::with_prefix(given.text(&PREFIX).as_bytes());
+    with_backup(given, usage, async |backup| compare(&backup, moments, keys, is_json).await)
+}
+
+/// Prints the differences, and returns the last line.
+async fn compare(
+    backup: &Backup,
+    [first, second]: [Wanted; 2],
+    keys: Keys,
+    is_json: bool,
+) -> Result<String, String> {
+    let (old, new) = (first.find(backup).await?, second.find(backup).await?);
+    let view = async |found: &Found| {
+        View::at(backup, &found.timeline, found.revision, keys.clone(), &temp_dir()).await
+    };
+    let new_view = view(&new).await.map_err(message)?;
+    // One view usually has both revisions.
+    let has_both = old.timeline.name == new.timeline.name
+        && (new_view.base().floor..=new.revision).contains(&old.revision);
+    let old_view = if has_both { None } else { Some(view(&old).await.map_err(message)?) };
+    old_view.iter().chain([&new_view]).for_each(show::damages);
+    let old_rows = old_view.as_ref().map_or_else(|| new_view.rows_at(old.revision), View::rows);
+    let mut changes = LastChanges::between(backup, &old, &new, keys.clone());
+    let mut count = 0;
+    for difference in differences(old_rows, new_view.rows()) {
+        let difference = difference.map_err(message)?;
+        let known = changes.of(&difference.kv().key).await.map_err(message)?;
+        let known = known.map(|(revision, time)| (revision, Some(time)));
+        let when = known.or_else(|| Some((difference.new.as_ref()?.mod_revision, None)));
+        let text = match is_json {
+            true => show::difference_as_json(&difference, WORDS, when),
+            false => show::difference(&difference, WORDS, when),
+        };
+        if show::print(&text).is_err() {
+            return Ok(String::new());
+        }
+        count += 1;
+    }
+    let (old, new) = (old.revision, new.revision);
+    Ok(match is_json {
+        true => String::new(),
+        false => format!("{} between revisions {old} and {new}\n", show::keys_differ(count)),
+    })
+}

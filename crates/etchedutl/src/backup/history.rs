@@ -1,0 +1,133 @@
+//! `etchedutl backup history`.
+
+use std::env::temp_dir;
+
+use etched_backup::{Backup, Change, Error, KeyValue, Keys, Timeline, View};
+use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
+use etched_console::{differing_lines, readable};
+use serde_json::json;
+
+use super::moment::message;
+use super::show::{self, base64, indent};
+use super::{FROM, IDENTITY, TIMELINE, is_json, time, with_backup};
+use crate::Failure;
+
+pub(super) const FLAGS: [Flag; 3] = [FROM, IDENTITY, TIMELINE];
+
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let is_json = is_json(given)?;
+    let [key] = given.words.as_slice() else {
+        let error = ArgumentError::Count { wanted: 1, given: given.words.len() };
+        return Err(Failure::Arguments { error, usage });
+    };
+    let found = with_backup(given, usage, async |backup| {
+        print_all(&backup, key.as_bytes(), is_json).await.map_err(message)
+    })?;
+    match found {
+        true => Ok(String::new()),
+        false => Err(Failure::Failed(format!("the backup has no change of key {key:?}"))),
+    }
+}
+
+/// Prints all changes of a key. Returns whether there is one.
+async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, Error> {
+    let (mut found, mut failure) = (false, None);
+    if let Some(timeline) = backup.newest(|_| true).ok().flatten() {
+        backup.check_identity(timeline).await?;
+    }
+    for timeline in &backup.timelines {
+        if backup.timelines.len() > 1 && !is_json {
+            let _ = show::print(&format!("timeline {}\n", timeline.name));
+        }
+        let mut history = History { timeline, last: None, seen: 0, is_json, is_closed: false };
+        // Not the joined spans: no base may lead through all revisions of one.
+        for span in timeline.spans_of_bases() {
+            if span.last <= history.seen {
+                continue;
+            }
+            let keys = Keys::one(key);
+            let view =
+                match View::with_oldest_history(backup, timeline, span.last, keys, &temp_dir())
+                    .await
+                {
+                    // Later bases may work.
+                    Err(error)
+                        if error.is_damage() || matches!(error, Error::WrongIdentity { .. }) =>
+                    {
+                        eprintln!("revisions up to {} are left out, because {error}", span.last);
+                        failure = Some(error);
+                        continue;
+                    }
+                    view => view?,
+                };
+            show::damages(&view);
+            failure = None;
+            if history.seen > 0 && !is_json && view.base().floor > history.seen + 1 {
+                let (first, last) = (history.seen + 1, view.base().floor - 1);
+                let _ =
+                    show::print(&format!("revisions {first} to {last} are not in the backup\n"));
+            }
+            view.history(&mut |change| {
+                found = true;
+                history.print(change, view.base().revision);
+                Ok(())
+            })?;
+            history.seen = span.last;
+        }
+    }
+    failure.map_or(Ok(found), Err)
+}
+
+/// The output for one timeline.
+struct History<'t> {
+    timeline: &'t Timeline,
+    /// The last value that was printed. It is empty after a deletion.
+    last: Option<KeyValue>,
+    /// The last revision of the timeline that was searched.
+    seen: i64,
+    is_json: bool,
+    /// Whether the reader has closed the pipe.
+    is_closed: bool,
+}
+
+impl History<'_> {
+    /// Prints a change. The time of a change up to revision `base` is not known: it was made before the base.
+    fn print(&mut self, change: Change, base: i64) {
+        let revision = change.revision.main;
+        // The base after a gap has older changes too.
+        if revision <= self.seen || self.is_closed {
+            return;
+        }
+        let at = Some(time(change.time)).filter(|_| revision > base);
+        let when = at.clone().unwrap_or_else(|| format!("before {}", time(change.time)));
+        let kv = change.into_value();
+        let text = if self.is_json {
+            let line = json!({
+                "timeline": self.timeline.name.to_string(),
+                "revision": revision,
+                "time": at,
+                "version": kv.as_ref().map(|kv| kv.version),
+                "value": kv.as_ref().map(|kv| base64(&kv.value)),
+            });
+            format!("{line}\n")
+        } else {
+            format!("revision {revision}, {when}: {}", self.describe(kv.as_ref()))
+        };
+        self.is_closed = show::print(&text).is_err();
+        self.last = kv;
+    }
+
+    fn describe(&self, kv: Option<&KeyValue>) -> String {
+        let Some(kv) = kv else { return "deleted\n".to_owned() };
+        let word = if kv.version == 1 { "created" } else { "changed" };
+        let mut text = format!("{word}\n");
+        match &self.last {
+            Some(last) if kv.version > 1 => {
+                let lines = differing_lines(&last.value, &kv.value);
+                indent(&mut text, lines.iter().map(String::as_str));
+            }
+            _ => indent(&mut text, readable(&kv.value).lines()),
+        }
+        text
+    }
+}

@@ -1,0 +1,88 @@
+//! `etchedutl backup list`.
+
+use std::convert::Infallible;
+use std::fmt::Write as _;
+
+use etched_backup::{Base, Timeline};
+use etched_cli::cobra::ParsedArguments;
+use serde_json::{Value, json};
+
+use super::moment::doubtful;
+use super::{first_second, is_json, time, with_backup};
+use crate::Failure;
+
+/// Pauses that are shown. A backup that was often stopped has more.
+const PAUSES_MAX: usize = 10;
+
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let is_json = is_json(given)?;
+    let backup = with_backup(given, usage, async |backup| Ok::<_, Infallible>(backup))?;
+    Ok(match is_json {
+        true => format!("{}\n", backup.timelines.iter().map(as_json).collect::<Value>()),
+        false => backup.timelines.iter().map(as_text).collect(),
+    })
+}
+
+fn as_json(timeline: &Timeline) -> Value {
+    let base = |base: &Base| json!({ "revision": base.revision, "time": time(base.time) });
+    let span = |span: &etched_backup::Span| {
+        json!({
+            "firstRevision": span.first,
+            "lastRevision": span.last,
+            "since": first_second(span.since),
+            "until": time(span.until),
+        })
+    };
+    let pause = |&(since, until): &_| json!({ "since": time(since), "until": time(until) });
+    let gap = |&(first, last): &_| json!({ "firstRevision": first, "lastRevision": last });
+    json!({
+        "timeline": timeline.name.to_string(),
+        "clusterID": timeline.name.cluster,
+        "ranges": timeline.spans().iter().map(span).collect::<Value>(),
+        "gaps": gaps(timeline).iter().map(gap).collect::<Value>(),
+        "pauses": timeline.pauses().iter().map(pause).collect::<Value>(),
+        "doubtfulTimes": timeline.doubtful_times().iter().map(pause).collect::<Value>(),
+        "bases": timeline.bases.iter().map(base).collect::<Value>(),
+    })
+}
+
+/// The first and the last revision of each gap.
+fn gaps(timeline: &Timeline) -> Vec<(i64, i64)> {
+    let spans = timeline.spans();
+    let between = spans.windows(2).map(|two| (two[0].last + 1, two[1].first - 1));
+    between.chain(timeline.missing()).collect()
+}
+
+fn as_text(timeline: &Timeline) -> String {
+    let mut text = format!("timeline {}\n", timeline.name);
+    let mut gaps = gaps(timeline).into_iter();
+    for span in timeline.spans() {
+        let (since, until) = (first_second(span.since), time(span.until));
+        let _ = write!(text, "  revisions {} to {}, ", span.first, span.last);
+        let _ = match since < until {
+            true => writeln!(text, "moments from {since} to {until}"),
+            false => writeln!(text, "at {since}"),
+        };
+        if let Some((first, last)) = gaps.next() {
+            let _ = writeln!(text, "  revisions {first} to {last} are missing");
+        }
+    }
+    if timeline.bases.is_empty() {
+        text += "  nothing can be restored: there is no base yet\n";
+    }
+    let mut pauses = timeline.pauses();
+    // Times are shown in whole seconds.
+    pauses.retain(|(since, until)| until - since >= 1000);
+    let hidden = pauses.len().saturating_sub(PAUSES_MAX);
+    if hidden > 0 {
+        let _ = writeln!(text, "  earlier pauses, which -w json shows: {hidden}");
+    }
+    for (since, until) in &pauses[hidden..] {
+        let (since, until) = (time(*since), first_second(*until));
+        let _ = writeln!(text, "  no moments between {since} and {until}");
+    }
+    for range in timeline.doubtful_times() {
+        let _ = writeln!(text, "  {}", doubtful(range));
+    }
+    text
+}

@@ -1,0 +1,241 @@
+//! `etchedutl backup`: keeps a backup of a running cluster, and restores any of its revisions.
+//!
+//! ```text
+//! run ──writes──> PLACE ──reads──> list, status, verify, prune, restore, history, diff
+//! ```
+//! The crate `etched-backup` does the work. These files have the flags and the output.
+
+mod allocator;
+mod diff;
+mod history;
+mod last_changes;
+mod list;
+mod moment;
+mod prune;
+mod restore;
+mod run;
+mod show;
+mod status;
+mod times;
+mod verify;
+
+use std::fs::File;
+use std::io::Read as _;
+
+use etched_backup::{Backup, Encryption, Millis, Place};
+use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::go_values::io_reason;
+use jiff::Timestamp;
+
+use crate::Failure;
+use crate::output::Format;
+use crate::usage::{Command, WRITE_OUT};
+
+/// Bytes that are read of a file with keys. The rest is left out.
+const KEY_FILE_BYTES: u64 = 1 << 20;
+
+const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
+    Flag { name, short: None, kind, default, help }
+}
+
+const fn command(usage_line: &'static str, about: &'static str, flags: &'static [Flag]) -> Command {
+    Command { usage_line, about, flags, subcommands: &[], valid_arguments: &[] }
+}
+
+/// The place of a command that reads a backup.
+const FROM: Flag = flag(
+    "from",
+    Kind::Text,
+    "",
+    "Required. Location of the backup: a folder, or s3://, gs:// or az://",
+);
+
+/// Chooses among the histories in a place.
+const TIMELINE: Flag = flag(
+    "timeline",
+    Kind::Text,
+    "",
+    "Use only this timeline of the backup, as \"backup list\" names it. The default is the one that was written last, or at the given time",
+);
+
+/// The secret keys of a command that reads a backup.
+pub(crate) const IDENTITY: Flag = flag(
+    "identity",
+    Kind::Texts,
+    "",
+    "File with the secret key of an encrypted backup, as age-keygen writes it. May be repeated",
+);
+
+/// Flags of which a second, different value is refused: the first one would be ignored.
+const SINGLE: [&str; 7] = ["at", "from", "only-key", "prefix", "revision", "timeline", "to"];
+
+/// The commands below `backup`.
+const COMMANDS: [Command; 8] = [
+    command(
+        "diff <time or revision> [time or revision]",
+        "Shows which keys differ between two points in time",
+        &diff::FLAGS,
+    ),
+    command("history <key>", "Shows all changes of a key", &history::FLAGS),
+    command("list", "Shows which revisions and times can be restored", &[FROM]),
+    command("prune", "Removes old data from a backup", &prune::FLAGS),
+    command(
+        "restore",
+        "Restores any revision, into a data directory or into a running cluster",
+        &restore::FLAGS,
+    ),
+    command("run", "Backs up a running cluster until it is stopped", &run::FLAGS),
+    command("status", "Fails if a backup is too far behind, or cannot be restored", &status::FLAGS),
+    command("verify", "Restores a backup aside and compares it with the cluster", &verify::FLAGS),
+];
+/// The command itself.
+pub(crate) const BACKUP: Command = Command {
+    usage_line: "backup <subcommand>",
+    about: "Keeps a backup of a running cluster, with all its revisions",
+    flags: &[],
+    subcommands: &COMMANDS,
+    valid_arguments: &[],
+};
+
+/// Runs the command below `backup` that has this name. `usage` is its usage text, and `arguments` are those of `given`.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(
+    name: &str,
+    given: &ParsedArguments,
+    arguments: &[String],
+    usage: String,
+) -> Result<String, Failure> {
+    refuse_ignored(name, given, arguments).map_err(Failure::BadArguments)?;
+    match name {
+        "diff" => diff::run(given, usage),
+        "history" => history::run(given, usage),
+        "list" => list::run(given, usage),
+        "prune" => prune::run(given, usage),
+        "restore" => restore::run(given, usage),
+        "run" => run::run(given, usage),
+        "status" => status::run(given, usage),
+        "verify" => verify::run(given, usage),
+        _ => Ok(usage),
+    }
+}
+
+/// Refuses arguments of which a part would be ignored or changed.
+fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> Result<(), String> {
+    if let Some(wrong) = std::env::args_os().find(|argument| argument.to_str().is_none()) {
+        return Err(format!(
+            "the argument {wrong:?} is not UTF-8; for such a key, give a shorter prefix"
+        ));
+    }
+    if let Some(word) = given.words.first().filter(|_| !matches!(name, "diff" | "history")) {
+        return Err(format!(
+            "backup {name} takes only flags, not {word:?}; a value with a space needs quotes"
+        ));
+    }
+    let values = |flag: &str| -> Vec<String> {
+        let value = |(at, argument): (usize, &'_ String)| match argument
+            .strip_prefix("--")?
+            .strip_prefix(flag)?
+        {
+            "" => arguments.get(at + 1).cloned(),
+            rest => rest.strip_prefix('=').map(str::to_owned),
+        };
+        arguments.iter().enumerate().filter_map(value).collect()
+    };
+    for flag in SINGLE {
+        if values(flag).windows(2).any(|two| two[0] != two[1]) {
+            return Err(format!("--{flag} can have only one value"));
+        }
+    }
+    for flag in ["identity", "recipient", "recipients-file"] {
+        if values(flag).iter().any(String::is_empty) {
+            return Err(format!("--{flag}: there is no key in an empty value"));
+        }
+    }
+    for flag in ["data-dir", "wal-dir", "snapshot-file"] {
+        if values(flag).iter().any(|path| path.starts_with("~/") || path.contains("://")) {
+            return Err(format!("--{flag} needs a path on this machine, without ~"));
+        }
+    }
+    Ok(())
+}
+
+/// The text of a file with keys.
+fn key_file(flag: &Flag, path: &str) -> Result<String, Failure> {
+    let wrong = |reason: &str| Failure::Failed(format!("--{}: {reason}", flag.name));
+    if path.to_uppercase().starts_with("AGE-SECRET-KEY-") {
+        return Err(wrong("give the name of a file, not the key itself"));
+    }
+    let mut text = String::new();
+    let read =
+        File::open(path).and_then(|file| file.take(KEY_FILE_BYTES).read_to_string(&mut text));
+    read.map_err(|error| wrong(&format!("{path}: {}", io_reason(&error))))?;
+    Ok(text)
+}
+
+/// The keys in the files of `--identity`.
+pub(crate) fn identities(given: &ParsedArguments) -> Result<Encryption, Failure> {
+    let mut encryption = Encryption::default();
+    for path in given.texts(&IDENTITY) {
+        let added = encryption.add_identities(&key_file(&IDENTITY, &path)?);
+        added.map_err(|reason| Failure::Failed(format!("--identity: {path}: {reason}")))?;
+    }
+    Ok(encryption)
+}
+
+/// The value of a flag that must be given.
+fn required<'g>(
+    given: &'g ParsedArguments,
+    flag: &Flag,
+    usage: String,
+) -> Result<&'g str, Failure> {
+    match given.text(flag) {
+        "" => Err(Failure::Arguments { error: ArgumentError::Required(flag.name), usage }),
+        text => Ok(text),
+    }
+}
+
+/// Opens the backup that `--from` names, and does something with it.
+fn with_backup<T, E: std::fmt::Display>(
+    given: &ParsedArguments,
+    usage: String,
+    work: impl AsyncFnOnce(Backup) -> Result<T, E>,
+) -> Result<T, Failure> {
+    let place = required(given, &FROM, usage)?;
+    let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
+    let encryption = identities(given)?;
+    let opened = async {
+        let backup = Backup::open(Place::open(place, false)?.with(encryption)).await?;
+        match given.text(&TIMELINE) {
+            "" => Ok(backup),
+            name => backup.only(name),
+        }
+    };
+    etched_backup::block_on(async {
+        let backup = opened.await.map_err(|error| failed(&error))?;
+        work(backup).await.map_err(|error| failed(&error))
+    })
+    .map_err(|error| failed(&error))?
+}
+
+/// The format of a command that has only two.
+fn is_json(given: &ParsedArguments) -> Result<bool, Failure> {
+    match Format::of(given.text(&WRITE_OUT))? {
+        Format::Fields | Format::Table => {
+            Err(Failure::Format("only simple and json are supported as output format".to_owned()))
+        }
+        format => Ok(format == Format::Json),
+    }
+}
+
+/// A time as RFC 3339, in whole seconds.
+fn time(time: Millis) -> String {
+    let time = Timestamp::from_second(time.div_euclid(1000)).unwrap_or_default();
+    time.to_string()
+}
+
+/// The first whole second from a time on. So a user can give the result to `--at`.
+fn first_second(begin: Millis) -> String {
+    time(begin.saturating_add(999))
+}

@@ -1,0 +1,168 @@
+//! A revision of a backup, as a user names it.
+
+use std::env::temp_dir;
+
+use etched_backup::{Backup, Error, Millis, Moment, Timeline};
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use jiff::ZonedDateTime;
+
+use super::times::GivenTime;
+use super::{first_second, flag, time};
+use crate::Failure;
+
+pub(super) const AT: Flag = flag(
+    "at",
+    Kind::Text,
+    "",
+    "Point in time to restore: 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970. A time without a zone is local. The default is the last one",
+);
+pub(super) const REVISION: Flag =
+    flag("revision", Kind::Number, "0", "Revision to restore, instead of --at");
+
+/// What a user asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    /// The newest revision of the backup.
+    Last,
+    Revision(i64),
+    Time(GivenTime),
+    /// A revision if the backup has it, and otherwise seconds since 1970.
+    Number(i64, GivenTime),
+}
+
+/// A revision that the backup has.
+pub(super) struct Found {
+    pub(super) timeline: Timeline,
+    pub(super) revision: i64,
+    /// The end of the backup, if the user asked for no other moment.
+    pub(super) end: Option<Millis>,
+}
+
+impl Wanted {
+    /// The value of `--at` or `--revision`.
+    pub(super) fn of(given: &ParsedArguments) -> Result<Self, Failure> {
+        let revision = given.text(&REVISION).parse().unwrap_or(i64::MAX);
+        match (given.text(&AT), revision) {
+            ("", 0) => Ok(Self::Last),
+            ("", revision) => Ok(Self::Revision(revision)),
+            (text, 0) => Self::time(text, &ZonedDateTime::now()),
+            _ => {
+                let text = "--at and --revision cannot be used together";
+                Err(Failure::BadArguments(text.to_owned()))
+            }
+        }
+    }
+
+    /// A time, a revision or `now`.
+    pub(super) fn argument(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
+        match (text.parse(), Self::time(text, now)) {
+            (Ok(revision), Ok(Self::Time(time))) => Ok(Self::Number(revision, time)),
+            (Ok(revision), _) => Ok(Self::Revision(revision)),
+            (_, time) => time,
+        }
+    }
+
+    fn time(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
+        if text == "now" {
+            return Ok(Self::Last);
+        }
+        let wrong = |reason| Failure::BadArguments(format!("{text:?} is not a time: {reason}"));
+        GivenTime::read(text, now).map(Self::Time).map_err(wrong)
+    }
+
+    /// Whether it is the same revision on each machine and on each day.
+    pub(super) fn is_fixed(self) -> bool {
+        match self {
+            Self::Last => false,
+            Self::Revision(_) | Self::Number(..) => true,
+            Self::Time(time) => time.is_fixed,
+        }
+    }
+
+    /// Finds the revision. Tells the user which time was understood, and if the revision may be another one.
+    pub(super) async fn find(self, backup: &Backup) -> Result<Found, String> {
+        let has = |revision| move |timeline: &Timeline| timeline.newest_base(revision).is_ok();
+        let mut notes = Vec::new();
+        let found = match self {
+            Self::Last => last(backup).map_err(message)?,
+            Self::Number(revision, time) if !backup.timelines.iter().any(has(revision)) => {
+                at(backup, time, &mut notes).await?
+            }
+            Self::Revision(revision) | Self::Number(revision, _) => {
+                let newest = backup.newest(has(revision)).map_err(message)?;
+                let timeline = newest.ok_or_else(|| message(Error::NoRevision(revision)))?.clone();
+                Found { timeline, revision, end: None }
+            }
+            Self::Time(time) => at(backup, time, &mut notes).await?,
+        };
+        if backup.timelines.len() > 1 {
+            let (revision, name) = (found.revision, found.timeline.name);
+            notes.push(format!(
+                "revision {revision} is that of timeline {name}; --timeline chooses another one"
+            ));
+        }
+        // A wrong key gives one line.
+        if !notes.is_empty()
+            && found.timeline.bases.last().is_some_and(|base| base.revision <= found.revision)
+        {
+            backup.check_identity(&found.timeline).await.map_err(message)?;
+        }
+        notes.iter().for_each(|note| eprintln!("{note}"));
+        Ok(found)
+    }
+}
+
+fn last(backup: &Backup) -> Result<Found, Error> {
+    let timeline = backup.present(|_| true)?.clone();
+    let span = timeline.last_span()?;
+    Ok(Found { timeline, revision: span.last, end: Some(span.until) })
+}
+
+async fn at(backup: &Backup, given: GivenTime, notes: &mut Vec<String>) -> Result<Found, String> {
+    let millis = given.timestamp.as_millisecond();
+    let moment = backup.at(millis).await.map_err(|error| match error {
+        Error::BeforeBegin { .. } | Error::AfterEnd { .. } => {
+            format!("{}; you asked for {given}", message(error))
+        }
+        error => message(error),
+    });
+    let Moment { timeline, revision, pause, doubt } = moment?;
+    notes.push(format!("at {given}, the cluster had revision {revision}"));
+    if let Some((since, until)) = pause {
+        let (since, until) = (time(since), first_second(until));
+        notes.push(format!(
+            "the backup has no moment between {since} and {until}: this is the state at {since}, \
+             and changes after revision {revision} may belong to it"
+        ));
+    }
+    if let Some(doubt) = doubt {
+        notes.push(format!(
+            "warning: {}; check the revision with \"backup history\" or \"backup diff\"",
+            doubtful(doubt)
+        ));
+    }
+    let found = backup.timelines.iter().find(|known| known.name == timeline);
+    let mut timeline = found.expect("a moment is in one of the timelines").clone();
+    timeline.forget_states_after(millis);
+    Ok(Found { timeline, revision, end: None })
+}
+
+/// Says that the clock has passed a range of time twice.
+pub(super) fn doubtful((since, until): (Millis, Millis)) -> String {
+    format!(
+        "the clock of the backup was set back, so the times between {} and {} are doubtful",
+        time(since),
+        first_second(until)
+    )
+}
+
+/// An error with its times, or with the folder of the temporary files.
+pub(super) fn message(error: Error) -> String {
+    match error {
+        Error::BeforeBegin { begin } => format!("{error}: at {}", first_second(begin)),
+        Error::AfterEnd { end } => format!("{error}: at {}", time(end)),
+        Error::NoRevision(_) => format!("{error}; \"etchedutl backup list\" shows what it has"),
+        Error::Io(_) => format!("{error}: TMPDIR is {}", temp_dir().display()),
+        error => error.to_string(),
+    }
+}

@@ -1,0 +1,295 @@
+//! `etchedutl backup restore`: into a data directory, into a snapshot file, or with `--prefix` or `--only-key` into a running cluster.
+
+use std::env::temp_dir;
+use std::path::Path;
+
+use etched_backup::{
+    Difference, Error, History, Keys, KeysPlan, KeysRestored, RestoreError, Restored, Server,
+    UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
+};
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use serde_json::json;
+
+use super::moment::{AT, Found, REVISION, Wanted, message};
+use super::show::{self, Words};
+use super::{FROM, IDENTITY, TIMELINE, flag, is_json, time, with_backup};
+use crate::Failure;
+use crate::access::is_given;
+use crate::access::{self, access};
+use crate::progress::with_progress_bar;
+use crate::restore as directory;
+use crate::usage::joined;
+
+const TO: Flag =
+    flag("to", Kind::Text, "etched", "Server that will use the directory: etched or etcd");
+const PREFIX: Flag = flag(
+    "prefix",
+    Kind::Text,
+    "",
+    "Restore only the keys with this prefix, into the running cluster at --endpoints. Shows the changes; makes them only with --apply",
+);
+const ONLY_KEY: Flag = flag("only-key", Kind::Text, "", "As --prefix, but for exactly this key");
+const SNAPSHOT: Flag = flag(
+    "snapshot-file",
+    Kind::Text,
+    "",
+    "Write this new file in the format of \"etcdctl snapshot save\", instead of a data directory",
+);
+const COMPACT: Flag = flag(
+    "compact",
+    Kind::Switch,
+    "",
+    "Leave out all old values. By default, those stay that the cluster had not compacted",
+);
+const APPLY: Flag =
+    flag("apply", Kind::Switch, "", "With --prefix or --only-key: make the changes");
+const SHOWN: Flag = flag(
+    "shown",
+    Kind::Number,
+    "0",
+    "With --apply: the revision at which the changes were shown. If a key was changed later, the restore stops",
+);
+
+pub(super) const FLAGS: [Flag; 34] = joined(&[
+    &[FROM, IDENTITY, TIMELINE, AT, REVISION, PREFIX, ONLY_KEY, SNAPSHOT, COMPACT],
+    &OF_DIRECTORY,
+    &OF_CLUSTER,
+]);
+
+/// The flags that only a restore into a directory has, and those that only a restore into a cluster has.
+const OF_DIRECTORY: [Flag; 9] = [
+    TO,
+    directory::DATA_DIR,
+    directory::WAL_DIR,
+    directory::CLUSTER,
+    directory::TOKEN,
+    directory::PEER_URLS,
+    directory::NAME,
+    directory::BUMP,
+    directory::COMPACTED,
+];
+const OF_CLUSTER: [Flag; 16] = joined(&[&[APPLY, SHOWN], &access::FLAGS]);
+
+const PLANNED: Words = ["create", "change", "delete"];
+
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let is_json = is_json(given)?;
+    let wanted = Wanted::of(given)?;
+    // An empty value is usually a variable that is not set.
+    let is_empty = |flag: &&Flag| is_given(given, flag) && given.text(flag).is_empty();
+    if let Some(flag) = [AT, PREFIX, ONLY_KEY, SNAPSHOT].iter().find(is_empty) {
+        return Err(refused(&format!("--{} is empty", flag.name)));
+    }
+    let keys = match (given.text(&PREFIX), given.text(&ONLY_KEY)) {
+        ("", "") => None,
+        (prefix, "") => Some(Keys::with_prefix(prefix.as_bytes())),
+        ("", key) => Some(Keys::one(key.as_bytes())),
+        _ => return Err(refused("--prefix and --only-key cannot be used together")),
+    };
+    if let Some(keys) = keys {
+        return into_cluster(given, usage, wanted, keys, is_json);
+    }
+    if let Some(name) = first_given(given, &OF_CLUSTER) {
+        return Err(refused(&format!("--{name} needs --prefix or --only-key")));
+    }
+    match given.text(&SNAPSHOT) {
+        "" => into_directory(given, usage, wanted, is_json),
+        file => into_file(given, usage, wanted, Path::new(file), is_json),
+    }
+}
+
+fn history(given: &ParsedArguments, found: &Found) -> History {
+    if given.is_on(COMPACT.name) { History::From(found.revision) } else { History::OfCluster }
+}
+
+/// The text of an error of a restore to this path.
+fn failed(error: RestoreError, path: &Path) -> String {
+    match error {
+        RestoreError::Backup(error @ Error::Io(_)) => format!("{}: {error}", path.display()),
+        RestoreError::Backup(error) => message(error),
+        RestoreError::Directory(error) => directory::message(&error),
+    }
+}
+
+fn into_file(
+    given: &ParsedArguments,
+    usage: String,
+    wanted: Wanted,
+    file: &Path,
+    is_json: bool,
+) -> Result<String, Failure> {
+    if let Some(name) = first_given(given, &OF_DIRECTORY) {
+        return Err(refused(&format!(
+            "--{name} is for a directory: give it to the tool that restores the snapshot file"
+        )));
+    }
+    let (found, restored) = with_progress_bar(|progress| {
+        with_backup(given, usage, async |backup| {
+            let found = wanted.find(&backup).await?;
+            let history = history(given, &found);
+            let restored =
+                restore_snapshot(&backup, &found.timeline, found.revision, history, file, progress)
+                    .await;
+            Ok::<_, String>((found, restored.map_err(|error| failed(error, file))?))
+        })
+    })?;
+    Ok(restored_text(("snapshotFile", file), &found, &restored, is_json))
+}
+
+fn first_given(given: &ParsedArguments, flags: &[Flag]) -> Option<&'static str> {
+    flags.iter().find(|flag| given.text(flag) != flag.default).map(|flag| flag.name)
+}
+
+fn refused(text: &str) -> Failure {
+    Failure::BadArguments(text.to_owned())
+}
+
+fn into_directory(
+    given: &ParsedArguments,
+    usage: String,
+    wanted: Wanted,
+    is_json: bool,
+) -> Result<String, Failure> {
+    let server = match given.text(&TO) {
+        "etched" => Server::Etched,
+        "etcd" if given.text(&directory::WAL_DIR).is_empty() => Server::Etcd,
+        "etcd" => {
+            return Err(refused("--wal-dir cannot be used with --to etcd: move member/wal later"));
+        }
+        other => return Err(refused(&format!("--to is etched or etcd, not {other:?}"))),
+    };
+    let bump = directory::bump(given)?;
+    let plan = directory::plan(given, Path::new(""), bump, given.text(&directory::CLUSTER))?;
+    // The last revision, "5m ago" and a local time may mean another revision when the next member is restored.
+    if plan.members.len() > 1 && !wanted.is_fixed() {
+        return Err(refused(
+            "a cluster with several members needs --revision, or --at with a date and a zone, the same for each member",
+        ));
+    }
+    let (found, restored) = with_progress_bar(|progress| {
+        with_backup(given, usage, async |backup| {
+            let found = wanted.find(&backup).await?;
+            let history = history(given, &found);
+            let restored =
+                restore(&backup, &found.timeline, found.revision, history, &plan, server, progress)
+                    .await;
+            Ok::<_, String>((found, restored.map_err(|error| failed(error, &plan.data_dir))?))
+        })
+    })?;
+    Ok(restored_text(("dataDir", &plan.data_dir), &found, &restored, is_json))
+}
+
+/// `field` is the name of the path in JSON.
+fn restored_text(
+    (field, path): (&str, &Path),
+    found: &Found,
+    restored: &Restored,
+    is_json: bool,
+) -> String {
+    let Found { revision, end, .. } = found;
+    let (dir, old_users) = (path.to_string_lossy(), restored.old_users.map(time));
+    if is_json {
+        let restored = json!({
+            field: dir,
+            "timeline": found.timeline.name.to_string(),
+            "revision": revision,
+            "compactRevision": restored.floor,
+            "damagedBases": restored.damaged_bases,
+            "usersOf": old_users,
+            "unknownLeases": restored.unknown_leases,
+        });
+        return format!("{restored}\n");
+    }
+    let users = old_users.map_or_else(String::new, |time| {
+        format!("users, roles and passwords are those of {time}: the backup has no later ones for this revision\n")
+    });
+    let end = end.map_or_else(String::new, |end| format!(", the last one, of {},", time(end)));
+    let leases = leases_text(restored.unknown_leases);
+    let damage = |reason| format!("another base was used, because {reason}\n");
+    let damages: String = restored.damaged_bases.iter().map(damage).collect();
+    format!("restored revision {revision}{end} to {dir}\n{damages}{users}{leases}")
+}
+
+fn leases_text(unknown_leases: usize) -> String {
+    match unknown_leases {
+        0 => String::new(),
+        count => format!(
+            "leases that get a TTL of {UNKNOWN_TTL} s, because the backup does not have theirs: {count}\n"
+        ),
+    }
+}
+
+fn into_cluster(
+    given: &ParsedArguments,
+    usage: String,
+    wanted: Wanted,
+    keys: Keys,
+    is_json: bool,
+) -> Result<String, Failure> {
+    let access = access(given)?;
+    if let Some(name) =
+        first_given(given, &OF_DIRECTORY).or(first_given(given, &[SNAPSHOT, COMPACT]))
+    {
+        let text = format!(
+            "--{name} is for a directory, but single keys are restored into a running cluster"
+        );
+        return Err(refused(&text));
+    }
+    let apply = given.is_on(APPLY.name);
+    let shown = given.text(&SHOWN).parse().ok().filter(|revision| *revision > 0);
+    if shown.is_some() && !apply {
+        return Err(refused("--shown needs --apply"));
+    }
+    let mut tell = |difference: &Difference| {
+        let text = match is_json {
+            true => show::difference_as_json(difference, PLANNED, None),
+            false => show::difference(difference, PLANNED, None),
+        };
+        // A closed pipe must not stop a restore half way.
+        let _ = show::print(&text);
+    };
+    let (found, restored) = with_backup(given, usage, async |backup| {
+        let found = wanted.find(&backup).await?;
+        let (name, id) = (found.timeline.name, cluster_id(&access).await);
+        let id = id.map_err(|error| format!("cannot use the cluster: {error}"))?;
+        if id != name.cluster && given.text(&TIMELINE).is_empty() {
+            return Err(format!(
+                "the backup is of cluster {:x}, not of cluster {id:x}; to restore its keys there, add --timeline {name}",
+                name.cluster
+            ));
+        }
+        let view = View::at(&backup, &found.timeline, found.revision, keys, &temp_dir()).await;
+        let view = view.map_err(message)?;
+        show::damages(&view);
+        let restored = restore_keys(&view, &access, KeysPlan { shown, apply }, &mut tell).await;
+        Ok::<_, String>((found, restored.map_err(|error| error.to_string())?))
+    })?;
+    eprint!("{}", leases_text(restored.unknown_leases));
+    Ok(if is_json {
+        String::new()
+    } else {
+        keys_text(&found, restored, apply, is_given(given, &ONLY_KEY))
+    })
+}
+
+fn keys_text(found: &Found, restored: KeysRestored, apply: bool, is_one: bool) -> String {
+    let (from, KeysRestored { revision, keys, has_keys, .. }) = (found.revision, restored);
+    match keys {
+        0 if !has_keys && is_one => {
+            format!("neither the cluster nor revision {from} has this key\n")
+        }
+        0 if !has_keys => {
+            format!("neither the cluster nor revision {from} has a key with this prefix\n")
+        }
+        0 if found.end.is_some() => format!(
+            "nothing to restore: all keys are as at revision {from}, the last one in the backup; --at or --revision names an earlier one\n"
+        ),
+        0 => format!("nothing to restore: all keys are as at revision {from}\n"),
+        1 if apply => format!("restored 1 key as it was at revision {from}\n"),
+        _ if apply => format!("restored {keys} keys as they were at revision {from}\n"),
+        _ => format!(
+            "{} from revision {from}. Nothing has changed yet: to restore, add --apply --shown {revision}\n",
+            show::keys_differ(keys)
+        ),
+    }
+}

@@ -1,0 +1,94 @@
+//! `etchedutl backup run`.
+
+use std::time::Duration;
+
+use etched_backup::{Encryption, Settings};
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::go_values::GoDuration;
+
+use super::{flag, key_file, prune, required};
+use crate::Failure;
+use crate::access::is_given;
+use crate::access::{self, access};
+use crate::usage::joined;
+
+const TO: Flag = flag(
+    "to",
+    Kind::Text,
+    "",
+    "Required. Location of the backup: a folder, or s3://, gs:// or az://",
+);
+const METRICS: Flag =
+    flag("metrics-addr", Kind::Text, "", "Address for /metrics, such as http://127.0.0.1:2390");
+
+const HOURLY: Flag = Flag {
+    default: "",
+    help: "Remove old data each hour, but keep all changes of this many last hours (48 if only --keep-daily is given). By default, all data is kept",
+    ..prune::HOURLY
+};
+const DAILY: Flag = Flag {
+    default: "",
+    help: "Remove old data each hour, but keep one state of each of this many last days (30 if only --keep-hourly is given)",
+    ..prune::DAILY
+};
+
+const INTERVAL: Flag = flag(
+    "piece-interval",
+    Kind::Duration,
+    "1s",
+    "Time between two stored pieces of changes, from 1s on. A longer one needs fewer requests, and more is lost if this command dies with the cluster",
+);
+const RECIPIENT: Flag = flag(
+    "recipient",
+    Kind::Texts,
+    "",
+    "Encrypt the backup for this public key of age, such as age1.... May be repeated",
+);
+const RECIPIENTS_FILE: Flag = flag(
+    "recipients-file",
+    Kind::Texts,
+    "",
+    "Encrypt the backup for the public keys in this file, one in each line",
+);
+
+pub(super) const FLAGS: [Flag; 21] =
+    joined(&[&[TO, METRICS, HOURLY, DAILY, INTERVAL, RECIPIENT, RECIPIENTS_FILE], &access::FLAGS]);
+
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let place = required(given, &TO, usage)?;
+    let (access, encryption, interval) = (access(given)?, encryption(given)?, interval(given)?);
+    let metrics = Some(given.text(&METRICS)).filter(|text| !text.is_empty()).map(str::to_owned);
+    // Zeros alone keep everything.
+    let prunes = [HOURLY, DAILY].iter().any(|flag| !matches!(given.text(flag), "" | "0"));
+    let keep = prunes.then(|| prune::keep(given));
+    let settings =
+        Settings { access, place: place.to_owned(), encryption, interval, metrics, keep };
+    super::allocator::keep_no_free_memory();
+    etched_backup::run(&settings, &mut |line| eprintln!("{line}"))
+        .map_err(|error| Failure::Failed(error.to_string()))?;
+    Ok(String::new())
+}
+
+/// An empty flag is refused: a variable that is not set must not turn encryption off.
+fn encryption(given: &ParsedArguments) -> Result<Encryption, Failure> {
+    let Some(flag) = [RECIPIENT, RECIPIENTS_FILE].into_iter().find(|flag| is_given(given, flag))
+    else {
+        return Ok(Encryption::default());
+    };
+    let mut keys = given.texts(&RECIPIENT);
+    for path in given.texts(&RECIPIENTS_FILE) {
+        let text = key_file(&RECIPIENTS_FILE, &path)?;
+        let wrong = |reason| Failure::BadArguments(format!("--{}: {reason}", RECIPIENTS_FILE.name));
+        Encryption::for_recipients(&text).map_err(wrong)?;
+        keys.push(text);
+    }
+    let wrong = |reason| Failure::BadArguments(format!("--{}: {reason}", flag.name));
+    Encryption::for_recipients(&keys.join("\n")).map_err(wrong)
+}
+
+fn interval(given: &ParsedArguments) -> Result<Duration, Failure> {
+    let nanos =
+        GoDuration::parse(given.text(&INTERVAL)).ok().and_then(|read| read.0.try_into().ok());
+    let interval = nanos.map(Duration::from_nanos).filter(|interval| interval.as_secs() >= 1);
+    interval.ok_or_else(|| Failure::BadArguments("--piece-interval must be at least 1s".to_owned()))
+}

@@ -1,0 +1,67 @@
+//! `etchedutl backup status`.
+
+use std::time::SystemTime;
+
+use etched_backup::{Depth, Health, Millis, health};
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::go_values::GoDuration;
+use serde_json::json;
+
+use super::{FROM, IDENTITY, TIMELINE, flag, is_json, time, with_backup};
+use crate::Failure;
+
+const MAX_BEHIND: Flag = flag(
+    "max-behind",
+    Kind::Duration,
+    "1m",
+    "Exit with code 1 if the backup is further behind than this",
+);
+const QUICK: Flag = flag(
+    "quick",
+    Kind::Switch,
+    "",
+    "Check only that the needed objects exist. Without it, they are downloaded and their checksums compared",
+);
+pub(super) const FLAGS: [Flag; 5] = [FROM, IDENTITY, TIMELINE, MAX_BEHIND, QUICK];
+
+/// The clock of the writer may be this much ahead of that of this machine.
+const AHEAD_MAX: Millis = 10_000;
+
+pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let is_json = is_json(given)?;
+    let depth = if given.is_on(QUICK.name) { Depth::Names } else { Depth::Contents };
+    // The check takes time, in which the backup goes on.
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
+    let began = std::time::Instant::now();
+    let checked = with_backup(given, usage, async |backup| health(&backup, depth).await)?;
+    let Health { revision, until, damaged_bases, .. } = checked;
+    let ahead = until - now - Millis::try_from(began.elapsed().as_millis()).unwrap_or_default();
+    let (behind, until) = ((now - until).max(0), time(until));
+    let max = GoDuration::parse(given.text(&MAX_BEHIND)).map_or(0, |max| max.0 / 1_000_000);
+    let seconds = behind / 1000;
+    if behind > max {
+        return Err(Failure::Failed(format!(
+            "the backup is {seconds} s behind: it ends at {until} with revision {revision}"
+        )));
+    }
+    if ahead > AHEAD_MAX.max(max) {
+        return Err(Failure::Failed(format!(
+            "the backup ends at {until}, {} s in the future: a clock is wrong, so its age is not known",
+            ahead / 1000
+        )));
+    }
+    if ahead > AHEAD_MAX {
+        eprintln!("warning: the clock of the backup is {} s ahead of this one", ahead / 1000);
+    }
+    for reason in &damaged_bases {
+        eprintln!("warning: a restore needs an older base, because {reason}");
+    }
+    Ok(match is_json {
+        true => {
+            let status = json!({ "revision": revision, "until": until, "behindSeconds": seconds });
+            format!("{status}\n")
+        }
+        false => format!("revision {revision}, complete until {until}, {seconds} s ago\n"),
+    })
+}

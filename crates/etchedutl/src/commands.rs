@@ -1,0 +1,333 @@
+//! The table of commands, and the choice of one by the arguments.
+
+use std::fs::File;
+
+use etched_bolt::{Database, snapshot};
+use etched_cli::go_values::io_reason;
+
+use crate::Failure;
+use crate::output::Format;
+use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
+use crate::{about, backup, console, migrate, offline, recover, restore};
+use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
+use etched_cli::completion::SHELLS;
+use etched_cli::spelling::nearest;
+
+const STATUS: Command = Command {
+    usage_line: "status <filename>",
+    about: "Gets backend snapshot status of a given file",
+    flags: &[],
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const RESTORE: Command = Command {
+    usage_line: "restore <filename> --data-dir {output dir} [options]",
+    about: "Restores an etcd member snapshot to an etched directory",
+    flags: &restore::FLAGS,
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const SNAPSHOT: Command = Command {
+    usage_line: "snapshot <subcommand>",
+    about: "Manages etcd node snapshots",
+    flags: &[],
+    subcommands: &[RESTORE, STATUS],
+    valid_arguments: &[],
+};
+const HASH_KV: Command = Command {
+    usage_line: "hashkv <filename>",
+    about: "Prints the KV history hash of a given file",
+    flags: &offline::HASH_KV_FLAGS,
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const DEFRAG: Command = Command {
+    usage_line: "defrag",
+    about: "Defragments the data directory of a stopped member",
+    flags: &offline::DEFRAG_FLAGS,
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const VERSION: Command = Command {
+    usage_line: "version",
+    about: "Prints the version of etchedutl",
+    flags: &[],
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const HELP: Command = Command {
+    usage_line: "help",
+    about: "Help about any command",
+    flags: &[],
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const COMPLETION: Command = Command {
+    usage_line: "completion [bash|zsh|fish|powershell]",
+    about: "Generate completion script",
+    flags: &[],
+    subcommands: &[],
+    valid_arguments: &SHELLS,
+};
+const CONSOLE: Command = Command {
+    usage_line: "console",
+    about: "Opens a page that shows the data of a running cluster",
+    flags: &console::FLAGS,
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const MIGRATE: Command = Command {
+    usage_line: "migrate",
+    about: "Moves data between etcd and etched",
+    flags: &migrate::FLAGS,
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const RECOVER: Command = Command {
+    usage_line: "recover <directory>... [--apply --data-dir {output dir}]",
+    about: "Finds the most advanced of the data directories that are left after the loss of a quorum",
+    flags: &recover::FLAGS,
+    subcommands: &[],
+    valid_arguments: &[],
+};
+const ROOT: Command = Command {
+    usage_line: TOOL,
+    about: "",
+    flags: &[],
+    subcommands: &[
+        backup::BACKUP,
+        COMPLETION,
+        CONSOLE,
+        DEFRAG,
+        HASH_KV,
+        HELP,
+        MIGRATE,
+        RECOVER,
+        SNAPSHOT,
+        VERSION,
+    ],
+    valid_arguments: &[],
+};
+
+/// Runs the command of these arguments, and returns its output.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
+    // etcdutl has no such command, and help lists etcdutl's.
+    if arguments == ["man"] {
+        return Ok(about::manual(&ROOT));
+    }
+    let (command, path, rest) = find(arguments)?;
+    if command.name() == MIGRATE.name() && !migrate::is_supported(&rest) {
+        return Err(migrate::unsupported());
+    }
+    let usage = command.usage(&path);
+    let mut flags: Vec<Flag> = command.flags.iter().chain(&GLOBAL).copied().collect();
+    flags.push(HELP_FLAG);
+    let given = match ParsedArguments::parse(&rest, &flags) {
+        Ok(given) => given,
+        Err(error) => {
+            let meant = match &error {
+                ArgumentError::Unknown(wrong) => nearest(wrong, flags.iter().map(|flag| flag.name)),
+                _ => None,
+            };
+            let hint = meant.map(|name| format!("Did you mean --{name}?\n")).unwrap_or_default();
+            return Err(Failure::Arguments { error, usage: hint + &usage });
+        }
+    };
+    if given.is_on("help") {
+        return Ok(command.help(&path));
+    }
+    if path.ends_with(" backup") {
+        return backup::run(command.name(), &given, &rest, usage);
+    }
+    // A mistyped check of a backup must not succeed.
+    if let Some(word) = given.words.first().filter(|_| command.name() == backup::BACKUP.name()) {
+        return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} backup") });
+    }
+    // etcdutl prints its usage and succeeds, so a script would believe that it has a snapshot.
+    if command.name() == SNAPSHOT.name() && given.words.first().is_some_and(|word| word == "save") {
+        let text = "nothing was saved: use etcdctl snapshot save, or etchedutl backup run";
+        return Err(Failure::Failed(text.to_owned()));
+    }
+    match command.name() {
+        "status" => status(&given),
+        "restore" => restore::run(&given),
+        "hashkv" => offline::hash_kv(&given, usage),
+        "defrag" => offline::defragment(&given, usage),
+        "completion" => about::completion(&given, usage, &ROOT),
+        "console" => console::run(&given),
+        "migrate" => migrate::run(&given, usage),
+        "recover" => recover::run(&given),
+        "version" => Ok(version()),
+        "help" => help(&given.words),
+        _ => Ok(usage),
+    }
+}
+
+/// The command that the first words name, the names of the commands above it, and the other arguments.
+fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>), Failure> {
+    let (mut command, mut path, mut rest): (&Command, _, _) =
+        (&ROOT, String::new(), arguments.to_vec());
+    while !command.subcommands.is_empty() {
+        let Some(place) = first_word(&rest) else { break };
+        let Some(next) = named(command, &rest[place]) else {
+            // Like etcdutl, only the tool itself minds a word that is no command.
+            if !path.is_empty() {
+                break;
+            }
+            let name = format!("{:?}", rest[place]);
+            return Err(Failure::Command { name, who: TOOL.to_owned() });
+        };
+        rest.remove(place);
+        path = if path.is_empty() {
+            command.name().to_owned()
+        } else {
+            format!("{path} {}", command.name())
+        };
+        command = next;
+    }
+    Ok((command, path, rest))
+}
+
+/// The first argument that is neither a flag nor a flag's value; only flags of every command stand before one.
+fn first_word(arguments: &[String]) -> Option<usize> {
+    let mut place = 0;
+    while let Some(argument) = arguments.get(place) {
+        if !argument.starts_with('-') {
+            return Some(place);
+        }
+        let takes_next = matches!(argument.as_str(), "-w" | "--write-out" | "--timeout");
+        place += if takes_next { 2 } else { 1 };
+    }
+    None
+}
+
+/// A command by its name or an unambiguous beginning of it.
+fn named(command: &'static Command, word: &str) -> Option<&'static Command> {
+    let exact = command.subcommands.iter().find(|below| below.name() == word);
+    let mut begun = command.subcommands.iter().filter(|below| below.name().starts_with(word));
+    exact.or_else(|| begun.next().filter(|_| begun.next().is_none()))
+}
+
+fn help(words: &[String]) -> Result<String, Failure> {
+    let (command, path, _) = find(words)?;
+    Ok(command.help(&path))
+}
+
+fn version() -> String {
+    let (etcd, etched) = (etched_server::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+    format!("{TOOL} version: {etcd}\nAPI version: 3.7\netched version: {etched}\n")
+}
+
+fn status(given: &ParsedArguments) -> Result<String, Failure> {
+    let [path] = given.words.as_slice() else {
+        let text = "snapshot status requires exactly one argument";
+        return Err(Failure::BadArguments(text.to_owned()));
+    };
+    let said = |action: &str, error: &std::io::Error| {
+        Failure::Failed(format!("{action} {path}: {}", io_reason(error)))
+    };
+    std::fs::metadata(path).map_err(|error| said("stat", &error))?;
+    let format = Format::of(given.text(&WRITE_OUT))?;
+    let file = File::open(path).map_err(|error| said("open", &error))?;
+    let failed = |error: etched_bolt::Error| Failure::Failed(error.to_string());
+    let status = snapshot::status(&Database::open(file).map_err(failed)?).map_err(failed)?;
+    Ok(format.status(&status))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_line(line: &str) -> Result<String, Failure> {
+        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        run(&words)
+    }
+
+    #[test]
+    fn a_command_is_found_by_the_beginning_of_its_name() {
+        let version = run_line("vers").unwrap();
+        let begins = format!(
+            "etchedutl version: {}\nAPI version: 3.7\netched version: ",
+            etched_server::ETCD_VERSION
+        );
+        assert!(version.starts_with(&begins));
+        assert_eq!(run_line("snap stat --help").unwrap(), STATUS.help("etchedutl snapshot"));
+        assert_eq!(run_line("-w json snapshot").unwrap(), SNAPSHOT.usage("etchedutl"));
+        assert!(STATUS.usage("etchedutl snapshot").starts_with(
+            "Usage:\n  etchedutl snapshot status <filename> [flags]\n\nFlags:\n  -h, --help   help"
+        ));
+    }
+
+    #[test]
+    fn each_command_has_a_description_and_examples_whose_flags_it_takes() {
+        let mut commands = vec![(&ROOT, String::new())];
+        while let Some((command, name)) = commands.pop() {
+            let below = |below: &'static Command| (below, format!("{name} {}", below.name()));
+            commands.extend(command.subcommands.iter().map(below));
+            let texts = crate::descriptions::of(name.trim());
+            let (description, examples) =
+                texts.unwrap_or_else(|| panic!("{name} has no description"));
+            let help = run_line(&format!("{name} --help")).unwrap();
+            assert!(help.starts_with(description) && !examples.is_empty(), "{help}");
+            for example in examples {
+                assert!(example.starts_with(name.trim()) && help.contains(example), "{example}");
+                // The flags are checked before the help is printed.
+                assert!(run_line(&format!("{example} --help")).is_ok(), "{example}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_not_there_is_said_with_etcdutls_exit_code() {
+        for (line, code, text) in [
+            ("nope", 1, "Error: unknown command \"nope\" for \"etchedutl\"\n"),
+            ("migrate", 4, "Error: migrate needs one of --check, --from URLS or --to etcd;"),
+            ("migrate --data-dir x --target-version 3.6", 4, "Error: migrate needs one of --check"),
+            ("migrate --to etcd", 1, "Error: required flag(s) \"data-dir\" not set\n"),
+            ("migrate --to etcd --data-dir x", 1, "Error: required flag(s) \"out-dir\" not set\n"),
+            (
+                "migrate --to consul --data-dir x --out-dir y",
+                128,
+                "Error: the only value of --to is",
+            ),
+            ("migrate --to etcd --check", 128, "Error: --check and --to cannot be used together"),
+            ("migrate --check", 1, "Error: required flag(s) \"data-dir\" not set\n"),
+            ("migrate --check --data-dir /nope", 1, "Error: stat /nope/member/snap/db: no such"),
+            (
+                "completion",
+                1,
+                "Error: accepts 1 arg(s), received 0\nUsage:\n  etchedutl completion [bash",
+            ),
+            (
+                "completion nope",
+                1,
+                "Error: invalid argument \"nope\" for \"etchedutl completion\"\n",
+            ),
+            ("recover", 128, "Error: recover requires at least one data directory\n"),
+            ("recover /nope", 1, "Error: /nope: cannot open /nope: no such file or directory\n"),
+            ("recover x --bump-revision 5", 128, "Error: --mark-compacted required"),
+            ("snapshot save x.db", 1, "Error: nothing was saved: use etcdctl snapshot save"),
+            (
+                "defrag --data-dri x",
+                1,
+                "Error: unknown flag: --data-dri\nDid you mean --data-dir?\n",
+            ),
+            ("snapshot status", 128, "Error: snapshot status requires exactly one argument\n"),
+            ("snapshot status /nope/x", 1, "Error: stat /nope/x: no such file or directory\n"),
+            ("snapshot status . -w nope", 4, "Error: unsupported output format\n"),
+            ("snapshot status --nope", 1, "Error: unknown flag: --nope\nUsage:\n"),
+            (
+                "snapshot restore x --bump-revision 5",
+                128,
+                "Error: --mark-compacted required if --revision-bump > 0\n",
+            ),
+        ] {
+            let failure = run_line(line).unwrap_err();
+            assert!(failure.to_string().starts_with(text), "{line}: {failure}");
+            assert_eq!(failure.code(), code, "{line}");
+        }
+    }
+}

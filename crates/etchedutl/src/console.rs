@@ -1,0 +1,87 @@
+//! `etchedutl console`: a page that shows the data of a running cluster.
+//!
+//! The flags, and the variables `ETCDCTL_...` that stand for them, are etcdctl's. So a shell that is set up for etcdctl
+//! needs no flags here.
+
+use std::io::Write as _;
+use std::sync::Once;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_console::{Settings, run as serve};
+
+use crate::backup::{IDENTITY, identities};
+use crate::usage::joined;
+use crate::{Failure, access};
+
+const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
+    Flag { name, short: None, kind, default: "", help }
+}
+
+const PORT: Flag =
+    flag("port", Kind::Number32, "port of the page on 127.0.0.1 (default any free port)");
+const BACKUP: Flag = flag(
+    "backup",
+    Kind::Text,
+    "place of a backup of the cluster, to show compacted revisions too: a folder, or s3://, gs:// or az://",
+);
+const WRITE: Flag = flag("write", Kind::Switch, "allow the page to change and delete keys");
+
+/// The command's flags.
+pub(crate) const FLAGS: [Flag; 18] = joined(&[&[BACKUP, IDENTITY, PORT, WRITE], &access::FLAGS]);
+
+/// Serves the page until the process ends.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
+    let settings = settings(given)?;
+    let mode = if settings.may_write {
+        "Its page can change and delete keys, after a confirmation."
+    } else {
+        "Its page cannot change anything. --write would allow it."
+    };
+    let place = settings.access.endpoints.join(",");
+    let greeting =
+        format!("This console shows the cluster at {place}. {mode}\nPress Ctrl-C to end it.\n");
+    let first = Once::new();
+    // The reader may close the output after the first address. The console goes on.
+    let tell = move |address: &str| {
+        first.call_once(|| _ = writeln!(std::io::stdout(), "{greeting}"));
+        let text = "Open this address in a browser. It works once:";
+        _ = writeln!(std::io::stdout(), "{text}\n  {address}");
+    };
+    let ended = serve(&settings, tell);
+    let reason = ended.map_or_else(|error| error.to_string(), |()| "it has ended".to_owned());
+    Err(Failure::Failed(format!("cannot show the cluster at {place}: {reason}")))
+}
+
+fn settings(given: &ParsedArguments) -> Result<Settings, Failure> {
+    let port = Some(given.text(&PORT)).filter(|text| !text.is_empty()).unwrap_or("0");
+    let port = port.parse().map_err(|_| Failure::BadArguments(format!("{port} is no port")))?;
+    Ok(Settings {
+        access: access::access(given)?,
+        encryption: identities(given)?,
+        backup: Some(given.text(&BACKUP)).filter(|place| !place.is_empty()).map(str::to_owned),
+        may_write: given.is_on(WRITE.name),
+        port,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(line: &str) -> Result<Settings, Failure> {
+        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        settings(&ParsedArguments::parse(&words, &FLAGS).unwrap())
+    }
+
+    #[test]
+    fn the_page_changes_nothing_unless_a_flag_allows_it() {
+        let settings = of("--endpoints a:1,b:2 --port 8000").unwrap();
+        assert_eq!(settings.access.endpoints, ["a:1", "b:2"]);
+        assert!(!settings.may_write && settings.port == 8000);
+        assert!(of("--write").unwrap().may_write);
+        assert!(of("--user root").is_err() && of("--port 70000").is_err());
+    }
+}

@@ -1,0 +1,274 @@
+//! `etchedutl migrate`: moves data between etcd and etched.
+//!
+//! ```text
+//! --check       checks whether etched can convert etcd's data directory; changes nothing
+//! --to etcd     writes a data directory for etcd; etched's directory stays as it is
+//! --from URLS   copies a running etcd into a data directory for etched: `copy`
+//! ```
+//! The check does all that a start does before its first change, and also reads every page of the database. There is no
+//! conversion between etcd's schemas: a start accepts those of 3.5 to 3.8.
+
+mod copy;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::go_values::io_reason;
+use etched_server::{
+    EtcdDirectory, Export, ExportError, Exported, Offline, Progress, RestoreError, check_take_over,
+    export, free_beside, store_file,
+};
+
+use crate::output::Format;
+use crate::progress::with_progress_bar;
+use crate::usage::joined;
+use crate::{Failure, access, restore};
+
+const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
+    Flag { name, short: None, kind, default: "", help }
+}
+
+const DATA_DIR: Flag = flag(
+    "data-dir",
+    Kind::Text,
+    "Required. With --check: etcd's data directory. With --to: etched's. With --from: the new one",
+);
+const WAL_DIR: Flag =
+    flag("wal-dir", Kind::Text, "Path to the WAL directory (use --data-dir if none given)");
+const CHECK: Flag = flag(
+    "check",
+    Kind::Switch,
+    "Check whether etched can convert etcd's data directory. Changes nothing",
+);
+const TO: Flag = flag(
+    "to",
+    Kind::Text,
+    "Write a new data directory for etcd, from etched's. The only value is etcd",
+);
+const OUT_DIR: Flag = flag("out-dir", Kind::Text, "New data directory that --to writes");
+/// The command's flags.
+pub(crate) const FLAGS: [Flag; 21] = joined(&[
+    &[CHECK, DATA_DIR, OUT_DIR, TO, WAL_DIR, copy::FROM, copy::FOLLOW],
+    &access::CONNECTION,
+    &[restore::TOKEN, restore::PEER_URLS, restore::NAME],
+]);
+
+/// Bytes of a database that a start takes over in a millisecond: between what was measured with one and with ten million
+/// keys on a local disk; a slow one takes longer. The time of the look says little: it reads the log too.
+const BYTES_PER_MILLISECOND: u64 = 100_000;
+/// Time for the smallest database.
+const MILLISECONDS_MIN: u64 = 100;
+/// Free space that is needed in addition to the new store: a start reserves some for the log and for removals.
+const MARGIN_BYTES: u64 = 64 << 20;
+
+/// The only value of `--to`.
+const ETCD: &str = "etcd";
+
+/// Whether the arguments name a direction that etched supports, or ask for help.
+pub(crate) fn is_supported(arguments: &[String]) -> bool {
+    arguments.iter().any(|word| {
+        matches!(word.split('=').next(), Some("--check" | "--from" | "--to"))
+            || matches!(word.as_str(), "-h" | "--help")
+    })
+}
+
+/// The error for all other arguments.
+pub(crate) fn unsupported() -> Failure {
+    Failure::Unsupported(
+        "migrate needs one of --check, --from URLS or --to etcd; etched does not support --target-version",
+    )
+}
+
+/// Runs the command. `usage` is its usage text.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let (to, checks) = (given.text(&TO), given.is_on(CHECK.name));
+    if !given.text(&copy::FROM).is_empty() {
+        if checks || !to.is_empty() {
+            let text = "--from cannot be used together with --check or --to";
+            return Err(Failure::BadArguments(text.to_owned()));
+        }
+        return copy::run(given, usage);
+    }
+    if to.is_empty() && !checks {
+        return Err(unsupported());
+    }
+    if checks && !to.is_empty() {
+        let text = "--check and --to cannot be used together: --check reads etcd's data directory, \
+                    --to reads etched's";
+        return Err(Failure::BadArguments(text.to_owned()));
+    }
+    let out_dir = Some(&OUT_DIR).filter(|_| !checks);
+    for flag in [Some(&DATA_DIR), out_dir].into_iter().flatten() {
+        if given.text(flag).is_empty() {
+            let error = ArgumentError::Required(flag.name);
+            return Err(Failure::Arguments { error, usage });
+        }
+    }
+    match to {
+        "" => check(given),
+        ETCD => back(given),
+        other => {
+            let text = format!("the only value of --to is {ETCD}, not {other:?}");
+            Err(Failure::BadArguments(text))
+        }
+    }
+}
+
+fn wal_dir(given: &ParsedArguments) -> Option<PathBuf> {
+    Some(given.text(&WAL_DIR)).filter(|dir| !dir.is_empty()).map(PathBuf::from)
+}
+
+fn exists(store: &Path) -> Result<(), Failure> {
+    std::fs::metadata(store).map(drop).map_err(|error| {
+        Failure::Failed(format!("stat {}: {}", store.display(), io_reason(&error)))
+    })
+}
+
+/// A directory that etcd starts from.
+fn back(given: &ParsedArguments) -> Result<String, Failure> {
+    let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
+    let format = Format::simple_or_json(given)?;
+    exists(&store_file(Path::new(data_dir)))?;
+    let plan =
+        Export { data_dir: data_dir.into(), wal_dir: wal_dir(given), out_dir: out_dir.into() };
+    let made = with_progress_bar(|progress| export(&plan, progress)).map_err(|error| {
+        let reason = match error {
+            ExportError::Io { action, path, source }
+            | ExportError::Folder(RestoreError::Io { action, path, source }) => {
+                format!("{action} {}: {}", path.display(), io_reason(&source))
+            }
+            error => error.to_string(),
+        };
+        Failure::Failed(format!("cannot migrate {data_dir} to etcd: {reason}"))
+    })?;
+    let Exported { member_id, cluster_id, index, term, waiting, database_bytes } = made;
+    Ok(match format {
+        Format::Json => {
+            let name = serde_json::Value::from(out_dir);
+            format!(
+                "{{\"outDir\":{name},\"memberID\":{member_id},\"clusterID\":{cluster_id},\"index\":{index},\
+                 \"term\":{term},\"entriesBehind\":{waiting},\"databaseBytes\":{database_bytes}}}\n"
+            )
+        }
+        _ => format!(
+            "wrote a data directory for etcd: {out_dir}\n\
+             member {member_id:x} of cluster {cluster_id:x}\n\
+             database of {database_bytes} bytes at index {index} of term {term}, {waiting} later entries in the write-ahead log\n\
+             {quota}{data_dir} has not changed; start etched on {data_dir} or etcd on {out_dir}, never both\n",
+            quota = quota(database_bytes)
+        ),
+    })
+}
+
+/// The default of etcd.
+const ETCDS_QUOTA_BYTES: u64 = 2 << 30;
+
+/// The advice to raise the quota for a database of this size. etcd does not compress it.
+fn quota(database_bytes: u64) -> String {
+    if database_bytes < ETCDS_QUOTA_BYTES / 2 {
+        return String::new();
+    }
+    format!(
+        "start etcd with --quota-backend-bytes well above {database_bytes}; otherwise etcd refuses writes\n"
+    )
+}
+
+/// What a start would find.
+fn check(given: &ParsedArguments) -> Result<String, Failure> {
+    let data_dir = given.text(&DATA_DIR);
+    let format = Format::simple_or_json(given)?;
+    let store = store_file(Path::new(data_dir));
+    exists(&store)?;
+    if Offline::is_store(&store).unwrap_or(false) {
+        return Ok(match format {
+            Format::Json => "{\"isEtched\":true}\n".to_owned(),
+            _ => format!(
+                "{data_dir} already is a data directory of etched; no conversion is needed\n"
+            ),
+        });
+    }
+    let began = Instant::now();
+    let look =
+        |progress: &Arc<Progress>| check_take_over(Path::new(data_dir), wal_dir(given), progress);
+    let found = with_progress_bar(look).map_err(|reason| {
+        Failure::Failed(format!("cannot convert the etcd data directory {data_dir}: {reason}"))
+    })?;
+    let found = found.ok_or_else(|| {
+        Failure::Failed(format!("{} is not a database file of etcd", store.display()))
+    })?;
+    let took = began.elapsed();
+    let free_bytes = free_beside(&store).map_err(|error| {
+        Failure::Failed(format!("statfs {}: {}", store.display(), io_reason(&error)))
+    })?;
+    Ok(text(&found, took, free_bytes, format))
+}
+
+fn take_over_time(database_bytes: u64) -> Duration {
+    Duration::from_millis(MILLISECONDS_MIN + database_bytes / BYTES_PER_MILLISECOND)
+}
+
+/// What is said where a start may find too little room.
+fn shortage(database_bytes: u64, free_bytes: u64) -> String {
+    if free_bytes >= database_bytes.saturating_add(MARGIN_BYTES) {
+        return String::new();
+    }
+    format!(
+        "only {free_bytes} bytes are free on that disk; if this is too little, etched does not start, and the directory does not change\n"
+    )
+}
+
+fn text(found: &EtcdDirectory, took: Duration, free_bytes: u64, format: Format) -> String {
+    let EtcdDirectory {
+        version, member_id, cluster_id, index, term, waiting, database_bytes, ..
+    } = found;
+    let version = version.as_deref().unwrap_or("none yet");
+    let start = take_over_time(*database_bytes);
+    match format {
+        Format::Json => {
+            let name = serde_json::Value::from(version);
+            format!(
+                "{{\"storageVersion\":{name},\"memberID\":{member_id},\"clusterID\":{cluster_id},\
+                 \"index\":{index},\"term\":{term},\"entriesBehind\":{waiting},\
+                 \"databaseBytes\":{database_bytes},\"freeBytes\":{free_bytes},\
+                 \"lookSeconds\":{:.3},\"takeOverSeconds\":{:.3}}}\n",
+                took.as_secs_f64(),
+                start.as_secs_f64()
+            )
+        }
+        _ => format!(
+            "a data directory of etcd, storage version {version}\n\
+             member {member_id:x} of cluster {cluster_id:x}\n\
+             database of {database_bytes} bytes at index {index} of term {term}, {waiting} later entries in the write-ahead log\n\
+             etched can convert this directory; it will keep etcd's database as {}\n\
+             the check took {:.1} s; the conversion will take about {:.1} s and needs free disk space for a second copy of the database\n{}",
+            found.kept_name(),
+            took.as_secs_f64(),
+            start.as_secs_f64(),
+            shortage(*database_bytes, free_bytes)
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_a_take_over_goes_by_the_bytes() {
+        assert_eq!(take_over_time(20_480).as_millis(), 100);
+        assert_eq!(take_over_time(10_000_000_000).as_secs(), 100);
+    }
+
+    #[test]
+    fn too_little_room_is_said() {
+        assert_eq!(shortage(1 << 30, 2 << 30), "");
+        assert!(
+            shortage(1 << 30, 1 << 30).starts_with("only 1073741824 bytes are free on that disk;")
+        );
+    }
+}

@@ -1,0 +1,92 @@
+//! `etchedutl migrate --from`: copies a live etcd over its client API into a new data directory.
+
+use std::path::Path;
+
+use etched_migrate::copy_from;
+use etched_migrate::plan::{Copied, CopyError};
+
+use crate::Failure;
+use crate::access::access_at;
+use crate::output::Format;
+use crate::restore;
+use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+
+const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
+    Flag { name, short: None, kind, default: "", help }
+}
+
+pub(crate) const FROM: Flag = flag(
+    "from",
+    Kind::Text,
+    "Copy the running etcd at these endpoints into the new data directory --data-dir. Clients may write to the source during the copy. To continue an interrupted copy, run the same command again",
+);
+pub(crate) const FOLLOW: Flag =
+    flag("follow", Kind::Switch, "With --from: continue to copy new writes until you press Ctrl-C");
+
+/// Copies, and returns a summary. `usage` is the usage text of the command.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
+    let data_dir = given.text(&super::DATA_DIR);
+    if data_dir.is_empty() {
+        let error = ArgumentError::Required(super::DATA_DIR.name);
+        return Err(Failure::Arguments { error, usage });
+    }
+    let format = Format::simple_or_json(given)?;
+    let access = access_at(given, FROM.name, given.text(&FROM))?;
+    let target = restore::plan(given, Path::new(""), 0, &alone(given))?;
+    let follow = given.is_on(FOLLOW.name);
+    let copied = copy_from(&access, &target, follow, &mut |line| eprintln!("{line}"));
+    let copied = copied.map_err(|error| {
+        let reason = match &error {
+            CopyError::Restore(error) => restore::message(error),
+            error => error.to_string(),
+        };
+        Failure::Failed(format!("cannot copy {} to {data_dir}: {reason}", given.text(&FROM)))
+    })?;
+    Ok(text(data_dir, &copied, format))
+}
+
+/// The new cluster. It has one member, which others join: a second copy, made for another member, would be of another
+/// revision.
+fn alone(given: &ParsedArguments) -> String {
+    let name = given.text(&restore::NAME);
+    let urls = given.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));
+    urls.collect::<Vec<_>>().join(",")
+}
+
+fn text(data_dir: &str, copied: &Copied, format: Format) -> String {
+    let Copied { revision, hash, source_revision, users_changed } = copied;
+    if let Format::Json = format {
+        let name = serde_json::Value::from(data_dir);
+        let source = serde_json::Value::from(*source_revision);
+        return format!(
+            "{{\"dataDir\":{name},\"revision\":{revision},\"hash\":{},\"hashRevision\":{},\"compactRevision\":{},\
+             \"sourceRevision\":{source},\"usersChanged\":{users_changed}}}\n",
+            hash.hash, hash.revision, hash.compact_revision
+        );
+    }
+    let after = match source_revision {
+        Some(source) if source > revision => format!(
+            "the source has newer writes, up to revision {source}; they are not in the copy\n"
+        ),
+        Some(_) if *users_changed => {
+            "users, roles, authentication, alarms or leases of the source have changed after the copy; these changes are not in the copy\n"
+                .to_owned()
+        }
+        Some(source) if source < revision => format!(
+            "the source is now at revision {source}, which is older than the copy; it was probably restored from a backup\n"
+        ),
+        Some(_) => "the source is still at the same revision: the copy is complete\n".to_owned(),
+        None => format!(
+            "the source no longer answers; check whether it has newer writes than revision {revision}\n"
+        ),
+    };
+    format!(
+        "wrote a data directory for etched: {data_dir}\n\
+         it has all data of the source up to revision {revision}\n\
+         source and copy have the same hash {} at revision {}\n{after}",
+        hash.hash, hash.revision
+    )
+}

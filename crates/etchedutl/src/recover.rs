@@ -1,0 +1,148 @@
+//! `etchedutl recover`: finds the most advanced of several data directories, and makes a new cluster from it.
+//!
+//! ```text
+//! DIR... ──read──> compare ──> report: one line for each directory, then the choice and its reasons
+//!                     └──--apply──> data directory of a new cluster
+//! ```
+//! A directory that cannot be read may have later data than all others. So `--apply` refuses to work until it is left out
+//! of the arguments. It also refuses if the backup of `--from` is newer than all directories.
+
+mod backup;
+mod report;
+
+use std::path::PathBuf;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_recover::{Comparison, Directory, RecoverError, Unreadable, compare};
+
+use crate::output::Format;
+use crate::progress::with_progress_bar;
+use crate::{Failure, restore};
+
+use report::{Made, Report};
+
+const APPLY: Flag = Flag {
+    name: "apply",
+    short: None,
+    kind: Kind::Switch,
+    default: "",
+    help: "Make a data directory for a new cluster from the most advanced directory",
+};
+const BUMP: Flag = Flag {
+    default: "",
+    help: "How much to increase the latest revision (default: 1000000000 if writes may be missing, otherwise 0)",
+    ..restore::BUMP
+};
+const WITHOUT_LOG: Flag = Flag {
+    name: "without-log",
+    short: None,
+    kind: Kind::Switch,
+    default: "",
+    help: "Use only the store of a single directory, because its write-ahead log is lost. The last minutes are missing",
+};
+/// The command's flags.
+pub(crate) const FLAGS: [Flag; 12] = [
+    APPLY,
+    WITHOUT_LOG,
+    backup::FROM,
+    crate::backup::IDENTITY,
+    restore::DATA_DIR,
+    restore::WAL_DIR,
+    restore::CLUSTER,
+    restore::TOKEN,
+    restore::PEER_URLS,
+    restore::NAME,
+    BUMP,
+    restore::COMPACTED,
+];
+
+/// No store gets so many writes between its last entry here and the loss of the other members.
+const BUMP_DEFAULT: u64 = 1_000_000_000;
+
+/// A given directory, and what is in it.
+type Found = (PathBuf, Result<Directory, Unreadable>);
+
+/// Compares the directories. With `--apply`, also makes a new one.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
+    if given.words.is_empty() {
+        let text = "recover requires at least one data directory";
+        return Err(Failure::BadArguments(text.to_owned()));
+    }
+    let without_log = given.is_on(WITHOUT_LOG.name);
+    if without_log && given.words.len() > 1 {
+        let text = "--without-log needs a single directory: without its log, it cannot be compared";
+        return Err(Failure::BadArguments(text.to_owned()));
+    }
+    let open = if without_log { Directory::read_without_log } else { Directory::read };
+    let format = Format::simple_or_json(given)?;
+    let bump = bump(given)?;
+    let found: Vec<Found> = with_progress_bar(|_| {
+        let read = |path: &String| (PathBuf::from(path), open(path.as_ref()));
+        given.words.iter().map(read).collect()
+    });
+    let (unreadable, readable): (Vec<&Found>, Vec<&Found>) =
+        found.iter().partition(|(_, read)| read.is_err());
+    let directories: Vec<Directory> =
+        readable.iter().filter_map(|(_, read)| read.as_ref().ok().cloned()).collect();
+    let compared = (!directories.is_empty()).then(|| compare(&directories));
+    let mut report = Report::new(&found, &directories, compared.as_ref());
+    let Some(compared) = compared else { return Err(Failure::Failed(report.errors())) };
+    if let Ok(compared) = &compared {
+        report.backup =
+            backup::compare(given, &directories[compared.best], report.uncertain_entries)?;
+        // For example, the directory is an older copy.
+        report.may_miss_writes |= report.backup.as_ref().is_some_and(|backup| backup.is_newer);
+    }
+    if given.is_on(APPLY.name) {
+        if !unreadable.is_empty() {
+            let text =
+                "these directories may have later data; to go on without them, leave them out";
+            return Err(Failure::Failed(format!("{text}:\n{}", report.errors())));
+        }
+        let compared = compared
+            .map_err(|reason| Failure::Failed(report::incomparable(reason, &directories)))?;
+        if let Some(newer) = report.backup.as_ref().filter(|backup| backup.is_newer) {
+            let text = format!("{}; to recover the directory, leave out --from", newer.text());
+            return Err(Failure::Failed(text));
+        }
+        report.made = Some(apply(given, bump, &directories, &compared)?);
+    }
+    Ok(match format {
+        Format::Json => report.json(),
+        _ => report.text(),
+    })
+}
+
+/// The value of `--bump-revision`, by the rules of `snapshot restore`.
+fn bump(given: &ParsedArguments) -> Result<Option<u64>, Failure> {
+    let bump = given.text(&BUMP).parse().ok();
+    if bump.is_none() && !given.is_on(restore::COMPACTED.name) {
+        return Ok(None);
+    }
+    restore::check_bump(given, bump.unwrap_or_default()).map(|()| bump)
+}
+
+fn apply(
+    given: &ParsedArguments,
+    bump: Option<u64>,
+    directories: &[Directory],
+    compared: &Comparison,
+) -> Result<Made, Failure> {
+    let default = if compared.may_miss_writes { BUMP_DEFAULT } else { 0 };
+    let (bump, from) = (bump.unwrap_or(default), &directories[compared.best]);
+    let plan = restore::plan(given, &from.path, bump, given.text(&restore::CLUSTER))?;
+    let made = with_progress_bar(|progress| {
+        let mut tell = |done, total| progress.set(done, total);
+        etched_recover::recover(&plan, directories, compared.best, &mut tell)
+    });
+    let revision = made.map_err(|error| {
+        Failure::Failed(match error {
+            RecoverError::Write(error) => restore::message(&error),
+            error => format!("{}: {error}", from.path.display()),
+        })
+    })?;
+    Ok(Made { data_dir: plan.data_dir, members: plan.members.len(), revision, bump })
+}

@@ -1,0 +1,127 @@
+//! Whether a backup is newer than the most advanced directory.
+//!
+//! A backup has only committed changes. A log may end with entries that were never committed, and then its revision says
+//! too much: so the last change of the backup must also be in the log.
+
+use std::path::PathBuf;
+
+use etched_backup::{Backup, Error, Keys, Place, Span, Timeline, block_on};
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_recover::Directory;
+use jiff::Timestamp;
+use serde::Serialize;
+
+use crate::Failure;
+
+pub(super) const FROM: Flag = Flag {
+    name: "from",
+    short: None,
+    kind: Kind::Text,
+    default: "",
+    help: "Location of a backup by \"etchedutl backup run\": says whether it is newer than the directories",
+};
+
+/// The end of a backup.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct NewestBackup {
+    place: String,
+    revision: i64,
+    time: String,
+    /// Whether it has changes that the most advanced directory does not have.
+    pub(super) is_newer: bool,
+    /// Whether the place has other timelines. Then the directory may be of another history, with other revisions.
+    has_other_timelines: bool,
+    #[serde(skip)]
+    directory: (PathBuf, i64),
+}
+
+/// Compares the backup of `--from` with the most advanced directory, whose last entries may not have been committed.
+///
+/// # Errors
+/// [`Failure`].
+pub(super) fn compare(
+    given: &ParsedArguments,
+    best: &Directory,
+    uncertain_entries: u64,
+) -> Result<Option<NewestBackup>, Failure> {
+    let place = given.text(&FROM);
+    if place.is_empty() {
+        return Ok(None);
+    }
+    let encryption = crate::backup::identities(given)?;
+    let work = async {
+        let backup = Backup::open(Place::open(place, false)?.with(encryption)).await?;
+        let timelines = backup.timelines.iter();
+        // Without a log, the cluster is not known.
+        let timelines =
+            timelines.filter(|timeline| !best.has_log || timeline.name.cluster == best.cluster_id);
+        let ends = timelines.filter_map(|timeline| Some((timeline, timeline.spans().pop()?)));
+        let Some((timeline, end)) = ends.max_by_key(|(_, end)| end.until) else { return Ok(None) };
+        let sure = best.sure_revision(uncertain_entries);
+        // Pieces after a missing one cannot be restored, but they show that there were later writes.
+        let stored =
+            timeline.pieces.iter().map(|piece| piece.end.main - 1).fold(end.last, i64::max);
+        let is_newer = stored > best.revision
+            || (end.last > sure && !has_last_change(&backup, timeline, end, best).await?);
+        Ok::<_, Error>(Some((Span { last: stored, ..end }, is_newer, backup.timelines.len() > 1)))
+    };
+    let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
+    let found = block_on(work).map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+    let Some((end, is_newer, has_other_timelines)) = found else {
+        let cluster = best.cluster_id;
+        return Err(failed(&format!("{place} has no backup of cluster {cluster:x}")));
+    };
+    let time = Timestamp::from_second(end.until.div_euclid(1000)).unwrap_or_default().to_string();
+    let directory = (best.path.clone(), best.revision);
+    Ok(Some(NewestBackup {
+        place: place.to_owned(),
+        revision: end.last,
+        time,
+        is_newer,
+        has_other_timelines,
+        directory,
+    }))
+}
+
+/// Whether the log has the last change of the backup.
+async fn has_last_change(
+    backup: &Backup,
+    timeline: &Timeline,
+    end: Span,
+    best: &Directory,
+) -> Result<bool, Error> {
+    let mut changes = match backup.changes(timeline, end.last..=end.last, Keys::all()) {
+        // The backup ends with a snapshot, and has no later change.
+        Err(Error::NoRevision(_)) => return Ok(false),
+        changes => changes?,
+    };
+    while let Some(part) = changes.next().await? {
+        if let Some(change) = part.changes.into_iter().find(|change| change.revision.sub == 0) {
+            let kv = change.event.kv.clone().unwrap_or_default();
+            return Ok(best.has_changed(end.last, change.into_value().is_none(), &kv));
+        }
+    }
+    Ok(false)
+}
+
+impl NewestBackup {
+    pub(super) fn text(&self) -> String {
+        let Self { place, revision, time, is_newer, directory: (dir, of_directory), .. } = self;
+        let dir = dir.display();
+        match is_newer {
+            true => format!(
+                "the backup is newer: {place} has revision {revision} of {time}, which is not in {dir}: restore it with \
+                 \"etchedutl backup restore --from {place}\""
+            ),
+            false if self.has_other_timelines => format!(
+                "the backup may be newer: {place} ends with revision {revision} of {time}, and {dir} has revision \
+                 {of_directory}, but the cluster was restored or replaced at some time, and {dir} may be from before \
+                 that; \"etchedutl backup list --from {place}\" shows the timelines"
+            ),
+            false => format!(
+                "the backup is not newer: {place} ends with revision {revision} of {time}, and {dir} has revision {of_directory}"
+            ),
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! The texts of `etchedutl recover`, and the same facts as JSON.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use etched_cli::go_values::with_gos_reasons;
+use etched_recover::{Alarm, Comparison, Directory, Incomparable, Note, Software, Standing};
+use jiff::Timestamp;
+use serde::Serialize;
+
+use super::Found;
+use super::backup::NewestBackup;
+
+/// Everything that the command says.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Report {
+    directories: Vec<Row>,
+    /// None if the directories cannot be compared.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    most_advanced: Option<String>,
+    /// Entries at the end of its log that may not have been committed.
+    pub(super) uncertain_entries: u64,
+    pub(super) may_miss_writes: bool,
+    missing_voters: Vec<String>,
+    notes: Vec<String>,
+    #[serde(skip)]
+    has_passed_over: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) backup: Option<NewestBackup>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) made: Option<Made>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    dir: String,
+    #[serde(flatten)]
+    facts: Facts,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Facts {
+    Unreadable { error: String },
+    Readable(Box<Member>),
+}
+
+/// A readable directory. Ids are numbers, as in the other commands.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Member {
+    software: &'static str,
+    has_log: bool,
+    name: String,
+    #[serde(rename = "memberID")]
+    member_id: u64,
+    #[serde(rename = "clusterID")]
+    cluster_id: u64,
+    standing: &'static str,
+    term: u64,
+    last_index: u64,
+    last_term: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    committed_index: Option<u64>,
+    has_lost_end: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    damage: Option<String>,
+    revision: i64,
+    log_written: Option<String>,
+}
+
+/// The new data directory.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Made {
+    pub(super) data_dir: PathBuf,
+    pub(super) members: usize,
+    pub(super) revision: i64,
+    pub(super) bump: u64,
+}
+
+impl Report {
+    pub(super) fn new(
+        found: &[Found],
+        directories: &[Directory],
+        compared: Option<&Result<Comparison, Incomparable>>,
+    ) -> Self {
+        let mut committed = compared
+            .and_then(|compared| compared.as_ref().ok())
+            .map(|compared| compared.committed.clone())
+            .unwrap_or_default()
+            .into_iter();
+        let rows = found.iter().map(|(path, read)| Row {
+            dir: path.display().to_string(),
+            facts: match read {
+                Ok(directory) => {
+                    Facts::Readable(Box::new(Member::new(directory, committed.next())))
+                }
+                Err(error) => {
+                    Facts::Unreadable { error: with_gos_reasons(&error.to_string()).into_owned() }
+                }
+            },
+        });
+        let rows = rows.collect();
+        match compared {
+            Some(Ok(compared)) => Self::chosen(rows, directories, compared),
+            Some(Err(reason)) => Self::undecided(rows, incomparable(*reason, directories)),
+            None => Self::undecided(rows, "nothing can be recovered".to_owned()),
+        }
+    }
+
+    fn chosen(rows: Vec<Row>, directories: &[Directory], compared: &Comparison) -> Self {
+        let best = &directories[compared.best];
+        Self {
+            directories: rows,
+            most_advanced: Some(best.path.display().to_string()),
+            uncertain_entries: best.last.index - compared.committed[compared.best],
+            may_miss_writes: compared.may_miss_writes,
+            missing_voters: compared.missing.iter().map(|id| best.name_of(*id)).collect(),
+            notes: compared.notes.iter().map(|it| note(*it, directories, best)).collect(),
+            has_passed_over: compared.notes.iter().any(|note| matches!(note, Note::Corrupt(_))),
+            backup: None,
+            made: None,
+        }
+    }
+
+    fn undecided(directories: Vec<Row>, reason: String) -> Self {
+        Self {
+            directories,
+            most_advanced: None,
+            uncertain_entries: 0,
+            may_miss_writes: true,
+            missing_voters: Vec::new(),
+            notes: vec![reason],
+            has_passed_over: false,
+            backup: None,
+            made: None,
+        }
+    }
+
+    /// A line for each directory that cannot be read.
+    pub(super) fn errors(&self) -> String {
+        let lines = self.directories.iter().filter_map(|row| match &row.facts {
+            Facts::Unreadable { error } => Some(format!("{}: {error}", row.dir)),
+            Facts::Readable(_) => None,
+        });
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    pub(super) fn json(&self) -> String {
+        serde_json::to_string(self).expect("texts and numbers can be encoded") + "\n"
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut lines: Vec<String> = self.directories.iter().map(Row::line).collect();
+        if let Some(dir) = &self.most_advanced {
+            let reason = match self.directories.len() {
+                1 => "",
+                _ if self.has_passed_over => "; among the members without the alarm CORRUPT",
+                _ => "; its last entry has the highest term, and the highest index of that term",
+            };
+            lines.push(format!("most advanced: {dir}{reason}"));
+            lines.extend(self.uncertain());
+            lines.push(self.missing());
+        }
+        lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
+        lines.extend(self.backup.as_ref().map(NewestBackup::text));
+        lines.extend(self.made.as_ref().map(Made::text));
+        lines.join("\n") + "\n"
+    }
+
+    fn uncertain(&self) -> Option<String> {
+        let (entries, are) = match self.uncertain_entries {
+            0 => return None,
+            1 => ("its last entry".to_owned(), "it is kept"),
+            count => (format!("its last {count} entries"), "they are kept"),
+        };
+        Some(format!(
+            "{entries} may not have been committed; {are}, because a client may have an answer"
+        ))
+    }
+
+    fn missing(&self) -> String {
+        if self.backup.as_ref().is_some_and(|backup| backup.is_newer) {
+            return "acknowledged writes are missing: the backup has them".to_owned();
+        }
+        let missing = self.missing_voters.join(", ");
+        match (self.may_miss_writes, missing.is_empty()) {
+            (true, _) => format!(
+                "acknowledged writes may be missing: the voters without a complete directory here are a majority, and could \
+                 commit later entries: {missing}"
+            ),
+            (false, true) => {
+                "no acknowledged write is missing: every voter has a directory here".to_owned()
+            }
+            (false, false) => format!(
+                "no acknowledged write is missing: the voters without a directory here are no majority: {missing}"
+            ),
+        }
+    }
+}
+
+impl Row {
+    fn line(&self) -> String {
+        match &self.facts {
+            Facts::Unreadable { error } => format!("{}: {error}", self.dir),
+            Facts::Readable(member) => format!("{}: {}", self.dir, member.text()),
+        }
+    }
+}
+
+impl Member {
+    fn new(directory: &Directory, committed_index: Option<u64>) -> Self {
+        let name = directory.names.get(&directory.member_id);
+        Self {
+            software: match directory.software {
+                Software::Etcd => "etcd",
+                Software::Etched => "etched",
+            },
+            has_log: directory.has_log,
+            name: name.cloned().unwrap_or_default(),
+            member_id: directory.member_id,
+            cluster_id: directory.cluster_id,
+            standing: match directory.standing {
+                Standing::Voter => "voter",
+                Standing::Learner => "learner",
+                Standing::Removed => "removed",
+                Standing::Unknown => "unknown",
+            },
+            term: directory.term,
+            last_index: directory.last.index,
+            last_term: directory.last.term,
+            committed_index,
+            has_lost_end: directory.has_lost_end,
+            damage: directory.damage.clone(),
+            revision: directory.revision,
+            log_written: directory.written.and_then(time),
+        }
+    }
+
+    fn text(&self) -> String {
+        if !self.has_log {
+            return format!(
+                "{} without its log, last entry {} of term {}, revision {}",
+                self.software, self.last_index, self.last_term, self.revision
+            );
+        }
+        let name = if self.name.is_empty() { "without a name" } else { &self.name };
+        let standing = match self.standing {
+            "learner" => ", a learner",
+            "removed" => ", removed from its cluster",
+            "unknown" => ", not yet a member by its own log",
+            _ => "",
+        };
+        let committed =
+            self.committed_index.map(|index| format!(", surely committed up to {index}"));
+        let lost = match &self.damage {
+            Some(damage) => format!(", the end of its log is lost ({damage})"),
+            None if self.has_lost_end => ", the end of its log is lost".to_owned(),
+            None => String::new(),
+        };
+        let written = self.log_written.as_ref().map(|time| format!(", log written at {time}"));
+        format!(
+            "member {name} ({:x}) of cluster {:x}, {}{standing}, term {}, last entry {} of term {}{}{lost}, revision {}{}",
+            self.member_id,
+            self.cluster_id,
+            self.software,
+            self.term,
+            self.last_index,
+            self.last_term,
+            committed.unwrap_or_default(),
+            self.revision,
+            written.unwrap_or_default()
+        )
+    }
+}
+
+impl Made {
+    fn text(&self) -> String {
+        let (dir, revision) = (self.data_dir.display(), self.revision);
+        let raised = match self.bump {
+            0 => String::new(),
+            bump => format!(", raised by {bump} because clients may remember later ones"),
+        };
+        let others = match self.members {
+            1 => "start its only member, and then add others".to_owned(),
+            count => format!(
+                "run this command with the same directories for each of the {count} members, and then start all"
+            ),
+        };
+        format!("made {dir} for a new cluster at revision {revision}{raised}; {others}")
+    }
+}
+
+/// The time in seconds, as in the log of a server.
+fn time(at: SystemTime) -> Option<String> {
+    let at = Timestamp::try_from(at).ok()?;
+    Some(Timestamp::from_second(at.as_second()).ok()?.to_string())
+}
+
+fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
+    let path = |place: usize| directories[place].path.display();
+    match note {
+        Note::NeverCommitted(place) => format!(
+            "{} has the later revision {}, but its last entries are of the older term {} and were never committed",
+            path(place),
+            directories[place].revision,
+            directories[place].last.term
+        ),
+        Note::WrittenLater(place) => format!(
+            "{} was written later than {}; if it is of a cluster that was restored from a snapshot, give only the \
+             directories of that cluster",
+            path(place),
+            best.path.display()
+        ),
+        Note::Corrupt(place) => {
+            format!("{} is not used, because its member has the alarm CORRUPT", path(place))
+        }
+        Note::Alarm(Alarm::Corrupt(id)) if id == 0 || id == best.member_id || !best.has_log => {
+            format!(
+                "the cluster has the alarm CORRUPT, and the data in {} may be the damaged one; prefer another member or a backup. \
+             A cluster from it takes no requests until \"etcdctl alarm disarm\"",
+                best.path.display()
+            )
+        }
+        Note::Alarm(Alarm::Corrupt(id)) => {
+            format!(
+                "member {} has the alarm CORRUPT; a new cluster does not get this alarm",
+                best.name_of(id)
+            )
+        }
+        Note::Alarm(Alarm::NoSpace(id)) => format!(
+            "member {} has the alarm NOSPACE; a new cluster takes no writes until you make space and run \"etcdctl alarm disarm\"",
+            best.name_of(id)
+        ),
+        Note::SameMember(one, two) => {
+            format!("{} and {} are of the same member", path(one), path(two))
+        }
+    }
+}
+
+/// Why there is no most advanced directory.
+pub(super) fn incomparable(reason: Incomparable, directories: &[Directory]) -> String {
+    let path = |place: usize| -> &Path { &directories[place].path };
+    match reason {
+        Incomparable::Clusters(one, two) => format!(
+            "{} and {} are of different clusters: give only the directories of one",
+            path(one).display(),
+            path(two).display()
+        ),
+        Incomparable::Histories(one, two) => format!(
+            "the logs of {} and {} contradict each other, so one of them is of a cluster that was restored from a snapshot: \
+             give only the directories from before or from after the restore",
+            path(one).display(),
+            path(two).display()
+        ),
+    }
+}

@@ -1,0 +1,189 @@
+//! `etchedutl snapshot restore`: makes a data directory from a snapshot.
+
+use std::path::{Path, PathBuf};
+
+use etched_cli::go_values::{io_reason, quote};
+use etched_cli::initial_cluster::{BootstrapError, InitialCluster};
+use etched_cli::urls::{Url, UrlError};
+use etched_server::{Restore, RestoreError};
+
+use crate::Failure;
+use crate::progress::with_progress_bar;
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+
+const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
+    Flag { name, short: None, kind, default, help }
+}
+
+pub(crate) const DATA_DIR: Flag =
+    flag("data-dir", Kind::Text, "", "Path to the output data directory");
+pub(crate) const WAL_DIR: Flag =
+    flag("wal-dir", Kind::Text, "", "Path to the WAL directory (use --data-dir if none given)");
+pub(crate) const CLUSTER: Flag = flag(
+    "initial-cluster",
+    Kind::Text,
+    "default=http://localhost:2380",
+    "Initial cluster configuration for restore bootstrap",
+);
+pub(crate) const TOKEN: Flag = flag(
+    "initial-cluster-token",
+    Kind::Text,
+    "etcd-cluster",
+    "Initial cluster token for the etcd cluster during restore bootstrap",
+);
+pub(crate) const PEER_URLS: Flag = flag(
+    "initial-advertise-peer-urls",
+    Kind::Text,
+    "http://localhost:2380",
+    "List of this member's peer URLs to advertise to the rest of the cluster",
+);
+pub(crate) const NAME: Flag =
+    flag("name", Kind::Text, "default", "Human-readable name for this member");
+const SKIP_HASH_CHECK: Flag = flag(
+    "skip-hash-check",
+    Kind::Switch,
+    "",
+    "Ignore snapshot integrity hash value (required if copied from data directory)",
+);
+const MAP_SIZE: Flag = flag(
+    "initial-memory-map-size",
+    Kind::Number,
+    "10737418240",
+    "Initial memory map size of the database in bytes. This flag has no effect in etched",
+);
+pub(crate) const BUMP: Flag = flag(
+    "bump-revision",
+    Kind::Number,
+    "0",
+    "How much to increase the latest revision after restore",
+);
+pub(crate) const COMPACTED: Flag = flag(
+    "mark-compacted",
+    Kind::Switch,
+    "",
+    "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0, disallowed otherwise)",
+);
+/// The command's flags.
+pub(crate) const FLAGS: [Flag; 10] = [
+    DATA_DIR,
+    WAL_DIR,
+    CLUSTER,
+    TOKEN,
+    PEER_URLS,
+    NAME,
+    SKIP_HASH_CHECK,
+    MAP_SIZE,
+    BUMP,
+    COMPACTED,
+];
+
+/// Restores; prints nothing but its log.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
+    let [snapshot] = given.words.as_slice() else {
+        let text = "snapshot restore requires exactly one argument";
+        return Err(Failure::BadArguments(text.to_owned()));
+    };
+    let plan = plan(given, Path::new(snapshot), bump(given)?, given.text(&CLUSTER))?;
+    log("restoring snapshot", &plan);
+    let restored = with_progress_bar(|progress| {
+        etched_server::restore(&plan, &mut |done, total| progress.set(done, total))
+    });
+    restored.map_err(|error| Failure::Failed(message(&error)))?;
+    log("restored snapshot", &plan);
+    Ok(String::new())
+}
+
+/// The value of `--bump-revision`.
+pub(crate) fn bump(given: &ParsedArguments) -> Result<u64, Failure> {
+    let bump = given.text(&BUMP).parse().unwrap_or_default();
+    check_bump(given, bump).map(|()| bump)
+}
+
+/// Checks that `--mark-compacted` is given with a higher revision, and only then.
+pub(crate) fn check_bump(given: &ParsedArguments, bump: u64) -> Result<(), Failure> {
+    if (bump > 0) == given.is_on(COMPACTED.name) {
+        return Ok(());
+    }
+    let text = "--mark-compacted required if --revision-bump > 0";
+    Err(Failure::BadArguments(text.to_owned()))
+}
+
+/// What is restored for which cluster, by these flags; `cluster` has its members.
+pub(crate) fn plan(
+    given: &ParsedArguments,
+    snapshot: &Path,
+    bump: u64,
+    cluster: &str,
+) -> Result<Restore, Failure> {
+    let bad_url = |error: UrlError| Failure::Failed(error.to_string());
+    let advertised = Url::parse_list(given.text(&PEER_URLS)).map_err(bad_url)?;
+    let name = given.text(&NAME).to_owned();
+    let cluster = InitialCluster::parse(cluster).map_err(bad_url)?;
+    let cluster = cluster.checked(&name, Some(&advertised)).map_err(|error| match error {
+        BootstrapError::PeerUrl(error) => bad_url(error),
+        error => Failure::Failed(error.to_string()),
+    })?;
+    let data_dir = match given.text(&DATA_DIR) {
+        "" => PathBuf::from(format!("{name}.etcd")),
+        data_dir => PathBuf::from(data_dir),
+    };
+    if data_dir.exists() && !is_empty(&data_dir) {
+        let data_dir = quote(&data_dir.to_string_lossy());
+        return Err(Failure::Failed(format!("data-dir {data_dir} not empty or could not be read")));
+    }
+    let wal_dir = Some(given.text(&WAL_DIR)).filter(|dir| !dir.is_empty());
+    if let Some(dir) = wal_dir.filter(|dir| Path::new(dir).exists() && !is_empty(Path::new(dir))) {
+        return Err(Failure::Failed(format!("wal-dir {} exists", quote(dir))));
+    }
+    let text = |urls: Vec<Url>| urls.iter().map(|url| url.as_str().to_owned()).collect();
+    Ok(Restore {
+        snapshot: snapshot.to_owned(),
+        skip_hash_check: given.is_on(SKIP_HASH_CHECK.name),
+        data_dir,
+        wal_dir: wal_dir.map(PathBuf::from),
+        name,
+        members: cluster.members.into_iter().map(|(name, urls)| (name, text(urls))).collect(),
+        token: given.text(&TOKEN).to_owned(),
+        bump_revision: Some(bump).filter(|bump| *bump > 0),
+    })
+}
+
+/// Whether the folder is empty. The files of a restore that was killed do not count, and neither does the folder that a
+/// file system has at the root of a volume.
+fn is_empty(folder: &Path) -> bool {
+    let counts_not = |entry: std::io::Result<std::fs::DirEntry>| {
+        entry.is_ok_and(|entry| {
+            entry.file_name() == Restore::UNFINISHED || entry.file_name() == "lost+found"
+        })
+    };
+    std::fs::read_dir(folder).is_ok_and(|mut entries| entries.all(counts_not))
+}
+
+/// The error in the words of etcdutl.
+pub(crate) fn message(error: &RestoreError) -> String {
+    match error {
+        RestoreError::Io { action, path, source } => {
+            format!("{action} {}: {}", path.display(), io_reason(source))
+        }
+        error => error.to_string(),
+    }
+}
+
+/// A log line with the fields of etcdutl, except those that only etcdutl has.
+fn log(message: &str, plan: &Restore) {
+    let snap = plan.data_dir.join("member").join("snap");
+    let wal = plan.wal_dir.clone().unwrap_or_else(|| plan.data_dir.join("member").join("wal"));
+    let fields = [
+        ("path", &plan.snapshot),
+        ("wal-dir", &wal),
+        ("data-dir", &plan.data_dir),
+        ("snap-dir", &snap),
+    ];
+    let fields = fields.map(|(name, path)| {
+        format!("{name:?}: {}", serde_json::Value::from(path.to_string_lossy()))
+    });
+    eprintln!("info\t{message}\t{{{}}}", fields.join(", "));
+}

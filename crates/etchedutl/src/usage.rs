@@ -1,0 +1,108 @@
+//! The help text of each command, in the layout of etcdutl's library.
+
+use etched_cli::cobra::{Flag, Kind, list};
+
+use crate::descriptions;
+
+/// A command of the tool.
+#[derive(Debug)]
+pub(crate) struct Command {
+    /// Its name and arguments, such as `status <filename>`.
+    pub(crate) usage_line: &'static str,
+    pub(crate) about: &'static str,
+    pub(crate) flags: &'static [Flag],
+    pub(crate) subcommands: &'static [Self],
+    /// The command takes one of these words.
+    pub(crate) valid_arguments: &'static [&'static str],
+}
+
+/// Name of the tool, where etcdutl says its own.
+pub(crate) const TOOL: &str = "etchedutl";
+
+/// Format of the output. Every command takes it.
+pub(crate) const WRITE_OUT: Flag = Flag {
+    name: "write-out",
+    short: Some('w'),
+    kind: Kind::Text,
+    default: "simple",
+    help: "set the output format (fields, json, protobuf, simple, table)",
+};
+/// Every command takes it, as in etcdutl. It has no effect, because no command here waits for a lock.
+pub(crate) const TIMEOUT: Flag = Flag {
+    name: "timeout",
+    short: None,
+    kind: Kind::Duration,
+    default: "10s",
+    help: "time to wait to obtain a file lock on db file, 0 to block indefinitely",
+};
+/// Shows the usage of a command.
+pub(crate) const HELP_FLAG: Flag = Flag {
+    name: "help",
+    short: Some('h'),
+    kind: Kind::Switch,
+    default: "",
+    help: "help for this command",
+};
+/// Flags of every command.
+pub(crate) const GLOBAL: [Flag; 2] = [TIMEOUT, WRITE_OUT];
+
+/// The flags of several lists, of which there must be `N` in all.
+pub(crate) const fn joined<const N: usize>(lists: &[&[Flag]]) -> [Flag; N] {
+    let mut all = [HELP_FLAG; N];
+    let (mut rest, mut at) = (all.as_mut_slice(), 0);
+    while at < lists.len() {
+        let part;
+        (part, rest) = rest.split_at_mut(lists[at].len());
+        part.copy_from_slice(lists[at]);
+        at += 1;
+    }
+    assert!(rest.is_empty());
+    all
+}
+
+impl Command {
+    pub(crate) fn name(&self) -> &'static str {
+        self.usage_line.split(' ').next().unwrap_or_default()
+    }
+
+    /// The text of `--help`: a description, the usage and examples. `path` is as for [`Self::usage`].
+    pub(crate) fn help(&self, path: &str) -> String {
+        let whole = format!("{path} {}", self.name());
+        let below = whole.trim_start().trim_start_matches(TOOL).trim_start();
+        let (description, examples) = descriptions::of(below).unwrap_or((self.about, &[]));
+        let examples: String = examples.iter().map(|line| format!("  {TOOL} {line}\n")).collect();
+        format!("{description}\n\n{}\nExamples:\n{examples}", self.usage(path))
+    }
+
+    /// The usage text. `path` has the names of the commands above this one, and is empty for the tool itself.
+    pub(crate) fn usage(&self, path: &str) -> String {
+        let is_tool = path.is_empty();
+        let below = if is_tool { String::new() } else { format!("{path} ") };
+        let name = self.name();
+        let mut text = String::from("Usage:\n");
+        if self.subcommands.is_empty() {
+            let flags = if self.valid_arguments.is_empty() { " [flags]" } else { "" };
+            text += &format!("  {below}{}{flags}\n", self.usage_line);
+        } else {
+            text += &format!("  {below}{name} [command]\n\nAvailable Commands:\n");
+            for command in self.subcommands {
+                text += &format!("  {:11} {}\n", command.name(), command.about);
+            }
+        }
+        let own = if is_tool { &[self.flags, &GLOBAL].concat() } else { self.flags };
+        text += &format!("\nFlags:\n{}", list(own, Some(name)));
+        if !is_tool {
+            // The commands that etcdutl lacks do not show a flag that has no effect.
+            let is_own =
+                path.ends_with(" backup") || matches!(name, "backup" | "console" | "recover");
+            let global: &[Flag] = if is_own { &[WRITE_OUT] } else { &GLOBAL };
+            text += &format!("\nGlobal Flags:\n{}", list(global, None));
+        }
+        if !self.subcommands.is_empty() {
+            text += &format!(
+                "\nUse \"{below}{name} [command] --help\" for more information about a command.\n"
+            );
+        }
+        text
+    }
+}
