@@ -11,14 +11,14 @@ fn bad_entry(entry: &Entry, reason: String) -> Fatal {
 
 /// Stack for the deepest nesting of transactions that etcd's decoder accepts: five thousand. Only the used part takes
 /// memory.
-const ROOM_BYTES: usize = 256 << 20;
+const STACK_BYTES: usize = 256 << 20;
 
 /// Runs `work` on a thread with a large stack, because it may recurse for each nested transaction.
-fn with_room<T: Send>(
+fn on_large_stack<T: Send>(
     index: u64,
     work: impl FnOnce() -> Result<T, Fatal> + Send,
 ) -> Result<T, Fatal> {
-    let thread = std::thread::Builder::new().name("deep".to_owned()).stack_size(ROOM_BYTES);
+    let thread = std::thread::Builder::new().name("deep".to_owned()).stack_size(STACK_BYTES);
     std::thread::scope(|scope| match thread.spawn_scoped(scope, work) {
         Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
         Err(error) => Err(Fatal::Store { index, reason: format!("no thread: {error}") }),
@@ -40,7 +40,7 @@ pub fn with_decoded<T: Send>(
     match raft_request::decode(entry.data.clone()) {
         Ok(decoded) => then(Some(known(entry, decoded)?)),
         // Only unusual requests, such as deeply nested transactions, have this form.
-        Err(_) => with_room(entry.index, || {
+        Err(_) => on_large_stack(entry.index, || {
             let decoded = raft_request::decode_as_etcd(&entry.data);
             let decoded = decoded.map_err(|error| bad_entry(entry, error.to_string()))?;
             then(Some(known(entry, decoded)?))

@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_room_or_says_so_is_not_taken_for_what_grows() {
+    fn what_makes_space_or_says_so_is_not_taken_for_what_grows() {
         for field in [Field::Put, Field::Txn, Field::LeaseGrant] {
             assert!(adds_data(&encode(1, field, &[])), "{field:?}");
         }

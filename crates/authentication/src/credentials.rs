@@ -21,7 +21,7 @@ pub(super) struct CredentialFields {
 static NOBODY: Credentials = Credentials(None);
 
 /// A type that gives the credentials of a call. While authentication is disabled, most calls use [`NoCredentials`],
-/// which needs no room in their futures.
+/// which needs no space in their futures.
 pub trait HasCredentials {
     /// The credentials.
     fn credentials(&self) -> &Credentials;

@@ -5,7 +5,7 @@
 //! ```text
 //! a call ──> Credentials ──caller()──> Caller ──> header of its entry ──> apply: authorize again, then do it
 //!                           tokens       └──────> authorize at once: reads, watches, what concerns this member
-//! Authenticate, UserAdd by root ──> Passwords (threads beside) ──> proposal without the password
+//! Authenticate, UserAdd by root ──> Passwords (other threads)  ──> proposal without the password
 //!          a password that was right a while ago ──> Verified ─────────^
 //! ```
 //! As in etcd, changes of keys are authorized in apply, in the order of the log and with the revision at which the
@@ -261,10 +261,10 @@ mod tests {
     #[test]
     fn a_token_is_signed_while_all_threads_for_passwords_and_reads_are_busy() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
-        runtime.expect("a runtime").block_on(signed_beside_others());
+        runtime.expect("a runtime").block_on(signed_concurrently());
     }
 
-    async fn signed_beside_others() {
+    async fn signed_concurrently() {
         let folder = tempfile::tempdir().expect("a folder");
         let key = folder.path().join("key");
         std::fs::write(&key, "secret").expect("written");

@@ -221,7 +221,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_login_waits_for_thousands_of_others_and_one_that_has_gone_takes_no_room() {
+    async fn a_login_waits_for_thousands_of_others_and_one_that_has_gone_takes_no_space() {
         let passwords = passwords();
         let busy = passwords.occupy(usize::MAX).await;
         assert_eq!(busy.waiting.len(), WAITING_MAX + threads());

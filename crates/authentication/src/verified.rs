@@ -31,11 +31,11 @@ pub(super) type Digest = [u8; 32];
 pub(super) struct Verified {
     /// The first login creates the key, because the first random numbers of a process take a tenth of a second.
     key: LazyLock<hmac::Key>,
-    kept: Arc<Mutex<Kept>>,
+    kept: Arc<Mutex<Cache>>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct Cache {
     /// The revision of the auth store at which the passwords were correct.
     revision: u64,
     until: HashMap<Digest, Instant>,
@@ -98,7 +98,7 @@ impl Verified {
     }
 }
 
-impl Kept {
+impl Cache {
     fn begin(&mut self, revision: u64) {
         self.revision = revision;
         self.until.clear();
@@ -106,7 +106,7 @@ impl Kept {
 }
 
 /// Removes expired digests. Ends when there are no digests left.
-async fn sweep(kept: Arc<Mutex<Kept>>) {
+async fn sweep(kept: Arc<Mutex<Cache>>) {
     loop {
         tokio::time::sleep(KEPT_FOR / 10).await;
         let (mut kept, now) = (kept.lock(), Instant::now());

@@ -9,14 +9,14 @@ use crate::clock::Order;
 use crate::error::Error;
 use crate::format::{BaseContent, State};
 use crate::names::{Millis, Piece, TimelineName};
-use crate::place::Place;
+use crate::repository::Repository;
 use crate::snapshot::{base_name, part_names};
 use crate::timeline::Timeline;
 
 /// A backup, as its place listed it when it was opened.
 #[derive(Debug, Clone)]
 pub struct Backup {
-    place: Place,
+    repository: Repository,
     /// In the order of their names: the last one of a cluster has its newest revisions.
     pub timelines: Vec<Timeline>,
 }
@@ -37,26 +37,26 @@ impl Backup {
     ///
     /// # Errors
     /// [`Error::Empty`], [`Error::Foreign`], [`Error::Storage`].
-    pub async fn open(place: Place) -> Result<Self, Error> {
-        let (folders, objects) = place.folders().await?;
+    pub async fn open(repository: Repository) -> Result<Self, Error> {
+        let (folders, objects) = repository.folders().await?;
         let mut names: Vec<TimelineName> =
             folders.iter().filter_map(|name| name.parse().ok()).collect();
         names.sort_unstable();
         if names.is_empty() {
-            let name = place.name().to_owned();
+            let name = repository.name().to_owned();
             // Some file systems have this folder at the root of a volume.
             let foreign = objects || folders.iter().any(|folder| folder != "lost+found");
             return Err(if foreign { Error::Foreign(name) } else { Error::Empty(name) });
         }
         let mut timelines = Vec::new();
         for name in names {
-            timelines.push(Timeline::list(&place, name).await?);
+            timelines.push(Timeline::list(&repository, name).await?);
         }
-        Ok(Self { place, timelines })
+        Ok(Self { repository, timelines })
     }
 
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn repository(&self) -> &Repository {
+        &self.repository
     }
 
     /// Leaves out all timelines except the one with this name.
@@ -124,9 +124,9 @@ impl Backup {
             Err(Error::Missing { .. }) => {
                 let mut timelines = Vec::new();
                 for timeline in &self.timelines {
-                    timelines.push(Timeline::list(&self.place, timeline.name).await?);
+                    timelines.push(Timeline::list(&self.repository, timeline.name).await?);
                 }
-                Self { place: self.place.clone(), timelines }.find(time).await
+                Self { repository: self.repository.clone(), timelines }.find(time).await
             }
             found => found,
         }
@@ -182,7 +182,7 @@ impl Backup {
         if piece.start == piece.end {
             return Ok(piece.end.main - 1);
         }
-        let changes = changes::read(&self.place, timeline, piece).await?.changes;
+        let changes = changes::read(&self.repository, timeline, piece).await?.changes;
         let later = changes.iter().find(|change| change.time > time);
         Ok(later.map_or(piece.end, |change| change.revision).main - 1)
     }
@@ -205,7 +205,7 @@ impl Backup {
         if end <= *revisions.end() {
             return Err(Error::NoRevision(end));
         }
-        Ok(Changes::new(self.place.clone(), timeline.name, pieces, revisions, keys))
+        Ok(Changes::new(self.repository.clone(), timeline.name, pieces, revisions, keys))
     }
 
     /// Fails if the newest base of a timeline is encrypted, and the keys of the place do not fit.
@@ -215,10 +215,11 @@ impl Backup {
     pub async fn check_identity(&self, timeline: &Timeline) -> Result<(), Error> {
         let Some(&base) = timeline.bases.last() else { return Ok(()) };
         let read = async {
-            let content: BaseContent = self.place.read(&base_name(timeline.name, base)).await?;
+            let content: BaseContent =
+                self.repository.read(&base_name(timeline.name, base)).await?;
             let part = part_names(timeline.name, base, &content).last();
             match part.filter(|_| !content.checksums.is_empty()) {
-                Some(part) => self.place.get(&part).await.map(drop),
+                Some(part) => self.repository.get(&part).await.map(drop),
                 None => Ok(()),
             }
         };
@@ -233,6 +234,6 @@ impl Backup {
     pub async fn state(&self, timeline: &Timeline, revision: i64) -> Result<Option<State>, Error> {
         let states = timeline.states.iter().filter(|state| state.revision <= revision);
         let Some(last) = states.max() else { return Ok(None) };
-        self.place.read(&format!("{}/states/{last}", timeline.name)).await.map(Some)
+        self.repository.read(&format!("{}/states/{last}", timeline.name)).await.map(Some)
     }
 }

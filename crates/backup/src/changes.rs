@@ -11,7 +11,7 @@ use etched_proto::mvccpb::{Event, KeyValue};
 use crate::error::Error;
 use crate::format::{Batch, PieceContent};
 use crate::names::{Millis, Piece, TimelineName};
-use crate::place::Place;
+use crate::repository::Repository;
 use crate::timeline::Timeline;
 
 /// A range of keys, as in a request to etcd.
@@ -95,7 +95,7 @@ impl Part {
 /// Reads changes. It has one piece in memory.
 #[derive(Debug)]
 pub struct Changes {
-    place: Place,
+    repository: Repository,
     timeline: TimelineName,
     pieces: VecDeque<Piece>,
     /// The place of the next change.
@@ -107,14 +107,14 @@ pub struct Changes {
 
 impl Changes {
     pub(crate) fn new(
-        place: Place,
+        repository: Repository,
         timeline: TimelineName,
         pieces: Vec<Piece>,
         revisions: std::ops::RangeInclusive<i64>,
         keys: Keys,
     ) -> Self {
         let (next, last) = (Revision::start_of(*revisions.start()), *revisions.end());
-        Self { place, timeline, pieces: pieces.into(), next, last, keys }
+        Self { repository, timeline, pieces: pieces.into(), next, last, keys }
     }
 
     /// The next changes, which may be none of these keys; None at the end.
@@ -126,15 +126,15 @@ impl Changes {
             return Ok(None);
         }
         let Some(mut piece) = self.pieces.pop_front() else { return Ok(None) };
-        let mut content = read(&self.place, self.timeline, piece).await;
+        let mut content = read(&self.repository, self.timeline, piece).await;
         if matches!(content, Err(Error::Missing { .. })) {
             // A running backup may have merged this piece with others after the place was listed.
-            let timeline = Timeline::list(&self.place, self.timeline).await?;
+            let timeline = Timeline::list(&self.repository, self.timeline).await?;
             let chain = timeline.chain(self.next);
             if chain.last().is_some_and(|piece| piece.end.main > self.last) {
                 self.pieces = chain.into();
                 piece = self.pieces.pop_front().unwrap_or(piece);
-                content = read(&self.place, self.timeline, piece).await;
+                content = read(&self.repository, self.timeline, piece).await;
             }
         }
         let mut part = content?;
@@ -152,12 +152,12 @@ impl Changes {
 
 /// Reads a piece, and checks that its changes are those that its name says.
 pub(crate) async fn read(
-    place: &Place,
+    repository: &Repository,
     timeline: TimelineName,
     piece: Piece,
 ) -> Result<Part, Error> {
     let name = format!("{timeline}/changes/{piece}");
-    let PieceContent { batches, leases, floors, .. } = place.read(&name).await?;
+    let PieceContent { batches, leases, floors, .. } = repository.read(&name).await?;
     let changes = numbered(piece, batches).map_err(|reason| Error::damaged(&name, reason))?;
     Ok(Part { changes, leases, floors })
 }

@@ -13,7 +13,7 @@ use crate::clock::Order;
 use crate::error::Error;
 use crate::format::BaseContent;
 use crate::names::{Base, Millis, TimelineName, now};
-use crate::place::{Object, Place};
+use crate::repository::{Object, Repository};
 use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_folder};
 use crate::timeline::Timeline;
 
@@ -46,16 +46,16 @@ pub struct Health {
 /// The reason why a restore of the last revision would fail.
 pub async fn health(backup: &Backup, depth: Depth) -> Result<Health, Error> {
     let name = backup.present(|_| true)?.name;
-    let (timeline, health) = check(backup.place(), name, depth, None).await?;
-    if depth == Depth::Contents || backup.place().encryption().has_identity() {
-        check_state(backup.place(), &timeline, health.revision).await?;
+    let (timeline, health) = check(backup.repository(), name, depth, None).await?;
+    if depth == Depth::Contents || backup.repository().encryption().has_identity() {
+        check_state(backup.repository(), &timeline, health.revision).await?;
     }
     Ok(health)
 }
 
 /// Reads the state by which a restore chooses the users. Returns whether there is one.
 pub(crate) async fn check_state(
-    place: &Place,
+    repository: &Repository,
     timeline: &Timeline,
     revision: i64,
 ) -> Result<bool, Error> {
@@ -63,8 +63,11 @@ pub(crate) async fn check_state(
         return Ok(false);
     };
     let name = format!("{}/states/{state}", timeline.name);
-    let read =
-        if place.can_read(&name) { place.get(&name).await } else { place.get_stored(&name).await };
+    let read = if repository.can_read(&name) {
+        repository.get(&name).await
+    } else {
+        repository.get_stored(&name).await
+    };
     read.map(|_| true)
 }
 
@@ -79,16 +82,19 @@ pub(crate) struct Written {
 
 /// Lists a timeline, and checks its last revision.
 pub(crate) async fn check(
-    place: &Place,
+    repository: &Repository,
     name: TimelineName,
     depth: Depth,
     written: Option<Written>,
 ) -> Result<(Timeline, Health), Error> {
     let mut attempts = 1..ATTEMPTS;
     loop {
-        let (timeline, pieces) = Timeline::list_with_pieces(place, name).await?;
+        let (timeline, pieces) = Timeline::list_with_pieces(repository, name).await?;
         let pieces = pieces.into_iter().map(|object| (object.name.clone(), object)).collect();
-        match (Check { place, timeline: &timeline, pieces, depth }).last_revision(written).await {
+        match (Check { repository, timeline: &timeline, pieces, depth })
+            .last_revision(written)
+            .await
+        {
             Err(Error::Missing { .. } | Error::MissingRevisions { .. } | Error::NoBase)
                 if attempts.next().is_some() => {}
             checked => return checked.map(|health| (timeline, health)),
@@ -97,7 +103,7 @@ pub(crate) async fn check(
 }
 
 struct Check<'c> {
-    place: &'c Place,
+    repository: &'c Repository,
     timeline: &'c Timeline,
     /// By their names.
     pieces: HashMap<String, Object>,
@@ -120,7 +126,7 @@ impl Check<'_> {
             timeline.bases_for(revision).filter(|base| base.revision >= lowest).collect();
         let mut damages = Vec::new();
         for base in bases {
-            let held = match check_base(self.place, timeline.name, base, self.depth).await {
+            let held = match check_base(self.repository, timeline.name, base, self.depth).await {
                 Ok(held) if timeline.reaches(&Base { revision: held, ..base }, revision) => held,
                 Ok(held) => {
                     damages.push(too_old(timeline.name, base, held));
@@ -148,20 +154,20 @@ impl Check<'_> {
         for piece in self.timeline.chain(Revision::start_of(revision + 1)) {
             let object = self.pieces.get(&format!("{name}/changes/{piece}"));
             let object = object.expect("the timeline is made from these objects");
-            if must_read(self.place, object, self.depth) {
-                match self.place.can_read(&object.name) {
-                    true => drop(changes::read(self.place, name, piece).await?),
-                    false => drop(self.place.get_stored(&object.name).await?),
+            if must_read(self.repository, object, self.depth) {
+                match self.repository.can_read(&object.name) {
+                    true => drop(changes::read(self.repository, name, piece).await?),
+                    false => drop(self.repository.get_stored(&object.name).await?),
                 }
-                self.place.note_whole(object);
+                self.repository.note_whole(object);
             }
         }
         Ok(())
     }
 }
 
-fn must_read(place: &Place, object: &Object, depth: Depth) -> bool {
-    place.has_changed(object).unwrap_or(depth == Depth::Contents)
+fn must_read(repository: &Repository, object: &Object, depth: Depth) -> bool {
+    repository.has_changed(object).unwrap_or(depth == Depth::Contents)
 }
 
 /// The error for a base whose snapshot ends at the revision `held`, before that of its name.
@@ -171,13 +177,13 @@ pub(crate) fn too_old(timeline: TimelineName, base: Base, held: i64) -> Error {
 
 /// Checks a base and its parts. Returns the revision that its snapshot has.
 pub(crate) async fn check_base(
-    place: &Place,
+    repository: &Repository,
     timeline: TimelineName,
     base: Base,
     depth: Depth,
 ) -> Result<i64, Error> {
-    let content: BaseContent = place.read(&base_name(timeline, base)).await?;
-    let listed = place.objects(&parts_folder(timeline, base.id)).await?;
+    let content: BaseContent = repository.read(&base_name(timeline, base)).await?;
+    let listed = repository.objects(&parts_folder(timeline, base.id)).await?;
     let listed: HashMap<&str, &Object> = listed.iter().map(|part| (&*part.name, part)).collect();
     let mut parts = Vec::new();
     for name in part_names(timeline, base, &content) {
@@ -187,18 +193,18 @@ pub(crate) async fn check_base(
         }
     }
     let is_unchecked = !content.is_checked && depth == Depth::Contents;
-    parts.retain(|part| is_unchecked || must_read(place, part, depth));
+    parts.retain(|part| is_unchecked || must_read(repository, part, depth));
     let mut held = base.revision;
-    if parts.first().is_some_and(|part| place.can_read(&part.name)) {
-        let whole = fetch_snapshot(place, timeline, base, io::sink()).await?;
+    if parts.first().is_some_and(|part| repository.can_read(&part.name)) {
+        let whole = fetch_snapshot(repository, timeline, base, io::sink()).await?;
         if is_unchecked {
-            held = whole.held(place, base.revision).await?.revision;
+            held = whole.held(repository, base.revision).await?.revision;
         }
     } else {
         for part in &parts {
-            place.get_stored(&part.name).await?;
+            repository.get_stored(&part.name).await?;
         }
     }
-    parts.iter().for_each(|part| place.note_whole(part));
+    parts.iter().for_each(|part| repository.note_whole(part));
     Ok(held)
 }

@@ -92,9 +92,9 @@ mod tests {
 
     #[test]
     fn an_error_is_the_last_item() {
-        for place in 0..2 {
+        for side in 0..2 {
             let mut lists = [state(&[("a", "1", 0), ("z", "1", 0)]), state(&[("b", "1", 0)])];
-            lists[place].insert(1, Err("damaged"));
+            lists[side].insert(1, Err("damaged"));
             let [old, new] = lists;
             let found: Vec<_> = differences(old.into_iter(), new.into_iter()).collect();
             assert_eq!(found.last().unwrap(), &Err("damaged"), "{found:?}");

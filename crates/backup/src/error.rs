@@ -8,10 +8,10 @@ use crate::names::{Millis, TimelineName};
 /// An error of a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{place:?} is not a location for a backup: {reason}")]
-    NoPlace { place: String, reason: &'static str },
-    #[error("cannot use {place}: {reason}")]
-    Settings { place: String, reason: String },
+    #[error("{repository:?} is not a location for a backup: {reason}")]
+    BadLocation { repository: String, reason: &'static str },
+    #[error("cannot use {repository}: {reason}")]
+    Settings { repository: String, reason: String },
     #[error("the backup is encrypted: give the file with its secret key in --identity")]
     NoIdentity,
     #[error("no key in --identity can decrypt {name}")]
@@ -28,8 +28,8 @@ pub enum Error {
     Empty(String),
     #[error("{0} contains other files, but no backup")]
     Foreign(String),
-    #[error("cannot use {place}: {}{hint}", one_line(error))]
-    Storage { place: String, error: Box<object_store::Error>, hint: &'static str },
+    #[error("cannot use {repository}: {}{hint}", one_line(error))]
+    Storage { repository: String, error: Box<object_store::Error>, hint: &'static str },
     #[error("{name} is missing from the backup")]
     Missing { name: String },
     #[error("{name} is damaged: {reason}")]

@@ -12,7 +12,7 @@ use prost::Message as _;
 use crate::error::Error;
 use crate::format::EncodedPiece;
 use crate::names::{Piece, TimelineName};
-use crate::place::Place;
+use crate::repository::Repository;
 
 /// Memory of the events of a merged piece. A piece that is already larger stays as it is.
 const MERGED_BYTES_MAX: usize = 4 << 20;
@@ -22,7 +22,7 @@ const MERGED_BYTES_MAX: usize = 4 << 20;
 /// # Errors
 /// Those of the storage, and [`Error::Damaged`]. No change is lost then.
 pub(crate) async fn merge(
-    place: &Place,
+    repository: &Repository,
     timeline: TimelineName,
     pieces: &[Piece],
 ) -> Result<Vec<Piece>, Error> {
@@ -30,18 +30,18 @@ pub(crate) async fn merge(
     let mut group = Group::default();
     for &piece in pieces {
         let name = name(timeline, piece);
-        let content: EncodedPiece = match place.read(&name).await {
+        let content: EncodedPiece = match repository.read(&name).await {
             // Another writer has merged this piece.
             Err(Error::Missing { .. }) => continue,
             content => content?,
         };
         let bytes = content.memory().map_err(|error| Error::damaged(&name, error))?;
         if !group.takes(piece, bytes) {
-            merged.extend(std::mem::take(&mut group).store(place, timeline).await?);
+            merged.extend(std::mem::take(&mut group).store(repository, timeline).await?);
         }
         group.add(piece, content, bytes);
     }
-    merged.extend(group.store(place, timeline).await?);
+    merged.extend(group.store(repository, timeline).await?);
     Ok(merged)
 }
 
@@ -80,7 +80,7 @@ impl Group {
 
     async fn store(
         mut self,
-        place: &Place,
+        repository: &Repository,
         timeline: TimelineName,
     ) -> Result<Option<Piece>, Error> {
         let (Some(&first), Some(&last)) = (self.pieces.first(), self.pieces.last()) else {
@@ -100,9 +100,10 @@ impl Group {
         self.content.leases = ttls.into_iter().map(lease).collect();
         let (content, fingerprint) =
             (self.content.encode_to_vec(), self.content.fingerprint.as_ref());
-        merged.checksum = place.put(&name(timeline, merged), &content, fingerprint).await?.checksum;
+        merged.checksum =
+            repository.put(&name(timeline, merged), &content, fingerprint).await?.checksum;
         for piece in self.pieces.into_iter().filter(|piece| *piece != merged) {
-            place.delete(&name(timeline, piece)).await?;
+            repository.delete(&name(timeline, piece)).await?;
         }
         Ok(Some(merged))
     }

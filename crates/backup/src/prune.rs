@@ -17,7 +17,7 @@ use crate::backup::Backup;
 use crate::check::{Depth, check_base, too_old};
 use crate::error::Error;
 use crate::names::{Base, Millis, Piece, StateName, now};
-use crate::place::{Object, Place};
+use crate::repository::{Object, Repository};
 use crate::timeline::{Span, Timeline};
 
 const HOUR: Millis = 3_600_000;
@@ -68,12 +68,12 @@ pub(crate) async fn prune_at(
     is_dry_run: bool,
     now: Millis,
 ) -> Result<Pruned, Error> {
-    let (place, mut pruned, mut damage) = (backup.place(), Pruned::default(), None);
+    let (repository, mut pruned, mut damage) = (backup.repository(), Pruned::default(), None);
     for (at, timeline) in backup.timelines.iter().enumerate() {
-        let is_last = !is_replaced(place, timeline, &backup.timelines[at + 1..]).await?;
+        let is_last = !is_replaced(repository, timeline, &backup.timelines[at + 1..]).await?;
         let old = old(timeline, is_last, keep, now);
         if let Some(base) = old.replaced_by {
-            match check_base(place, timeline.name, base, Depth::Contents).await {
+            match check_base(repository, timeline.name, base, Depth::Contents).await {
                 Ok(held) if held >= base.revision => {}
                 checked => {
                     damage = damage.or(Some(
@@ -84,9 +84,9 @@ pub(crate) async fn prune_at(
                 }
             }
         }
-        let Pruned { bases, objects, bytes } = old_objects(place, timeline, &old, now).await?;
+        let Pruned { bases, objects, bytes } = old_objects(repository, timeline, &old, now).await?;
         for name in objects.iter().filter(|_| !is_dry_run) {
-            place.delete(name).await?;
+            repository.delete(name).await?;
         }
         (pruned.bases, pruned.bytes) = (pruned.bases + bases, pruned.bytes + bytes);
         pruned.objects.extend(objects);
@@ -96,13 +96,13 @@ pub(crate) async fn prune_at(
 
 /// Whether one of the `later` timelines is of the same cluster, and ends with a whole base.
 async fn is_replaced(
-    place: &Place,
+    repository: &Repository,
     timeline: &Timeline,
     later: &[Timeline],
 ) -> Result<bool, Error> {
     for next in later.iter().rev().filter(|next| next.name.cluster == timeline.name.cluster) {
         let Some(base) = next.bases.last() else { continue };
-        match check_base(place, next.name, *base, Depth::Contents).await {
+        match check_base(repository, next.name, *base, Depth::Contents).await {
             Ok(_) => return Ok(true),
             Err(error) if error.is_damage() => {}
             Err(error) => return Err(error),
@@ -183,7 +183,7 @@ fn by_time(base: &&Base) -> (Millis, i64) {
 
 /// The old objects, in the order in which they can be removed.
 async fn old_objects(
-    place: &Place,
+    repository: &Repository,
     timeline: &Timeline,
     old: &Old,
     now: Millis,
@@ -199,7 +199,7 @@ async fn old_objects(
     let removed: BTreeSet<u32> = old.bases.iter().map(|base| base.id).collect();
     let known: BTreeSet<u32> = timeline.bases.iter().map(|base| base.id).collect();
     let snapshots = format!("{name}/snapshots/");
-    for Object { name, bytes, stored, .. } in place.objects(&name.to_string()).await? {
+    for Object { name, bytes, stored, .. } in repository.objects(&name.to_string()).await? {
         let folder = name.strip_prefix(&snapshots).and_then(|part| part.split('/').next());
         let id = folder.and_then(|id| u32::from_str_radix(id, 16).ok());
         let is_unfinished = |id| !known.contains(&id) && stored < now - UNFINISHED_MAX;

@@ -273,11 +273,12 @@ async fn auth_at(
             && timeline.users_at.is_none_or(|time| base.time <= time)
     };
     let Some(base) = timeline.bases.iter().rfind(is_newer) else { return Ok(state.auth) };
-    let of_base = match backup.place().read::<BaseContent>(&base_name(timeline.name, *base)).await {
-        // The restore names this damage when it passes over the base.
-        Err(error) if error.is_damage() => None,
-        content => content?.auth,
-    };
+    let of_base =
+        match backup.repository().read::<BaseContent>(&base_name(timeline.name, *base)).await {
+            // The restore names this damage when it passes over the base.
+            Err(error) if error.is_damage() => None,
+            content => content?.auth,
+        };
     // A clock that was ahead makes an old base look new.
     let is_later = |auth: &Auth| state.auth.is_none_or(|known| auth.revision >= known.revision);
     Ok(of_base.filter(is_later).or(state.auth))
@@ -292,7 +293,7 @@ async fn base_with(
     auth: Option<Auth>,
 ) -> Result<Option<usize>, Error> {
     for (at, base) in bases.iter().enumerate().filter(|_| auth.is_some()) {
-        match backup.place().read::<BaseContent>(&base_name(timeline.name, *base)).await {
+        match backup.repository().read::<BaseContent>(&base_name(timeline.name, *base)).await {
             Ok(content) if content.auth == auth => return Ok(Some(at)),
             Err(error) if !error.is_damage() => return Err(error),
             _ => {}
@@ -306,7 +307,7 @@ async fn last_floor(backup: &Backup, timeline: &Timeline, revision: i64) -> Resu
     let end = Revision::start_of(revision + 1);
     let idle = timeline.pieces.iter().rfind(|piece| piece.start == end && piece.end == end);
     let Some(piece) = idle else { return Ok(0) };
-    match changes::read(backup.place(), timeline.name, *piece).await {
+    match changes::read(backup.repository(), timeline.name, *piece).await {
         Err(error) if error.is_damage() => Ok(0),
         part => Ok(part?.floors.into_iter().filter(|floor| *floor <= revision).max().unwrap_or(0)),
     }

@@ -12,14 +12,14 @@ use crate::error::Error;
 use crate::format::{Auth, BaseContent, Fingerprint};
 use crate::held::{Held, Pages};
 use crate::names::{Base, Millis, TimelineName, with_checksum};
-use crate::place::Place;
+use crate::repository::Repository;
 
 /// Bytes of a part before compression.
 const PART_BYTES: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
 
 /// Stores a snapshot while it arrives, and names the base when everything is stored.
 pub struct BaseWriter {
-    place: Place,
+    repository: Repository,
     timeline: TimelineName,
     id: u32,
     part: Vec<u8>,
@@ -31,9 +31,9 @@ pub struct BaseWriter {
 }
 
 impl BaseWriter {
-    pub fn new(place: Place, timeline: TimelineName) -> io::Result<Self> {
+    pub fn new(repository: Repository, timeline: TimelineName) -> io::Result<Self> {
         Ok(Self {
-            place,
+            repository,
             timeline,
             id: getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?,
             part: Vec::with_capacity(PART_BYTES),
@@ -58,7 +58,7 @@ impl BaseWriter {
 
     async fn store_part(&mut self) -> Result<(), Error> {
         let name = part_name(self.timeline, self.id, self.content.parts);
-        let stored = self.place.put(&name, &self.part, None).await?;
+        let stored = self.repository.put(&name, &self.part, None).await?;
         self.stored += stored.bytes;
         self.content.parts += 1;
         self.content.checksums.extend(stored.checksum);
@@ -72,8 +72,8 @@ impl BaseWriter {
     /// # Errors
     /// [`Error::Storage`].
     pub async fn discard(self) -> Result<(), Error> {
-        for part in self.place.objects(&parts_folder(self.timeline, self.id)).await? {
-            self.place.delete(&part.name).await?;
+        for part in self.repository.objects(&parts_folder(self.timeline, self.id)).await? {
+            self.repository.delete(&part.name).await?;
         }
         Ok(())
     }
@@ -102,14 +102,14 @@ impl BaseWriter {
         }
         self.store_part().await?;
         self.part = Vec::new();
-        let held = self.parts.held(&self.place, revision).await?;
+        let held = self.parts.held(&self.repository, revision).await?;
         // It is higher if the member was compacted beyond the revision in the meantime.
         if held.revision != revision {
             return Err(Error::OldSnapshot { held: held.revision, wanted: revision });
         }
         let base = Base { revision, floor: held.floor, time, id: self.id };
         (self.content.bytes, self.content.auth) = (self.parts.length(), Some(held.auth));
-        self.place
+        self.repository
             .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())
             .await?;
         Ok(base)
@@ -142,16 +142,16 @@ pub(crate) fn part_names(
 
 /// Writes the parts of a snapshot to `out`, and checks the whole.
 pub(crate) async fn fetch_snapshot(
-    place: &Place,
+    repository: &Repository,
     timeline: TimelineName,
     base: Base,
     mut out: impl Write,
 ) -> Result<Parts, Error> {
     let name = base_name(timeline, base);
-    let content: BaseContent = place.read(&name).await?;
+    let content: BaseContent = repository.read(&name).await?;
     let (mut parts, mut hash) = (Parts::default(), EndHash::new());
     for name in part_names(timeline, base, &content) {
-        let part = place.get(&name).await?;
+        let part = repository.get(&name).await?;
         out.write_all(&part)?;
         hash.add(&part)?;
         parts.push(name, part.len());
@@ -176,7 +176,7 @@ impl Parts {
     }
 
     /// Looks into the stored snapshot. That needs a few parts, one at a time, and no file.
-    pub(crate) async fn held(&self, place: &Place, wanted: i64) -> Result<Held, Error> {
+    pub(crate) async fn held(&self, repository: &Repository, wanted: i64) -> Result<Held, Error> {
         let mut pages = Pages { length: self.length(), ..Pages::default() };
         let mut last: Option<(usize, Bytes)> = None;
         loop {
@@ -189,7 +189,7 @@ impl Parts {
                 let (name, end) = &self.0[at];
                 let part = match last.take() {
                     Some((number, part)) if number == at => part,
-                    _ => place.get(name).await?,
+                    _ => repository.get(name).await?,
                 };
                 let start =
                     usize::try_from(end - next).ok().and_then(|rest| part.len().checked_sub(rest));

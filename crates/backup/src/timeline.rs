@@ -5,7 +5,7 @@ use etched_mvcc::Revision;
 use crate::clock::Order;
 use crate::error::Error;
 use crate::names::{Base, Millis, Piece, StateName, TimelineName};
-use crate::place::{Object, Place};
+use crate::repository::{Object, Repository};
 
 /// The names of all objects of a timeline, in ascending order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,23 +30,23 @@ pub struct Span {
 }
 
 impl Timeline {
-    pub(crate) async fn list(place: &Place, name: TimelineName) -> Result<Self, Error> {
-        Ok(Self::list_with_pieces(place, name).await?.0)
+    pub(crate) async fn list(repository: &Repository, name: TimelineName) -> Result<Self, Error> {
+        Ok(Self::list_with_pieces(repository, name).await?.0)
     }
 
     /// Also returns the objects of the pieces.
     pub(crate) async fn list_with_pieces(
-        place: &Place,
+        repository: &Repository,
         name: TimelineName,
     ) -> Result<(Self, Vec<Object>), Error> {
         // Bases first: then the list of pieces has everything that follows the last base.
-        let bases = names(&place.objects(&format!("{name}/bases")).await?);
-        let states = names(&place.objects(&format!("{name}/states")).await?);
-        let mut objects = place.objects(&format!("{name}/changes")).await?;
+        let bases = names(&repository.objects(&format!("{name}/bases")).await?);
+        let states = names(&repository.objects(&format!("{name}/states")).await?);
+        let mut objects = repository.objects(&format!("{name}/changes")).await?;
         let mut timeline = Self { name, bases, pieces: names(&objects), states, users_at: None };
         if timeline.missing().is_some() {
             // A list that is made during a merge may have neither the small pieces nor the large one.
-            objects = place.objects(&format!("{name}/changes")).await?;
+            objects = repository.objects(&format!("{name}/changes")).await?;
             timeline.pieces = names(&objects);
         }
         Ok((timeline, objects))

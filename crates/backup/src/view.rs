@@ -32,7 +32,7 @@ use crate::timeline::Timeline;
 
 /// Bytes of the keys in one index, with [`ENTRY_BYTES`] for each.
 const INDEX_BYTES: usize = if cfg!(test) { 1000 } else { 48 << 20 };
-/// Memory of an entry beside its key.
+/// Memory of an entry besides its key.
 const ENTRY_BYTES: usize = 80;
 /// Bytes before a row of the file of changes: its length.
 const LENGTH_BYTES: usize = 4;
@@ -173,7 +173,7 @@ impl View {
         scratch: &Path,
     ) -> Result<Self, Error> {
         let snapshot = tempfile::tempfile_in(scratch)?;
-        fetch_snapshot(backup.place(), timeline.name, named, &snapshot).await?;
+        fetch_snapshot(backup.repository(), timeline.name, named, &snapshot).await?;
         let Held { revision: held, floor, auth } = Held::of(&snapshot, named.revision)?;
         let base = Base { revision: held, floor, ..named };
         if !timeline.reaches(&base, revision) {

@@ -17,7 +17,7 @@ use crate::changes::follow;
 use crate::error::Error;
 use crate::format::{EncodedPiece, Fingerprint, LastChange, State, memory};
 use crate::names::{Millis, Piece, StateName, TimelineName};
-use crate::place::Place;
+use crate::repository::Repository;
 
 /// Memory of events after which a piece must be stored. One answer of a watch may come on top.
 const PIECE_BYTES: usize = 4 << 20;
@@ -27,7 +27,7 @@ const DELAY_MAX: Millis = 2000;
 /// The writer of a timeline.
 #[derive(Debug)]
 pub struct Writer {
-    place: Place,
+    repository: Repository,
     timeline: TimelineName,
     /// The place of the first change that is not stored.
     start: Revision,
@@ -60,9 +60,14 @@ pub struct Writer {
 impl Writer {
     /// Continues a timeline at `start`. At the time `now`, the change before `start` must have been the last one, or the
     /// first events must come from a watch that is catching up.
-    pub fn new(place: Place, timeline: TimelineName, start: Revision, now: Millis) -> Self {
+    pub fn new(
+        repository: Repository,
+        timeline: TimelineName,
+        start: Revision,
+        now: Millis,
+    ) -> Self {
         Self {
-            place,
+            repository,
             timeline,
             start,
             end: start,
@@ -237,7 +242,7 @@ impl Writer {
         self.content.floors.push(self.floor);
         self.content.floors.dedup();
         let content = self.content.encode_to_vec();
-        let stored = self.place.put(&name, &content, self.fingerprint.as_ref()).await?;
+        let stored = self.repository.put(&name, &content, self.fingerprint.as_ref()).await?;
         self.stored += stored.bytes;
         piece.checksum = stored.checksum;
         self.stored_time = self.collected_time.take().unwrap_or(self.stored_time);
@@ -253,6 +258,6 @@ impl Writer {
     pub async fn save_state(&self, state: &State) -> Result<(), Error> {
         let name = StateName { revision: state.revision, time: state.time, checksum: None };
         let name = format!("{}/states/{name}", self.timeline);
-        self.place.put(&name, &state.encode_to_vec(), None).await.map(drop)
+        self.repository.put(&name, &state.encode_to_vec(), None).await.map(drop)
     }
 }

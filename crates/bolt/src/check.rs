@@ -100,8 +100,8 @@ impl<S: Source> Check<'_, S> {
             u16::MAX => (u64_at(&start, HEADER), HEADER as u64 + 8),
             count => (u64::from(count), HEADER as u64),
         };
-        let room = (pages * u64::from(self.database.page_size()) - skip) / 8;
-        if count > room {
+        let space = (pages * u64::from(self.database.page_size()) - skip) / 8;
+        if count > space {
             return Err(Error::damaged(first, format!("has no room for {count} free pages")));
         }
         let mut left = count as usize * 8;

@@ -86,8 +86,8 @@ impl Node {
         &self.data[..self.elements.first().map_or(0, |first| first.key)]
     }
 
-    /// Whether a branch has room for one more child.
-    const fn has_room(&self, key: usize) -> bool {
+    /// Whether a branch has space for one more child.
+    const fn has_space(&self, key: usize) -> bool {
         self.length + ELEMENT + key <= PAGE_SIZE
     }
 
@@ -219,7 +219,7 @@ impl Tree {
             self.levels.push(Node::new(false));
         }
         let node = &mut self.levels[level];
-        if node.elements.len() > CHILDREN_MIN && !node.has_room(key.len()) {
+        if node.elements.len() > CHILDREN_MIN && !node.has_space(key.len()) {
             let (last, last_key) = node.pop().expect("it has children");
             let id = pages.write(node)?;
             let first = node.first_key().to_vec();

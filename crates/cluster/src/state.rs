@@ -1,4 +1,4 @@
-//! The replicated state beside the keys: members, versions and alarms.
+//! The replicated state besides the keys: members, versions and alarms.
 //!
 //! Each change returns the rows to store, in the form of etcd's buckets.
 
@@ -24,7 +24,7 @@ struct DowngradeRow {
     enabled: bool,
 }
 
-/// The replicated state beside the keys.
+/// The replicated state besides the keys.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Cluster {
     /// The members by id.

@@ -232,7 +232,7 @@ fn bytes(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len()
 }
 
-/// Encoded size of an entry beside its data, roughly.
+/// Encoded size of an entry besides its data, roughly.
 const ENTRY_OVERHEAD: u64 = 16;
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ impl ReadContexts {
         Some(ours)
     }
 
-    /// Keeps a read until the leader has committed an entry in its term, if there is room.
+    /// Keeps a read until the leader has committed an entry in its term, if there is space.
     pub(crate) fn postpone(&mut self, message: eraftpb::Message) {
         if self.postponed.len() < POSTPONED_MAX {
             self.postponed.push(message);

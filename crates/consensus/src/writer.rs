@@ -185,12 +185,12 @@ impl<D: Disk> Writer<D> {
     /// possible write.
     ///
     /// # Errors
-    /// [`Error::Wal`] if there is no room. The log can still be written to the end of the current segment.
+    /// [`Error::Wal`] if there is no space. The log can still be written to the end of the current segment.
     pub fn reserve(&mut self, largest: u64) -> Result<(), Error> {
         Ok(self.wal.reserve_next(largest)?)
     }
 
-    /// Bytes left in the current segment, if the disk had no room for the next one.
+    /// Bytes left in the current segment, if the disk had no space for the next one.
     pub fn last_bytes(&self) -> Option<u64> {
         self.wal.last_bytes()
     }

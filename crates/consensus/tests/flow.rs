@@ -38,7 +38,7 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
     let sent = sent_to_2(&mut group, 100);
     assert_eq!(bytes(&sent), 64 * LARGE);
 
-    // What it answers for makes room for as much again.
+    // What it answers for makes space for as much again.
     for message in of_type(&sent, MessageType::MsgApp).into_iter().take(10) {
         let _ = group.at(2).node.step(message);
     }

@@ -15,7 +15,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use etched_backup::{Encryption, Error, Keys, Millis, Place, Timeline, View, block_on};
+use etched_backup::{Encryption, Error, Keys, Millis, Repository, Timeline, View, block_on};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use prost::Message;
@@ -39,7 +39,7 @@ pub(crate) enum BackupError {
     #[error("cannot use the temporary files in {folder}: {0}", folder = temp_dir().display())]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Place(Error),
+    Repository(Error),
 }
 
 impl From<Error> for BackupError {
@@ -47,7 +47,7 @@ impl From<Error> for BackupError {
         match error {
             Error::NoRevision(_) => Self::NoRevision,
             Error::Io(error) => Self::Io(error),
-            error => Self::Place(error),
+            error => Self::Repository(error),
         }
     }
 }
@@ -58,8 +58,8 @@ pub(crate) struct Backup {
     cluster: u64,
     /// Held while the place is read. A request that ends while it waits here reads nothing.
     reading: Arc<tokio::sync::Mutex<()>>,
-    pasts: Kept<Past>,
-    changes: Kept<Changes>,
+    pasts: Cache<Past>,
+    changes: Cache<Changes>,
 }
 
 /// All keys at a revision. The rows are [`KeyValue`]s.
@@ -99,7 +99,7 @@ impl Backup {
     ) -> Result<Self, BackupError> {
         let (backup, timeline) = list(&place, &encryption, cluster).await?;
         backup.check_identity(&timeline).await?;
-        let (pasts, changes) = (Kept::new(PASTS_MAX), Kept::new(CHANGES_MAX));
+        let (pasts, changes) = (Cache::new(PASTS_MAX), Cache::new(CHANGES_MAX));
         Ok(Self { place, encryption, cluster, reading: Arc::default(), pasts, changes })
     }
 
@@ -142,7 +142,7 @@ impl Backup {
 
     async fn find_or_read<T: Send + Sync + 'static>(
         &self,
-        kept: &Kept<T>,
+        kept: &Cache<T>,
         is_wanted: impl Fn(&T) -> bool,
         read: impl AsyncFnOnce(&etched_backup::Backup, &Timeline) -> Result<T, Error> + Send + 'static,
     ) -> Result<Arc<T>, BackupError> {
@@ -188,7 +188,8 @@ async fn list(
     cluster: u64,
 ) -> Result<(etched_backup::Backup, Timeline), BackupError> {
     let backup =
-        etched_backup::Backup::open(Place::open(place, false)?.with(encryption.clone())).await?;
+        etched_backup::Backup::open(Repository::open(place, false)?.with(encryption.clone()))
+            .await?;
     let timeline = backup.timelines.iter().rfind(|timeline| timeline.name.cluster == cluster);
     match timeline.cloned() {
         Some(timeline) => Ok((backup, timeline)),
@@ -280,18 +281,18 @@ fn decoded<M: Message + Default>(table: &Table, row: u64) -> io::Result<M> {
 }
 
 /// The last results of one kind.
-struct Kept<T> {
+struct Cache<T> {
     results: Arc<Mutex<VecDeque<Arc<T>>>>,
     most: usize,
 }
 
-impl<T> Clone for Kept<T> {
+impl<T> Clone for Cache<T> {
     fn clone(&self) -> Self {
         Self { results: Arc::clone(&self.results), most: self.most }
     }
 }
 
-impl<T> Kept<T> {
+impl<T> Cache<T> {
     fn new(most: usize) -> Self {
         Self { results: Arc::default(), most }
     }

@@ -32,9 +32,9 @@ const PROBES_AT_ONCE: usize = 100;
 const EMPTY: i64 = 1;
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct Query {
     key: Key,
-    from: Place,
+    from: Cursor,
     /// Whether an earlier life of the key is searched in every revision.
     #[serde(default)]
     is_thorough: bool,
@@ -42,7 +42,7 @@ pub(crate) struct Asked {
 
 /// Where a page of the history begins.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Place {
+struct Cursor {
     /// The newest revision that is wanted; 0 is the present.
     revision: i64,
     in_backup: bool,
@@ -76,7 +76,7 @@ enum Entry {
 pub(crate) struct History {
     entries: Vec<Entry>,
     /// Where the next page begins, if there is one.
-    next: Option<Place>,
+    next: Option<Cursor>,
     /// Whether the list ends because older revisions are gone.
     is_compacted: bool,
     /// Whether a short life of the key may be missing.
@@ -92,7 +92,7 @@ impl Entry {
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn history(store: &Store, asked: &Asked) -> Result<History, StoreError> {
+pub(crate) async fn history(store: &Store, asked: &Query) -> Result<History, StoreError> {
     // With this request, the cluster also checks the rights of the user.
     let now = store.range_of_cluster(probe(&asked.key.0, 0)).await?.header;
     let at = match asked.from.revision {
@@ -105,12 +105,12 @@ pub(crate) async fn history(store: &Store, asked: &Asked) -> Result<History, Sto
     }
 }
 
-async fn in_cluster(store: &Store, asked: &Asked, mut at: i64) -> Result<History, StoreError> {
+async fn in_cluster(store: &Store, asked: &Query, mut at: i64) -> Result<History, StoreError> {
     let (key, mut history) = (&asked.key.0, History::default());
     let mut oldest = oldest_revision(store, key, at).await?;
     while at >= oldest && at > EMPTY {
         if history.entries.len() >= REVISIONS_MAX {
-            history.next = Some(Place { revision: at, in_backup: false });
+            history.next = Some(Cursor { revision: at, in_backup: false });
             return Ok(history);
         }
         let request = pb::RangeRequest { count_only: false, ..probe(key, at) };
@@ -126,7 +126,7 @@ async fn in_cluster(store: &Store, asked: &Asked, mut at: i64) -> Result<History
             history.entries.push(Entry::Deletion { revision, time: None });
             at = revision - 1;
         } else if end > oldest {
-            history.next = Some(Place { revision: end, in_backup: false });
+            history.next = Some(Cursor { revision: end, in_backup: false });
             return Ok(history);
         } else {
             // The key is missing at the oldest revision. Only the backup knows whether this revision deleted it.
@@ -134,7 +134,7 @@ async fn in_cluster(store: &Store, asked: &Asked, mut at: i64) -> Result<History
         }
     }
     if at > EMPTY {
-        history.next = store.backup.as_ref().map(|_| Place { revision: at, in_backup: true });
+        history.next = store.backup.as_ref().map(|_| Cursor { revision: at, in_backup: true });
         history.is_compacted = history.next.is_none();
     }
     Ok(history)
@@ -146,7 +146,7 @@ async fn in_backup(backup: &Backup, key: &Bytes, mut at: i64) -> Result<History,
     let mut is_missing = false;
     while at > EMPTY {
         if history.entries.len() >= REVISIONS_MAX && !is_missing {
-            history.next = Some(Place { revision: at, in_backup: true });
+            history.next = Some(Cursor { revision: at, in_backup: true });
             break;
         }
         let changes = match backup.changes(key, at).await {

@@ -28,7 +28,7 @@ pub(crate) struct Watched {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Told {
+struct Changes {
     events: Vec<Event>,
     /// The revision up to which everything was told.
     revision: i64,
@@ -87,7 +87,9 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
 /// `is_new` is true for a watch that began with the next event.
 fn line(answer: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
     let told = match answer {
-        Err(status) => Told { end: Some(StoreError::from(status).sentence()), ..Told::default() },
+        Err(status) => {
+            Changes { end: Some(StoreError::from(status).sentence()), ..Changes::default() }
+        }
         Ok(answer) => {
             let end = answer.canceled.then(|| match answer.compact_revision {
                 0 => StoreError::from(Error::of_canceled_watch(&answer.cancel_reason)).sentence(),
@@ -103,7 +105,7 @@ fn line(answer: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
                 None if is_new => answer.header.map_or(0, |header| header.revision),
                 None => 0,
             };
-            Told { events: answer.events.into_iter().filter_map(event).collect(), revision, end }
+            Changes { events: answer.events.into_iter().filter_map(event).collect(), revision, end }
         }
     };
     let mut line = serde_json::to_vec(&told).expect("all its parts have a form in JSON");

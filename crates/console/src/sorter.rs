@@ -13,7 +13,7 @@ use crate::table::{Table, TableWriter};
 
 /// Bytes in memory after which a run is written, with [`ENTRY_BYTES`] for each row.
 const RUN_BYTES: usize = if cfg!(test) { 1_000 } else { 4 << 20 };
-/// Memory of a row beside its bytes.
+/// Memory of a row besides its bytes.
 const ENTRY_BYTES: usize = 120;
 
 pub(crate) struct Sorter {

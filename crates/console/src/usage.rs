@@ -18,7 +18,7 @@ const SAMPLES: i64 = 8;
 const SPLITS_MAX: usize = 4;
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct Query {
     separator: Key,
 }
 
@@ -43,7 +43,7 @@ struct Prefix {
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn usage(store: &Store, Asked { separator }: Asked) -> Result<Usage, StoreError> {
+pub(crate) async fn usage(store: &Store, Query { separator }: Query) -> Result<Usage, StoreError> {
     let (mut found, is_cut) = list(store, &Key::default(), &separator).await?;
     let mut prefixes: Vec<Prefix> = Vec::new();
     for splits in 0.. {

@@ -24,7 +24,7 @@ use crate::known_versions::known;
 const COMMIT_BYTES: usize = limit(2 << 20, 4 << 10);
 /// The file is synced after this many bytes. They may be many, because no sync of a log waits for them.
 const SYNC_BYTES: usize = limit(16 << 20, 32 << 10);
-/// A commit has at most this many records and rows, because each needs some hundred bytes beside its own.
+/// A commit has at most this many records and rows, because each needs some hundred bytes besides its own.
 const COMMIT_ROWS: usize = limit(50_000, 100);
 /// An index that is built during the import is usually dropped above this size. The sender of a snapshot decides how
 /// large it gets, and a member that still serves requests has another index in memory.

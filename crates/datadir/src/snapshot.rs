@@ -19,7 +19,7 @@ use crate::buckets::{self, Sink};
 const PART_BYTES: usize = 32 << 10;
 
 /// Pairs between two checks whether the snapshot is still needed.
-const ASKED_EACH: u64 = 1000;
+const CANCEL_CHECK_PAIRS: u64 = 1000;
 
 /// The reason why a snapshot is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ impl<W: io::Write> Sink for DatabaseWriter<'_, W> {
 
     fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.pairs += 1;
-        if self.pairs.is_multiple_of(ASKED_EACH) && !(self.goes_on)() {
+        if self.pairs.is_multiple_of(CANCEL_CHECK_PAIRS) && !(self.goes_on)() {
             return Err(Error::Stopping);
         }
         Ok(self.builder.put(key, value)?)

@@ -212,7 +212,7 @@ fn take_over_time(database_bytes: u64) -> Duration {
     Duration::from_millis(MILLISECONDS_MIN + database_bytes / BYTES_PER_MILLISECOND)
 }
 
-/// What is said where a start may find too little room.
+/// What is said where a start may find too little space.
 fn shortage(database_bytes: u64, free_bytes: u64) -> String {
     if free_bytes >= database_bytes.saturating_add(MARGIN_BYTES) {
         return String::new();
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_room_is_said() {
+    fn too_little_space_is_said() {
         assert_eq!(shortage(1 << 30, 2 << 30), "");
         assert!(
             shortage(1 << 30, 1 << 30).starts_with("only 1073741824 bytes are free on that disk;")

@@ -19,7 +19,7 @@ use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::{Failure, restore};
 
-use report::{Made, Report};
+use report::{NewCluster, Report};
 
 const APPLY: Flag = Flag {
     name: "apply",
@@ -130,7 +130,7 @@ fn apply(
     bump: Option<u64>,
     directories: &[Directory],
     compared: &Comparison,
-) -> Result<Made, Failure> {
+) -> Result<NewCluster, Failure> {
     let default = if compared.may_miss_writes { BUMP_DEFAULT } else { 0 };
     let (bump, from) = (bump.unwrap_or(default), &directories[compared.best]);
     let plan = restore::plan(given, &from.path, bump, given.text(&restore::CLUSTER))?;
@@ -144,5 +144,5 @@ fn apply(
             error => format!("{}: {error}", from.path.display()),
         })
     })?;
-    Ok(Made { data_dir: plan.data_dir, members: plan.members.len(), revision, bump })
+    Ok(NewCluster { data_dir: plan.data_dir, members: plan.members.len(), revision, bump })
 }

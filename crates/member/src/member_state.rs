@@ -401,7 +401,7 @@ impl MemberState {
         self.log().is_some_and(|log| log.sync_commit(applied))
     }
 
-    /// Refuses a request that adds `cost` bytes if they exceed the quota, or if the disk may have no room for them.
+    /// Refuses a request that adds `cost` bytes if they exceed the quota, or if the disk may have no space for them.
     /// Raises alarm NOSPACE then.
     ///
     /// # Errors
@@ -416,7 +416,7 @@ impl MemberState {
         } else if !self.disk_is_full() {
             return Ok(());
         }
-        // New data is refused until alarm NOSPACE is disarmed, but this member has room again and raises no alarm.
+        // New data is refused until alarm NOSPACE is disarmed, but this member has space again and raises no alarm.
         // Otherwise the alarms of several members could not be disarmed one after the other.
         Err(Error::NoSpace)
     }
@@ -439,7 +439,7 @@ impl MemberState {
     }
 
     /// Whether new data is refused because the disk is full. After that, it is refused until alarm NOSPACE is disarmed,
-    /// because its log entries would only take room, and apply would refuse them.
+    /// because its log entries would only take space, and apply would refuse them.
     pub(crate) fn disk_is_full(&self) -> bool {
         self.disk.lacks_space()
             || self.disk.file() == FileState::Recovered && self.has_nospace_alarm()

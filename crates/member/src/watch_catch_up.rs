@@ -1,4 +1,4 @@
-//! The thread that sends old events to slow and resumed watchers, at a pace that leaves room for requests.
+//! The thread that sends old events to slow and resumed watchers, at a pace that leaves space for requests.
 //!
 //! A round ([`etched_watch::CatchUp`]) reads without a lock. But the network threads send its events, and requests need
 //! these threads too. So the next round begins only after the network threads have sent the events of this one. While

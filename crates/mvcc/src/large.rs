@@ -274,9 +274,9 @@ impl RecordSlot {
 fn put_at(blocks: &mut [BytesMut], at: usize, mut bytes: &[u8]) {
     let (mut block, mut offset) = (at / BLOCK, at % BLOCK);
     while !bytes.is_empty() {
-        let room = &mut blocks[block][offset..];
-        let (now, rest) = bytes.split_at(bytes.len().min(room.len()));
-        room[..now.len()].copy_from_slice(now);
+        let space = &mut blocks[block][offset..];
+        let (now, rest) = bytes.split_at(bytes.len().min(space.len()));
+        space[..now.len()].copy_from_slice(now);
         (bytes, block, offset) = (rest, block + 1, 0);
     }
 }

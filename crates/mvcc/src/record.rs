@@ -18,7 +18,7 @@ pub struct Revision {
 
 impl Revision {
     /// The highest main revision at which a store is opened. A million writes per second would need 146,000 years to
-    /// reach it. There is as much room above it, so no revision and no counter of revisions can overflow.
+    /// reach it. There is as much space above it, so no revision and no counter of revisions can overflow.
     pub const MAIN_MAX: i64 = 1 << 62;
     /// The highest `sub`, because the index stores 32 bits of it.
     pub const SUB_MAX: i64 = u32::MAX as i64;

@@ -34,7 +34,7 @@ use crate::reader::Reader;
 use crate::record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 use crate::shared::{Core, Shared};
 use crate::txn::{self, Branch, Op};
-use crate::write::{self, KeptRecords, WriteTxn};
+use crate::write::{self, PreviousRecords, WriteTxn};
 
 pub use crate::compact::{CompactState, Sweep};
 
@@ -173,7 +173,7 @@ impl Store {
             write::prefetch(&self.core, &snapshot.tree, std::iter::once(request))?
         } else {
             txn::check_lease(request, leases)?;
-            KeptRecords::default()
+            PreviousRecords::default()
         };
         let before = self.write(leases, kept, 0, |write| write.put(request));
         let prev = before.filter(|_| request.prev_kv && mode == ReplyMode::Full);
@@ -194,7 +194,7 @@ impl Store {
     ) -> Result<DeleteRangeReply, Error> {
         let keys = KeyRange::new(&request.key, &request.range_end);
         let many = self.count(keys);
-        let gone = self.write(leases, KeptRecords::default(), many, |write| write.delete(keys));
+        let gone = self.write(leases, PreviousRecords::default(), many, |write| write.delete(keys));
         let wanted = request.prev_kv && mode == ReplyMode::Full;
         let prev = if wanted { &gone[..] } else { &[] };
         let prev: Vec<Revision> = prev.iter().map(|entry| entry.revision()).collect();
@@ -243,7 +243,7 @@ impl Store {
     pub fn delete_keys(&mut self, keys: &[Bytes], leases: &mut dyn Leases) -> i64 {
         let mut keys: Vec<&Bytes> = keys.iter().collect();
         keys.sort_unstable();
-        self.write(leases, KeptRecords::default(), keys.len(), |write| {
+        self.write(leases, PreviousRecords::default(), keys.len(), |write| {
             keys.iter().map(|key| write.delete(KeyRange::One(key)).len() as i64).sum()
         })
     }
@@ -334,7 +334,7 @@ impl Store {
     fn write<T>(
         &mut self,
         leases: &mut dyn Leases,
-        kept: KeptRecords,
+        kept: PreviousRecords,
         deletes: usize,
         run: impl FnOnce(&mut WriteTxn<'_>) -> T,
     ) -> T {

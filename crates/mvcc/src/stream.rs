@@ -26,7 +26,7 @@ const CHUNK_BYTES_MAX: usize = 64 << 20;
 /// One message of a [`RangeStream`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Chunk {
-    /// Room for the beginning of the message, and then the keys: encoded fields `kvs` of `RangeResponse`.
+    /// Space for the beginning of the message, and then the keys: encoded fields `kvs` of `RangeResponse`.
     pub kvs: BytesMut,
     /// Number of keys.
     pub keys: usize,
@@ -39,12 +39,12 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// Room after the keys, so that they are not moved when the last fields are added.
+    /// Space after the keys, so that they are not moved when the last fields are added.
     const TAIL: usize = 16;
 
-    fn with_room(room: usize, bytes: usize) -> Self {
-        let mut kvs = BytesMut::with_capacity(room + bytes + Self::TAIL);
-        kvs.put_bytes(0, room);
+    fn with_prefix(prefix: usize, bytes: usize) -> Self {
+        let mut kvs = BytesMut::with_capacity(prefix + bytes + Self::TAIL);
+        kvs.put_bytes(0, prefix);
         Self { kvs, keys: 0, more: false, count: 0, last: None }
     }
 }
@@ -91,20 +91,20 @@ impl RangeStream {
         Ok(Self { core, request, remaining, sent: 0, header_revision, target_bytes, done: false })
     }
 
-    /// Returns the next chunk, with `room` bytes before its keys. None after the last one.
+    /// Returns the next chunk, with `prefix` bytes before its keys. None after the last one.
     ///
     /// # Errors
     /// [`Error::Compacted`] if the revision was compacted since the last chunk; [`Error::Records`].
-    pub fn next_chunk(&mut self, room: usize) -> Result<Option<Chunk>, Error> {
+    pub fn next_chunk(&mut self, prefix: usize) -> Result<Option<Chunk>, Error> {
         if self.done {
             return Ok(None);
         }
         let (tree, _pin) = self.open()?;
         let chunk = if self.request.count_only {
             let count = tree.count(range::keys(&self.request), self.request.revision) as i64;
-            Chunk { count, last: Some(self.header_revision), ..Chunk::with_room(room, 0) }
+            Chunk { count, last: Some(self.header_revision), ..Chunk::with_prefix(prefix, 0) }
         } else {
-            self.read(&tree, room)?
+            self.read(&tree, prefix)?
         };
         self.done = chunk.last.is_some();
         Ok(Some(chunk))
@@ -117,10 +117,10 @@ impl RangeStream {
         Ok((shared.tree.clone(), self.core.pins.pin(revision)))
     }
 
-    fn read(&mut self, tree: &Tree, room: usize) -> Result<Chunk, Error> {
+    fn read(&mut self, tree: &Tree, prefix: usize) -> Result<Chunk, Error> {
         let selection = range::select(tree, &self.request, self.request.revision, false);
         let (visited, counted) = (selection.len(), selection.count());
-        let (mut chunk, last_key) = self.records(selection, room)?;
+        let (mut chunk, last_key) = self.records(selection, prefix)?;
         let more = visited > chunk.keys;
         self.sent += chunk.keys as i64;
         self.remaining -= chunk.keys as i64;
@@ -135,17 +135,17 @@ impl RangeStream {
             chunk.last = Some(self.header_revision);
             return Ok(chunk);
         }
-        let bytes = chunk.kvs.len() - room;
+        let bytes = chunk.kvs.len() - prefix;
         self.adjust(bytes + reply_overhead(self.header_revision, counted));
         Ok(chunk)
     }
 
     /// Reads the records of a chunk, up to its limit and to about twice the wanted size. Also returns the last key.
-    fn records(&self, selection: Selection, room: usize) -> Result<(Chunk, Bytes), Error> {
+    fn records(&self, selection: Selection, prefix: usize) -> Result<(Chunk, Bytes), Error> {
         let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
         let revisions = selection.revisions(&self.request);
         if revisions.is_empty() {
-            return chunk_of(selection.answer(&self.request, Vec::new())?.kvs, room);
+            return chunk_of(selection.answer(&self.request, Vec::new())?.kvs, prefix);
         }
         let (mut keys, mut bytes) = (0, 0);
         let mut fits = |&&len: &&u32| {
@@ -159,9 +159,9 @@ impl RangeStream {
             let records = self.core.fetch(&revisions[..keys])?.into_iter();
             let keys =
                 records.map(|record| range::without_value(&record.bytes)).collect::<Result<_, _>>();
-            return chunk_of(keys?, room);
+            return chunk_of(keys?, prefix);
         }
-        self.copied(&revisions[..keys], &selection.lens()[..keys], room)
+        self.copied(&revisions[..keys], &selection.lens()[..keys], prefix)
     }
 
     /// Reads records of these lengths, and copies each one once.
@@ -169,7 +169,7 @@ impl RangeStream {
         &self,
         revisions: &[Revision],
         lens: &[u32],
-        room: usize,
+        prefix: usize,
     ) -> Result<(Chunk, Bytes), Error> {
         let (mut end, mut last) = (0, 0);
         let fields = revisions.iter().zip(lens).map(|(&revision, &len)| {
@@ -179,14 +179,14 @@ impl RangeStream {
             RecordSlot::new(revision, at, last)
         });
         let mut places: Vec<RecordSlot> = fields.collect();
-        let mut chunk = Chunk::with_room(room, end);
+        let mut chunk = Chunk::with_prefix(prefix, end);
         chunk.keys = places.len();
         chunk.kvs.put_bytes(0, end);
         RecordSlot::sort(&mut places);
         copy_records(&self.core, &places, &mut |at, bytes| {
-            chunk.kvs[room + at..][..bytes.len()].copy_from_slice(bytes);
+            chunk.kvs[prefix + at..][..bytes.len()].copy_from_slice(bytes);
         })?;
-        let last = Kv::of(Revision::default(), &chunk.kvs[room + end - last..])?;
+        let last = Kv::of(Revision::default(), &chunk.kvs[prefix + end - last..])?;
         let last = Bytes::copy_from_slice(last.key);
         Ok((chunk, last))
     }
@@ -204,8 +204,8 @@ impl RangeStream {
 }
 
 /// Makes a chunk of encoded keys. Also returns the last key.
-fn chunk_of(kvs: Vec<Bytes>, room: usize) -> Result<(Chunk, Bytes), Error> {
-    let mut chunk = Chunk::with_room(room, kvs.iter().map(|kv| field_len(kv.len())).sum());
+fn chunk_of(kvs: Vec<Bytes>, prefix: usize) -> Result<(Chunk, Bytes), Error> {
+    let mut chunk = Chunk::with_prefix(prefix, kvs.iter().map(|kv| field_len(kv.len())).sum());
     for kv in &kvs {
         let (head, len) = field_head(kv.len());
         chunk.kvs.put_slice(&head[..len]);

@@ -17,26 +17,26 @@ use crate::txn::{Branch, Op, OpResult, PendingRange, range_revision};
 
 /// The value and the lease that a put keeps from the previous record.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Kept {
+pub(crate) struct PreviousRecord {
     value: Bytes,
     lease: i64,
 }
 
 /// What puts keep of earlier records, by the revision of the record.
-pub(crate) type KeptRecords = FxHashMap<Revision, Kept>;
+pub(crate) type PreviousRecords = FxHashMap<Revision, PreviousRecord>;
 
 /// A revision that is being made.
 pub(crate) struct WriteTxn<'a> {
     pub(crate) tree: &'a mut Tree,
     pub(crate) leases: &'a mut dyn Leases,
-    pub(crate) kept: KeptRecords,
+    pub(crate) kept: PreviousRecords,
     /// The revision before it.
     pub(crate) begin: i64,
     /// The records made so far, in order.
     pub(crate) made: Vec<(Revision, Record)>,
 }
 
-impl Kept {
+impl PreviousRecord {
     pub(crate) fn of(revision: Revision, record: &Record) -> Result<Self, Error> {
         let kv = Kv::of(revision, &record.bytes)?;
         Ok(Self { value: record.bytes.slice_ref(kv.value), lease: kv.lease })
@@ -48,11 +48,15 @@ pub(crate) fn prefetch<'a>(
     core: &Core,
     tree: &Tree,
     puts: impl Iterator<Item = &'a PutRequest>,
-) -> Result<KeptRecords, Error> {
+) -> Result<PreviousRecords, Error> {
     let revisions: Vec<Revision> =
         puts.filter_map(|put| tree.at(&put.key, NOW)).map(Entry::revision).collect();
     let records = core.fetch(&revisions)?;
-    revisions.iter().zip(&records).map(|(at, record)| Ok((*at, Kept::of(*at, record)?))).collect()
+    revisions
+        .iter()
+        .zip(&records)
+        .map(|(at, record)| Ok((*at, PreviousRecord::of(*at, record)?)))
+        .collect()
 }
 
 impl<'a> WriteTxn<'a> {
@@ -130,15 +134,15 @@ impl<'a> WriteTxn<'a> {
         before
     }
 
-    fn kept_by(&self, request: &PutRequest) -> Kept {
+    fn kept_by(&self, request: &PutRequest) -> PreviousRecord {
         if !crate::txn::keeps(request) {
-            return Kept::default();
+            return PreviousRecord::default();
         }
         let entry = self.tree.at(&request.key, NOW).expect("a put that keeps has been checked");
         let revision = entry.revision();
         if revision.main > self.begin {
             let (_, record) = &self.made[revision.sub as usize];
-            return Kept::of(revision, record).expect("a record made just now");
+            return PreviousRecord::of(revision, record).expect("a record made just now");
         }
         self.kept.get(&revision).expect("fetched before the write").clone()
     }

@@ -39,7 +39,7 @@ pub struct BufferedSocket<S>(Rc<RefCell<Gather<S>>>);
 impl<S> BufferedSocket<S> {
     /// Buffers what is written to `stream`.
     pub fn new(stream: S) -> Self {
-        let kept = Kept { bytes: Vec::new(), written: 0 };
+        let kept = SendBuffer { bytes: Vec::new(), written: 0 };
         Self(Rc::new(RefCell::new(Gather {
             stream,
             begun: Vec::new(),
@@ -110,7 +110,7 @@ where
             }
             let mut gather = socket.0.borrow_mut();
             ready!(gather.poll_write_out(cx))?;
-            // If a write was refused, the connection waits for room, and this must wake it.
+            // If a write was refused, the connection waits for capacity, and this must wake it.
             if !gather.refused {
                 return Poll::Pending;
             }
@@ -125,22 +125,22 @@ struct Gather<S> {
     begun: Vec<u8>,
     /// Bytes that were read since the turn began.
     read: usize,
-    kept: Kept,
-    /// Whether a write found no room in this turn.
+    kept: SendBuffer,
+    /// Whether a write found no capacity in this turn.
     refused: bool,
     /// Whether the stream may have buffered data itself. TLS does that, a socket does not.
     unflushed: bool,
 }
 
 /// Bytes for the kernel.
-struct Kept {
+struct SendBuffer {
     bytes: Vec<u8>,
     /// Number of bytes that the kernel has.
     written: usize,
 }
 
-impl Kept {
-    /// Takes as many bytes as there is room for.
+impl SendBuffer {
+    /// Takes as many bytes as there is capacity for.
     fn take(&mut self, from: &[u8]) -> usize {
         if self.bytes.capacity() == 0 {
             self.bytes = SPARE.with_borrow_mut(Vec::pop).unwrap_or_default();

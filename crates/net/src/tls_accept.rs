@@ -333,7 +333,7 @@ impl Silent {
         waited
     }
 
-    fn enter(&self) -> (SilentPlace<'_>, oneshot::Receiver<()>) {
+    fn enter(&self) -> (SilentEntry<'_>, oneshot::Receiver<()>) {
         let (sender, dropped) = oneshot::channel();
         let mut waiting = self.0.lock();
         if waiting.places.len() >= SILENT_MAX {
@@ -342,17 +342,17 @@ impl Silent {
         let number = waiting.next;
         waiting.next += 1;
         waiting.places.insert(number, sender);
-        (SilentPlace { silent: self, number }, dropped)
+        (SilentEntry { silent: self, number }, dropped)
     }
 }
 
 /// An entry among the waiting connections. Dropping it removes the entry.
-struct SilentPlace<'a> {
+struct SilentEntry<'a> {
     silent: &'a Silent,
     number: u64,
 }
 
-impl Drop for SilentPlace<'_> {
+impl Drop for SilentEntry<'_> {
     fn drop(&mut self) {
         self.silent.0.lock().places.remove(&self.number);
     }

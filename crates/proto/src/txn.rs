@@ -14,7 +14,7 @@ use crate::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Most transactions inside each other that any thread has room for; the outermost counts.
+/// Most transactions inside each other that any thread has space for; the outermost counts.
 pub const DEPTH_MAX: usize = 256;
 
 const COMPARE: u32 = 1;
@@ -33,7 +33,7 @@ pub fn decode(body: Bytes) -> Result<TxnRequest, DecodeError> {
     if depth(&body) > DEPTH_MAX { Err(malformed()) } else { decode_any(body) }
 }
 
-/// Decodes a transaction however deep it is nested: for one that is in the log, on a thread that has room for what
+/// Decodes a transaction however deep it is nested: for one that is in the log, on a thread that has space for what
 /// recurses.
 ///
 /// # Errors

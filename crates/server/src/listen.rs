@@ -41,7 +41,7 @@ use etched_net::gather_writes;
 use etched_net::tcp::{self, pause_after, probe};
 use etched_net::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient};
 
-/// Most headers of an HTTP/1 request. Each request reserves room for all of them.
+/// Most headers of an HTTP/1 request. Each request reserves space for all of them.
 const HEADERS_MAX: usize = 4096;
 /// How long the head of an HTTP/1 request may take.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
@@ -63,7 +63,7 @@ pub(crate) struct Listener {
     pub(crate) endpoint: Arc<ListenEndpoint>,
     pub(crate) socket: ListenSocket,
     /// Limits the connections that are open at the same time.
-    room: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
 /// Limits the open connections, so that there are always descriptors for the log. Without one the server ends.
@@ -80,13 +80,13 @@ impl ConnectionLimits {
         let metrics = descriptors / 16;
         let peers = PEER_CONNECTIONS.min(descriptors / 8).max(metrics);
         let clients = descriptors - reserved - peers - metrics;
-        let room = |connections: u64| {
+        let slots = |connections: u64| {
             let most = Semaphore::MAX_PERMITS;
             Arc::new(Semaphore::new(
                 usize::try_from(connections).map_or(most, |n| n.clamp(1, most)),
             ))
         };
-        Self { clients: room(clients), metrics: room(metrics), peers: room(peers) }
+        Self { clients: slots(clients), metrics: slots(metrics), peers: slots(peers) }
     }
 
     fn at(&self, service: Service) -> Arc<Semaphore> {
@@ -177,7 +177,7 @@ impl Ports {
 pub(crate) fn bind_all(
     config: &Config,
     sides: &TlsSettings,
-    rooms: &ConnectionLimits,
+    limits: &ConnectionLimits,
     ports: &Ports,
 ) -> Result<Vec<Listener>, StartError> {
     let client = Service::for_clients(config);
@@ -210,7 +210,7 @@ pub(crate) fn bind_all(
             let plain = addresses.iter().filter(same).any(|listen| !listen.secure);
             let endpoint = Arc::new(ListenEndpoint { service, plain, tls });
             let socket = ports.listen(service, &address.place, config.reuse_port)?;
-            bound.push(Listener { endpoint, socket, room: rooms.at(service) });
+            bound.push(Listener { endpoint, socket, slots: limits.at(service) });
         }
     }
     Ok(bound)
@@ -222,17 +222,21 @@ pub(crate) async fn accept(
     mut stop: watch::Receiver<bool>,
     hand_over: impl Fn(Arc<ListenEndpoint>, AcceptedStream, OwnedSemaphorePermit),
 ) -> io::Result<()> {
-    let (endpoint, room) = (bound.endpoint, bound.room);
+    let (endpoint, slots) = (bound.endpoint, bound.slots);
     let accepting = async {
         match bound.socket {
             ListenSocket::Tcp(listener) => {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 loop {
-                    let room = permit(&room).await?;
+                    let slots = permit(&slots).await?;
                     match listener.accept().await {
                         Ok((stream, _)) => {
                             if let Ok(stream) = stream.into_std() {
-                                hand_over(Arc::clone(&endpoint), AcceptedStream::Tcp(stream), room);
+                                hand_over(
+                                    Arc::clone(&endpoint),
+                                    AcceptedStream::Tcp(stream),
+                                    slots,
+                                );
                             }
                         }
                         Err(error) => pause_after(&error).await,
@@ -242,14 +246,14 @@ pub(crate) async fn accept(
             ListenSocket::Unix(listener) => {
                 let listener = tokio::net::UnixListener::from_std(listener)?;
                 loop {
-                    let room = permit(&room).await?;
+                    let slots = permit(&slots).await?;
                     match listener.accept().await {
                         Ok((stream, _)) => {
                             if let Ok(stream) = stream.into_std() {
                                 hand_over(
                                     Arc::clone(&endpoint),
                                     AcceptedStream::Unix(stream),
-                                    room,
+                                    slots,
                                 );
                             }
                         }
@@ -266,11 +270,11 @@ pub(crate) async fn accept(
 }
 
 /// Waits until one more connection is allowed. Further clients wait in the backlog.
-async fn permit(room: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePermit> {
-    if room.available_permits() == 0 {
+async fn permit(slots: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePermit> {
+    if slots.available_permits() == 0 {
         tracing::warn!("no open files are left for connections; new ones wait until others end");
     }
-    Arc::clone(room).acquire_owned().await.map_err(io::Error::other)
+    Arc::clone(slots).acquire_owned().await.map_err(io::Error::other)
 }
 
 /// Serves one connection on this thread, until it ends or the server stops.
@@ -374,7 +378,7 @@ where
     let Some(tls) = &endpoint.tls else {
         return serve_connection(shared, connection(false, None), stream, stop).await;
     };
-    // Boxed, so that connections without TLS do not need room for it.
+    // Boxed, so that connections without TLS do not need space for it.
     let handshake = Box::pin(async {
         if endpoint.plain {
             match tls.begins_secure(&stream).await? {
@@ -665,16 +669,16 @@ mod tests {
     use crate::service::Service;
 
     #[tokio::test]
-    async fn a_connection_without_room_waits_until_another_one_ends() {
+    async fn a_connection_without_space_waits_until_another_one_ends() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         listener.set_nonblocking(true).expect("a socket");
         let address = listener.local_addr().expect("bound");
         let endpoint = Arc::new(ListenEndpoint { service: Service::Grpc, plain: true, tls: None });
-        let room = Arc::new(Semaphore::new(1));
-        let bound = Listener { endpoint, socket: ListenSocket::Tcp(listener), room };
+        let slots = Arc::new(Semaphore::new(1));
+        let bound = Listener { endpoint, socket: ListenSocket::Tcp(listener), slots };
         let (_stop, stopped) = watch::channel(false);
         let (sender, mut taken) = mpsc::unbounded_channel();
-        let hand_over = |_, stream, room| sender.send((stream, room)).expect("the test listens");
+        let hand_over = |_, stream, slots| sender.send((stream, slots)).expect("the test listens");
         let clients = async {
             let _both = [TcpStream::connect(address), TcpStream::connect(address)];
             let first = taken.recv().await;
@@ -692,9 +696,9 @@ mod tests {
     #[test]
     fn files_are_left_for_the_log_whatever_connects() {
         for descriptors in [1024, 4096, 65_536, 1 << 20] {
-            let rooms = ConnectionLimits::of(descriptors);
-            let all = [&rooms.clients, &rooms.metrics, &rooms.peers];
-            let connections: usize = all.iter().map(|room| room.available_permits()).sum();
+            let limits = ConnectionLimits::of(descriptors);
+            let all = [&limits.clients, &limits.metrics, &limits.peers];
+            let connections: usize = all.iter().map(|slots| slots.available_permits()).sum();
             assert_eq!(connections as u64, descriptors - DESCRIPTORS_RESERVED);
         }
         let clients = |descriptors| ConnectionLimits::of(descriptors).clients.available_permits();

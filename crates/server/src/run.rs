@@ -290,10 +290,10 @@ pub(crate) fn start_on<D: Disk>(
     limits::warn_of_limits(&config);
     limits::warn_of_permissions(&config);
     crate::system::lock_memory(&config)?;
-    let rooms = ConnectionLimits::of(etched_net::descriptors::descriptors());
+    let connection_limits = ConnectionLimits::of(etched_net::descriptors::descriptors());
     let first = runtime().map_err(io("start a runtime"))?;
-    let sides = TlsSettings::new(&config)?;
-    let peer_client = sides.dialing(&config)?.within(etched_net::descriptors::descriptors());
+    let tls = TlsSettings::new(&config)?;
+    let peer_client = tls.dialing(&config)?.within(etched_net::descriptors::descriptors());
     // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
     // which start together do not wait for each other's answers.
     let Briefing { joined, survey } = briefing;
@@ -303,16 +303,16 @@ pub(crate) fn start_on<D: Disk>(
     }
     let bound = {
         let _inside = first.enter();
-        listen::bind_all(&config, &sides, &rooms, ports)?
+        listen::bind_all(&config, &tls, &connection_limits, ports)?
     };
     let threads = network_threads(&config);
     memory_limit::report(&config, threads);
     let tokens = TokenProvider::new(&config.auth).map_err(StartError::AuthToken)?;
-    let (storage, etcds) = open_storage(&config, &disk, &Storage::open, received)?;
+    let (storage, etcd_lock) = open_storage(&config, &disk, &Storage::open, received)?;
     limits::defragment(&config, &storage.storage)?;
     // As in etcd, a new member has no data to check.
     let initialized = etched_wal::exists(&disk, &config.paths().wal)?;
-    let begins = match initialized {
+    let initial_cluster = match initialized {
         true => InitialCluster::for_restart(&config),
         false if joined.is_some() => joined,
         false => Some(first.block_on(join_cluster::choose_cluster(&config, &peer_client))?),
@@ -325,9 +325,10 @@ pub(crate) fn start_on<D: Disk>(
     // There is one more mailbox than network threads, because other members have a thread of their own.
     let process = bootstrap::Process::new(peer_client, threads + 1);
     let files = RepairFiles::new(disk.clone(), &config);
-    let mut booted = bootstrap::boot(config, begins.as_ref(), process, disk, storage, tokens)?;
+    let mut booted =
+        bootstrap::boot(config, initial_cluster.as_ref(), process, disk, storage, tokens)?;
     // The log is locked now.
-    drop(etcds);
+    drop(etcd_lock);
     let (failed_sender, failed) = watch::channel(None);
     let shared = Arc::clone(&booted.shared);
     let own = Caller { cluster_id: shared.cluster_id, member_id: shared.member_id };
@@ -343,7 +344,7 @@ pub(crate) fn start_on<D: Disk>(
         first.block_on(corruption::initial_check(&shared))?;
     }
     let peers = runtime().map_err(io("start a runtime"))?;
-    let remotes = begins.map(|begins| begins.remotes).unwrap_or_default();
+    let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
     etched_member::peers::connect(&shared, &remotes, peers.handle().clone())?;
     let flusher = spawn_flusher(&mut booted, &failed_sender);
     if let Err(failure) = booted.raft_thread.start() {
@@ -358,7 +359,7 @@ pub(crate) fn start_on<D: Disk>(
     let addresses = bound.iter().map(address).collect();
     let is_peers = |bound: &Listener| bound.endpoint.service == Service::Http(PortKind::Peer);
     let (for_peers, bound) = bound.into_iter().partition(is_peers);
-    let api = Api::new(Arc::clone(&shared)).with_certificates(move || sides.expiries());
+    let api = Api::new(Arc::clone(&shared)).with_certificates(move || tls.expiries());
     let api = Arc::new(api);
     let peers = spawn_peers(&api, peers, for_peers, threads, peers_stopped);
     let network = spawn_network(&api, first, bound, threads, &stopped, (files, initialized))
@@ -715,10 +716,10 @@ fn spawn_accept(
     for bound in bound {
         let (senders, stopped, next) = (senders.to_vec(), stopped.clone(), next.clone());
         local.spawn_local(async move {
-            let hand_over = |endpoint, stream, room| {
+            let hand_over = |endpoint, stream, slot| {
                 let number = next.replace(next.get() + 1) % senders.len();
                 // A thread may have ended, because the server is stopping.
-                let _ = senders[number].send((endpoint, stream, room));
+                let _ = senders[number].send((endpoint, stream, slot));
             };
             if let Err(error) = listen::accept(bound, stopped, hand_over).await {
                 tracing::error!(error = %error, "a listener failed");
@@ -734,14 +735,14 @@ async fn serve_connections(
 ) {
     let (open, patience) = (Connections::default(), api.config.request_timeout());
     loop {
-        let (endpoint, stream, room) = tokio::select! {
+        let (endpoint, stream, slot) = tokio::select! {
             Some(handed) = connections.recv() => handed,
             _ = stopped.wait_for(|stop| *stop) => break,
         };
         let (api, stopped, guard) = (Arc::clone(&api), stopped.clone(), open.clone());
         tokio::task::spawn_local(async move {
             listen::serve(api, endpoint, stream, stopped).await;
-            drop((guard, room));
+            drop((guard, slot));
         });
     }
     let deadline = Instant::now() + patience + THREADS_TIMEOUT;

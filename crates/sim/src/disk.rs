@@ -119,7 +119,7 @@ impl SimDisk {
         self.state().capacity = bytes;
     }
 
-    /// From now on a store hears that so many bytes are free beside its file; none: more than it can use.
+    /// From now on a store hears that so many bytes are free besides its file; none: more than it can use.
     pub fn set_left_for_store(&self, bytes: Option<u64>) {
         self.state().store_volume = bytes.map_or(StoreVolume::Endless, StoreVolume::Left);
     }

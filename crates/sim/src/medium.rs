@@ -94,7 +94,7 @@ impl Medium for SimMedium {
         self.sync_folder()
     }
 
-    fn room(&self) -> io::Result<DiskSpace> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let file = || self.disk.open(&self.main, OpenMode::Write);
         let (available, taken, total) = match self.disk.store_volume() {
             StoreVolume::Endless => (1 << 40, 1 << 30, 1 << 40),

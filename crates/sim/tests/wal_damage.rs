@@ -163,7 +163,7 @@ fn a_full_disk_gives_one_line_and_the_reserved_segments_are_still_used() {
     assert!(open(&disk).unwrap().entries.len() as u64 >= index - 1);
 }
 
-/// Without room for the next segment the log goes on in this one: a checkpoint may give some back.
+/// Without space for the next segment the log goes on in this one: a checkpoint may give some back.
 #[test]
 fn a_full_disk_is_reported_while_the_largest_batch_still_fits() {
     const BATCH: usize = 3000;

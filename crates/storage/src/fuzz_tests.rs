@@ -16,7 +16,7 @@ fn fuzzed_records_and_rows_are_what_was_stored_or_refused() {
     put_record(&mut tombstone, at, true, b"abc");
     put_record(&mut packed, at, false, &b"abc".repeat(300));
     let seeds = [put, tombstone, packed, row_value("lease", b"key", b"value")];
-    // A block of LZ4 can have 255 times its bytes when unpacked. This test has three copies, one of them with room for
+    // A block of LZ4 can have 255 times its bytes when unpacked. This test has three copies, one of them with space for
     // the largest result.
     Target::new(env!("CARGO_MANIFEST_DIR"), "rows").seeds(seeds).memory(64 << 10, 800).run(
         |input| {
@@ -37,9 +37,9 @@ fn record(at: Revision, stored: &[u8]) -> u64 {
         Ok((tombstone, bytes)) => {
             // A record can have several packed forms, and another version of etched may have packed it when this one
             // does not.
-            let (mut again, mut room) = (Vec::new(), Vec::new());
+            let (mut again, mut space) = (Vec::new(), Vec::new());
             put_record(&mut again, at, tombstone, bytes);
-            assert_eq!(record_of(at, &again, &mut room), Ok((tombstone, bytes)));
+            assert_eq!(record_of(at, &again, &mut space), Ok((tombstone, bytes)));
             shape(&[2, usize::from(tombstone), bytes.len()])
         }
         Err(what) => outcome(&what),

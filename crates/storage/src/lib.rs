@@ -27,9 +27,9 @@
 //! | `scan` | reading everything, with several threads |
 //! | `file` | one open redb file and its write transactions |
 //! | `codec` | keys, values, checksums |
-//! | `packed` | large records in less room |
+//! | `packed` | large records in less space |
 //! | `parts` | records that are larger than a page |
-//! | `storage/room` | is there room for a commit |
+//! | `storage/space` | is there space for a commit |
 //! | `storage/defragment` | a new file for the live rows |
 //! | `retired` | the file that was replaced, given back in steps |
 //! | `medium` | where the file lies |

@@ -159,7 +159,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// The operating system's.
-    fn room(&self) -> io::Result<DiskSpace>;
+    fn space(&self) -> io::Result<DiskSpace>;
 }
 
 /// A file in the real file system. The copy is next to it, as `<name>.new`.
@@ -255,7 +255,7 @@ impl Medium for FileMedium {
         self.sync_folder()
     }
 
-    fn room(&self) -> io::Result<DiskSpace> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let disk = rustix::fs::statvfs(self.folder())?;
         let taken =
             if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);

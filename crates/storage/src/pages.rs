@@ -8,7 +8,7 @@
 //!
 //! This module also syncs written data in small pieces. Otherwise a checkpoint or the end of a defragmentation would
 //! sync much at once, and every sync of the log would wait. An early sync is always correct, because the system may
-//! write its cache at any time. Reads do not sync, although redb sometimes writes to make room for a read.
+//! write its cache at any time. Reads do not sync, although redb sometimes writes to make space for a read.
 //! [`write_behind`] syncs its own data.
 
 mod write_behind;
@@ -71,7 +71,7 @@ pub(crate) struct CheckedPages {
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     writes_stopped: Arc<AtomicBool>,
     /// A sync has failed. After that, the system treats the unwritten pages as clean, and the next sync would succeed.
-    /// redb forgets errors of writes that make room for a read. So this field remembers them.
+    /// redb forgets errors of writes that make space for a read. So this field remembers them.
     lost: AtomicBool,
     unsynced: AtomicUsize,
     /// [`Options::unsynced_bytes`](crate::Options::unsynced_bytes), unless `inner` syncs by itself.

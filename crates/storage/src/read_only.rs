@@ -92,8 +92,8 @@ impl Medium for ReadOnlyMedium {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 
-    fn room(&self) -> io::Result<DiskSpace> {
-        self.files.room()
+    fn space(&self) -> io::Result<DiskSpace> {
+        self.files.space()
     }
 }
 
@@ -336,8 +336,8 @@ mod tests {
             self.0.install_copy()
         }
 
-        fn room(&self) -> io::Result<DiskSpace> {
-            self.0.room()
+        fn space(&self) -> io::Result<DiskSpace> {
+            self.0.space()
         }
     }
 

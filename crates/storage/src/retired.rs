@@ -1,6 +1,6 @@
 //! Deletes the file that a defragmentation replaced, in small steps.
 //!
-//! Some file systems return free room to the disk at once (mount option `discard`). To delete a file of some hundred
+//! Some file systems return free space to the disk at once (mount option `discard`). To delete a file of some hundred
 //! megabytes then keeps the disk busy, and every sync of the log waits. So this module keeps the file open and shortens
 //! it step by step.
 //!

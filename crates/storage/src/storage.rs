@@ -1,7 +1,7 @@
 //! The server's handle to the file. There is one writer, and any number of readers.
 
 mod defragment;
-mod room;
+mod space;
 
 use std::{
     ops::ControlFlow,
@@ -29,7 +29,7 @@ use crate::{
 
 pub use defragment::Defragmentation;
 use defragment::Journal;
-pub use room::{COMMIT_BYTES, record_bytes};
+pub use space::{COMMIT_BYTES, record_bytes};
 
 /// Bytes in use in an empty store. This is etcd's figure, so that a quota of a few pages works as it does there.
 const EMPTY_BYTES: u64 = 5 * 4096;
@@ -60,7 +60,7 @@ pub(crate) struct Writer {
     pub(crate) buffered_bytes: u64,
     /// The changes that a copy in progress still needs. None without such a copy.
     pub(crate) journal: Option<Journal>,
-    /// Bytes of free pages in the file, as far as [`room`] knows them.
+    /// Bytes of free pages in the file, as far as [`space`] knows them.
     pub(crate) free_bytes: u64,
 }
 
@@ -139,7 +139,7 @@ impl Storage {
         let file = Arc::clone(&writer.file);
         file.guard.check()?;
         writer.check_order(&file.guard, commit)?;
-        let bytes = room::check(self, &mut writer, commit, durability)?;
+        let bytes = space::check(self, &mut writer, commit, durability)?;
         let mut state = writer.state.clone();
         state.applied = commit.applied;
         if let Some(conf_state) = &commit.conf_state {
@@ -259,41 +259,41 @@ impl Storage {
     /// [`Error::Io`] if the operating system returns an error.
     pub fn sizes(&self) -> Result<Sizes> {
         let view = self.view();
-        let room = self.medium.room().map_err(|error| view.guard().io("stat", error))?;
+        let space = self.medium.space().map_err(|error| view.guard().io("stat", error))?;
         // What was just committed may not be in the file yet.
-        let live_bytes = (view.live_bytes() + EMPTY_BYTES).min(room.taken.max(view.row_bytes()));
-        Ok(Sizes { file_bytes: room.taken.max(live_bytes), live_bytes })
+        let live_bytes = (view.live_bytes() + EMPTY_BYTES).min(space.taken.max(view.row_bytes()));
+        Ok(Sizes { file_bytes: space.taken.max(live_bytes), live_bytes })
     }
 
-    /// Free bytes on the medium of the file. A medium that cannot tell counts as one with room.
+    /// Free bytes on the medium of the file. A medium that cannot tell counts as one with space.
     pub fn available_bytes(&self) -> u64 {
-        self.medium.room().map_or(u64::MAX, |room| room.available)
+        self.medium.space().map_or(u64::MAX, |space| space.available)
     }
 
-    /// Whether there is room for this many more bytes and for `margin`. Slow if there may be too little: see
+    /// Whether there is space for this many more bytes and for `margin`. Slow if there may be too little: see
     /// [`allocated_bytes`](Self::allocated_bytes).
     ///
     /// # Errors
     /// [`Error::Io`] if the operating system returns an error.
-    pub fn has_room_for(&self, bytes: u64, margin: Margin) -> Result<bool> {
-        room::fits(self, &mut self.writer(), bytes, margin, Durability::Checkpoint)
+    pub fn has_space_for(&self, bytes: u64, margin: Margin) -> Result<bool> {
+        space::fits(self, &mut self.writer(), bytes, margin, Durability::Checkpoint)
     }
 
-    /// As [`has_room_for`](Self::has_room_for), but without reading the file. Counts only the free space on the medium,
+    /// As [`has_space_for`](Self::has_space_for), but without reading the file. Counts only the free space on the medium,
     /// and the free pages that an earlier call found.
     ///
     /// # Errors
     /// [`Error::Io`] if the operating system returns an error.
-    pub fn surely_has_room_for(&self, bytes: u64, margin: Margin) -> Result<bool> {
-        room::fits_without_walk(self, &self.writer(), bytes, margin, Durability::Checkpoint)
+    pub fn surely_has_space_for(&self, bytes: u64, margin: Margin) -> Result<bool> {
+        space::fits_without_walk(self, &self.writer(), bytes, margin, Durability::Checkpoint)
     }
 
-    /// The most bytes for which [`surely_has_room_for`](Self::surely_has_room_for) is true.
+    /// The most bytes for which [`surely_has_space_for`](Self::surely_has_space_for) is true.
     ///
     /// # Errors
     /// [`Error::Io`] if the operating system returns an error.
     pub fn spare_bytes(&self, margin: Margin) -> Result<u64> {
-        let spare = room::spare_bytes(self, &self.writer(), margin, Durability::Checkpoint)?;
+        let spare = space::spare_bytes(self, &self.writer(), margin, Durability::Checkpoint)?;
         Ok(spare.unwrap_or_default())
     }
 

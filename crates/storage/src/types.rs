@@ -105,7 +105,7 @@ pub struct Commit {
 /// Space on the disk that a [`Commit`] leaves free, because removals need some space before they free any.
 ///
 /// Every entry of the log must get into the file, or the log cannot be shortened. So each kind of change is refused
-/// early enough to leave room for the changes that were accepted before.
+/// early enough to leave space for the changes that were accepted before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Margin {
     /// The margin for new data.
@@ -113,7 +113,7 @@ pub enum Margin {
     Data,
     /// The margin for deletions, and for new data that was accepted before the disk was full.
     Deletions,
-    /// The margin for deletions that were accepted before there was no room for them.
+    /// The margin for deletions that were accepted before there was no space for them.
     LastDeletions,
     /// No margin: for changes that free space.
     None,

@@ -17,7 +17,7 @@ struct Written {
 
 /// What of the unsynced steps the disk kept.
 #[derive(Debug, Clone, Copy)]
-enum Kept {
+enum Surviving {
     Nothing,
     Everything,
     Some(u64),
@@ -56,24 +56,24 @@ impl Replayed {
     }
 
     /// The main file as the next start finds it.
-    fn crash(&self, kept: Kept) -> Option<Vec<u8>> {
-        let mut random = Rng::new(if let Kept::Some(seed) = kept { seed } else { 0 });
+    fn crash(&self, kept: Surviving) -> Option<Vec<u8>> {
+        let mut random = Rng::new(if let Surviving::Some(seed) = kept { seed } else { 0 });
         let id = match kept {
-            Kept::Nothing => self.durable,
-            Kept::Everything => self.main,
-            Kept::Some(_) if random.below(2) == 0 => self.durable,
-            Kept::Some(_) => self.main,
+            Surviving::Nothing => self.durable,
+            Surviving::Everything => self.main,
+            Surviving::Some(_) if random.below(2) == 0 => self.durable,
+            Surviving::Some(_) => self.main,
         }?;
         let mut file = self.synced[id].clone();
         for step in &self.unsynced[id] {
             let keep = match kept {
-                Kept::Nothing => false,
-                Kept::Everything => true,
-                Kept::Some(_) => random.below(2) == 0,
+                Surviving::Nothing => false,
+                Surviving::Everything => true,
+                Surviving::Some(_) => random.below(2) == 0,
             };
             match step {
                 // A write may be torn at a sector.
-                Step::Write(id, offset, data) if matches!(kept, Kept::Some(_)) && !keep => {
+                Step::Write(id, offset, data) if matches!(kept, Surviving::Some(_)) && !keep => {
                     let sectors = data.len() / 512;
                     if sectors > 1 && random.below(2) == 0 {
                         let part = data[..512 * random.below(sectors)].to_vec();
@@ -124,7 +124,7 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
 }
 
 /// A defragmentation with commits between its steps, as they come while a server serves: buffered ones become
-/// durable with the copy that takes them along, checkpoints in the old file. That gives its room back at the end.
+/// durable with the copy that takes them along, checkpoints in the old file. That gives its space back at the end.
 fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) -> Vec<Written> {
     let mut written = Vec::new();
     let mut copy = storage.begin_defragment().expect("there is room");
@@ -156,7 +156,11 @@ fn a_crash_at_any_step_leaves_the_state_of_one_commit_from_the_last_checkpoint_o
         for (place, step) in steps.iter().enumerate() {
             replayed.feed(step);
             let done = place + 1;
-            for kept in [Kept::Nothing, Kept::Everything, Kept::Some(seed + 77 * done as u64)] {
+            for kept in [
+                Surviving::Nothing,
+                Surviving::Everything,
+                Surviving::Some(seed + 77 * done as u64),
+            ] {
                 crashes += usize::from(check(&replayed, kept, done, &written));
             }
         }
@@ -164,7 +168,7 @@ fn a_crash_at_any_step_leaves_the_state_of_one_commit_from_the_last_checkpoint_o
     assert!(crashes > 300, "only {crashes} crashes were tried");
 }
 
-fn check(replayed: &Replayed, kept: Kept, done: usize, written: &[Written]) -> bool {
+fn check(replayed: &Replayed, kept: Surviving, done: usize, written: &[Written]) -> bool {
     let Some(file) = replayed.crash(kept) else { return false };
     let (storage, boot) = MemMedium::with_main(file)
         .open()

@@ -565,7 +565,7 @@ fn a_disk_that_fills_up_under_a_copy_costs_the_copy_only() {
     let error = copy.step(10_000).unwrap_err();
     assert!(matches!(error, Error::NoSpace { usable: true, .. }), "{error}");
     // Now the disk says so only when it is written to.
-    medium.disk().room_lies = true;
+    medium.disk().space_lies = true;
     let error = loop {
         match copy.step(1 << 20) {
             Ok(true) => {}
@@ -575,13 +575,13 @@ fn a_disk_that_fills_up_under_a_copy_costs_the_copy_only() {
     };
     assert!(matches!(error, Error::NoSpace { usable: true, .. }), "{error}");
     medium.disk().available = None;
-    medium.disk().room_lies = false;
+    medium.disk().space_lies = false;
     workload.fill(&storage, 1, 5);
     workload.model.expect(&storage);
 }
 
 #[test]
-fn a_full_disk_refuses_a_commit_and_takes_the_next_one_after_room_was_made() {
+fn a_full_disk_refuses_a_commit_and_takes_the_next_one_after_space_was_made() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(41);
@@ -600,7 +600,7 @@ fn a_full_disk_refuses_a_commit_and_takes_the_next_one_after_room_was_made() {
 }
 
 #[test]
-fn the_last_records_on_a_full_disk_take_room_that_others_leave_free() {
+fn the_last_records_on_a_full_disk_take_space_that_others_leave_free() {
     let medium = MemMedium::default();
     let (storage, _) = medium.open().unwrap();
     let mut workload = Workload::new(42);
@@ -619,8 +619,8 @@ fn the_last_records_on_a_full_disk_take_room_that_others_leave_free() {
     let needs = |margin| {
         (0..).step_by(10_000).find(|available| {
             medium.disk().available = Some(*available);
-            let is_sure = storage.surely_has_room_for(1 << 20, margin).unwrap();
-            assert!(!is_sure || storage.has_room_for(1 << 20, margin).unwrap());
+            let is_sure = storage.surely_has_space_for(1 << 20, margin).unwrap();
+            assert!(!is_sure || storage.has_space_for(1 << 20, margin).unwrap());
             is_sure
         })
     };
@@ -629,7 +629,7 @@ fn the_last_records_on_a_full_disk_take_room_that_others_leave_free() {
 }
 
 #[test]
-fn the_room_for_records_of_any_length_is_known_before_they_are_written() {
+fn the_space_for_records_of_any_length_is_known_before_they_are_written() {
     let mut random = Rng::new(44);
     for length in [30, 100, 600, 1500, 2100, 4000, 4060, 5000, 9000, 100_000] {
         let medium = MemMedium::default();
@@ -660,7 +660,7 @@ fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
     let commit = workload.commit(30);
     let full = |medium: &MemMedium| {
         let mut disk = medium.disk();
-        (disk.available, disk.room_lies) = (Some(0), true);
+        (disk.available, disk.space_lies) = (Some(0), true);
     };
     full(&medium);
     let error = storage.commit(&commit, Durability::Checkpoint).unwrap_err();

@@ -22,7 +22,7 @@ pub(crate) struct Reloadable<T> {
     seen: Vec<Stamp>,
     /// When they were first seen as they are.
     since: Instant,
-    again: Again,
+    again: Reread,
     /// The last failure, so that it is told once.
     failure: Option<String>,
     value: T,
@@ -30,13 +30,13 @@ pub(crate) struct Reloadable<T> {
 
 /// When to read files again whose stamps are the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Again {
+enum Reread {
     /// At the next look: they may have changed without a trace.
     AtOnce,
     /// Not before.
     After(Instant),
     /// Never: equal stamps mean equal content.
-    WhenChanged,
+    OnChange,
 }
 
 /// A point in time, by both clocks: files carry the one that may be set, waiting goes by the other.
@@ -127,16 +127,16 @@ impl<T: PartialEq> Reloadable<T> {
         // Taken before the files are read, so that the next check notices a change during the reading.
         let seen = self.look();
         if seen != self.seen {
-            (self.seen, self.since, self.again) = (seen, now.passed, Again::AtOnce);
+            (self.seen, self.since, self.again) = (seen, now.passed, Reread::AtOnce);
         }
         match self.again {
-            Again::AtOnce => {}
-            Again::After(time) if now.passed >= time => {}
-            Again::After(_) | Again::WhenChanged => return false,
+            Reread::AtOnce => {}
+            Reread::After(time) if now.passed >= time => {}
+            Reread::After(_) | Reread::OnChange => return false,
         }
         let loaded = load();
         self.again = match &loaded {
-            Err(Error::File { .. }) => Again::After(now.passed + RETRY_INTERVAL),
+            Err(Error::File { .. }) => Reread::After(now.passed + RETRY_INTERVAL),
             _ => self.when_read(now),
         };
         self.take(loaded)
@@ -176,7 +176,7 @@ impl<T> Reloadable<T> {
             paths,
             seen: Vec::new(),
             since: now.passed,
-            again: Again::AtOnce,
+            again: Reread::AtOnce,
             failure: None,
             value,
         }
@@ -192,10 +192,10 @@ impl<T> Reloadable<T> {
     }
 
     /// When to read again what is read now.
-    fn when_read(&self, now: Moment) -> Again {
+    fn when_read(&self, now: Moment) -> Reread {
         let seen_for = now.passed.saturating_duration_since(self.since);
         let settled = seen_for > FRESH || self.seen.iter().all(|stamp| stamp.is_old(now.clock));
-        if settled { Again::WhenChanged } else { Again::AtOnce }
+        if settled { Reread::OnChange } else { Reread::AtOnce }
     }
 
     fn names(&self) -> String {

@@ -126,17 +126,17 @@ fn parameters(
     Ok(parameters)
 }
 
-/// Writes beside and renames, so that a crash leaves no half of a file.
+/// Writes a temporary file and renames it, so that a crash leaves no half of a file.
 fn write(path: &Path, mode: u32, text: &str) -> Result<(), Error> {
     let failed = |source| Error::File { path: path.to_owned(), source };
-    let beside = PathBuf::from(format!("{}.tmp", path.display()));
+    let temporary = PathBuf::from(format!("{}.tmp", path.display()));
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(&beside)
+        .open(&temporary)
         .map_err(failed)?;
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
-    std::fs::rename(&beside, path).map_err(failed)
+    std::fs::rename(&temporary, path).map_err(failed)
 }

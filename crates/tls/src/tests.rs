@@ -20,7 +20,7 @@ use time::{Duration, OffsetDateTime};
 use crate::{Client, Server, TlsInfo, self_signed};
 
 /// A certificate with what is needed to sign with it.
-struct Made {
+struct Issued {
     params: CertificateParams,
     der: CertificateDer<'static>,
     pem: String,
@@ -41,13 +41,13 @@ fn authority(name: &str) -> CertificateParams {
     params
 }
 
-fn root(params: CertificateParams) -> Made {
+fn root(params: CertificateParams) -> Issued {
     let key = KeyPair::generate().unwrap();
     let made = params.self_signed(&key).unwrap();
-    Made { der: made.der().clone(), pem: made.pem(), params, key }
+    Issued { der: made.der().clone(), pem: made.pem(), params, key }
 }
 
-impl Made {
+impl Issued {
     fn signs(&self, params: CertificateParams) -> Self {
         let key = KeyPair::generate().unwrap();
         let issuer = Issuer::from_params(&self.params, &self.key);
@@ -89,21 +89,21 @@ pub(crate) fn revocation_list(issuer: &Issuer<'_, &KeyPair>, serials: &[u64]) ->
 /// Files of a server, its CA, and the CA of its clients.
 struct CertificateFolder {
     folder: tempfile::TempDir,
-    server_ca: Made,
-    client_ca: Made,
+    server_ca: Issued,
+    client_ca: Issued,
 }
 
 impl CertificateFolder {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let room = Self {
+        let certificates = Self {
             folder,
             server_ca: root(authority("server ca")),
             client_ca: root(authority("ca")),
         };
-        room.serve(&room.server_ca.signs(params("server")));
-        room.write("ca.pem", &room.client_ca.pem);
-        room
+        certificates.serve(&certificates.server_ca.signs(params("server")));
+        certificates.write("ca.pem", &certificates.client_ca.pem);
+        certificates
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -114,7 +114,7 @@ impl CertificateFolder {
         std::fs::write(self.path(name), content).unwrap();
     }
 
-    fn serve(&self, made: &Made) {
+    fn serve(&self, made: &Issued) {
         self.write("cert.pem", &made.pem);
         self.write("key.pem", made.key.serialize_pem());
     }
@@ -134,11 +134,11 @@ impl CertificateFolder {
     }
 
     /// Connects with these certificates; the server's view of it.
-    fn connect(&self, server: &Server, chain: &[&Made]) -> Result<ServerConnection, String> {
+    fn connect(&self, server: &Server, chain: &[&Issued]) -> Result<ServerConnection, String> {
         connect(server, &self.server_ca.der, chain)
     }
 
-    fn takes(&self, server: &Server, chain: &[&Made]) -> bool {
+    fn takes(&self, server: &Server, chain: &[&Issued]) -> bool {
         self.connect(server, chain).is_ok()
     }
 
@@ -151,7 +151,7 @@ impl CertificateFolder {
 fn connect(
     server: &Server,
     trusted: &CertificateDer<'static>,
-    chain: &[&Made],
+    chain: &[&Issued],
 ) -> Result<ServerConnection, String> {
     let mut roots = RootCertStore::empty();
     roots.add(trusted.clone()).unwrap();
@@ -204,37 +204,37 @@ fn with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateP
 
 #[test]
 fn a_client_shows_a_certificate_of_the_ca_or_is_refused() {
-    let room = CertificateFolder::new();
-    let server = room.server();
-    let known = room.client_ca.signs(params("alice"));
-    let connection = room.connect(&server, &[&known]).unwrap();
+    let certificates = CertificateFolder::new();
+    let server = certificates.server();
+    let known = certificates.client_ca.signs(params("alice"));
+    let connection = certificates.connect(&server, &[&known]).unwrap();
     let leaf = &connection.peer_certificates().unwrap()[0];
     assert_eq!(crate::Identity::of(leaf).unwrap().common_name, "alice");
-    assert!(room.connect(&server, &[]).is_err());
-    assert!(!room.takes(&server, &[&root(authority("ca")).signs(params("mallory"))]));
+    assert!(certificates.connect(&server, &[]).is_err());
+    assert!(!certificates.takes(&server, &[&root(authority("ca")).signs(params("mallory"))]));
 }
 
 #[test]
 fn without_a_ca_nobody_is_asked() {
-    let room = CertificateFolder::new();
-    let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..room.info() };
-    let connection = room.connect(&Server::new(info).unwrap(), &[]).unwrap();
+    let certificates = CertificateFolder::new();
+    let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..certificates.info() };
+    let connection = certificates.connect(&Server::new(info).unwrap(), &[]).unwrap();
     assert!(connection.peer_certificates().is_none());
 }
 
 #[test]
 fn certificates_asked_for_without_a_ca_are_all_refused() {
-    let room = CertificateFolder::new();
-    let info = TlsInfo { trusted_ca_file: None, ..room.info() };
-    let known = room.client_ca.signs(params("alice"));
-    assert!(!room.takes(&Server::new(info).unwrap(), &[&known]));
+    let certificates = CertificateFolder::new();
+    let info = TlsInfo { trusted_ca_file: None, ..certificates.info() };
+    let known = certificates.client_ca.signs(params("alice"));
+    assert!(!certificates.takes(&Server::new(info).unwrap(), &[&known]));
 }
 
 #[test]
 fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
-    let room = CertificateFolder::new();
+    let certificates = CertificateFolder::new();
     let takes = |usages: &[Eku]| {
-        room.takes_leaf(with("a", |params| params.extended_key_usages = usages.to_vec()))
+        certificates.takes_leaf(with("a", |params| params.extended_key_usages = usages.to_vec()))
     };
     assert!(takes(&[]));
     assert!(takes(&[Eku::ClientAuth]));
@@ -246,10 +246,10 @@ fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
 
 #[test]
 fn a_certificate_counts_within_its_time_only() {
-    let room = CertificateFolder::new();
+    let certificates = CertificateFolder::new();
     let now = OffsetDateTime::now_utc();
     let takes = |from, to| {
-        room.takes_leaf(with("a", |params| {
+        certificates.takes_leaf(with("a", |params| {
             (params.not_before, params.not_after) = (now + from, now + to);
         }))
     };
@@ -260,33 +260,33 @@ fn a_certificate_counts_within_its_time_only() {
 
 #[test]
 fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
-    let room = CertificateFolder::new();
-    let server = room.server();
-    let middle = room.client_ca.signs(authority("middle"));
+    let certificates = CertificateFolder::new();
+    let server = certificates.server();
+    let middle = certificates.client_ca.signs(authority("middle"));
     let leaf = middle.signs(params("a"));
-    assert!(room.takes(&server, &[&leaf, &middle]));
-    assert!(!room.takes(&server, &[&leaf]));
+    assert!(certificates.takes(&server, &[&leaf, &middle]));
+    assert!(!certificates.takes(&server, &[&leaf]));
     let mut no_signer = authority("middle");
     no_signer.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    let no_signer = room.client_ca.signs(no_signer);
-    assert!(!room.takes(&server, &[&no_signer.signs(params("a")), &no_signer]));
-    let no_authority = room.client_ca.signs(params("middle"));
-    assert!(!room.takes(&server, &[&no_authority.signs(params("a")), &no_authority]));
+    let no_signer = certificates.client_ca.signs(no_signer);
+    assert!(!certificates.takes(&server, &[&no_signer.signs(params("a")), &no_signer]));
+    let no_authority = certificates.client_ca.signs(params("middle"));
+    assert!(!certificates.takes(&server, &[&no_authority.signs(params("a")), &no_authority]));
     let mut for_servers = authority("middle");
     for_servers.extended_key_usages = vec![Eku::ServerAuth];
-    let for_servers = room.client_ca.signs(for_servers);
-    assert!(!room.takes(&server, &[&for_servers.signs(params("a")), &for_servers]));
+    let for_servers = certificates.client_ca.signs(for_servers);
+    assert!(!certificates.takes(&server, &[&for_servers.signs(params("a")), &for_servers]));
 }
 
 #[test]
 fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
-    let room = CertificateFolder::new();
+    let certificates = CertificateFolder::new();
     let takes_under = |change: fn(&mut CertificateParams)| {
         let mut params = authority("root");
         change(&mut params);
         let root = root(params);
-        room.write("ca.pem", &root.pem);
-        room.takes(&room.server(), &[&root.signs(self::params("a"))])
+        certificates.write("ca.pem", &root.pem);
+        certificates.takes(&certificates.server(), &[&root.signs(self::params("a"))])
     };
     assert!(takes_under(|_| {}));
     assert!(!takes_under(|root| {
@@ -300,10 +300,11 @@ fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
 
 #[test]
 fn a_root_says_how_many_issuers_may_stand_below_it() {
-    let room = CertificateFolder::new();
-    let server = |roots: &[&Made]| {
-        room.write("ca.pem", roots.iter().map(|root| root.pem.as_str()).collect::<String>());
-        room.server()
+    let certificates = CertificateFolder::new();
+    let server = |roots: &[&Issued]| {
+        certificates
+            .write("ca.pem", roots.iter().map(|root| root.pem.as_str()).collect::<String>());
+        certificates.server()
     };
     let limited = |length| {
         let mut params = authority("root");
@@ -315,9 +316,12 @@ fn a_root_says_how_many_issuers_may_stand_below_it() {
         let server = server(&[&root]);
         let first = root.signs(authority("first"));
         let second = first.signs(authority("second"));
-        assert!(room.takes(&server, &[&root.signs(params("a"))]), "{length}");
-        assert_eq!(room.takes(&server, &[&first.signs(params("a")), &first]), length >= 1);
-        assert!(!room.takes(&server, &[&second.signs(params("a")), &second, &first]), "{length}");
+        assert!(certificates.takes(&server, &[&root.signs(params("a"))]), "{length}");
+        assert_eq!(certificates.takes(&server, &[&first.signs(params("a")), &first]), length >= 1);
+        assert!(
+            !certificates.takes(&server, &[&second.signs(params("a")), &second, &first]),
+            "{length}"
+        );
     }
     // Of several certificates with one name and key, one is enough.
     let narrow = limited(0);
@@ -325,18 +329,18 @@ fn a_root_says_how_many_issuers_may_stand_below_it() {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     let made = params.self_signed(&narrow.key).unwrap();
     let pem = [narrow.pem.as_str(), &made.pem()].concat();
-    room.write("ca.pem", pem);
+    certificates.write("ca.pem", pem);
     let first = narrow.signs(authority("first"));
-    assert!(room.takes(&room.server(), &[&first.signs(self::params("a")), &first]));
+    assert!(certificates.takes(&certificates.server(), &[&first.signs(self::params("a")), &first]));
 }
 
 #[test]
 fn a_certificate_in_the_ca_file_itself_is_trusted() {
-    let room = CertificateFolder::new();
+    let certificates = CertificateFolder::new();
     let takes = |params: CertificateParams| {
         let own = root(params);
-        room.write("ca.pem", &own.pem);
-        room.takes(&room.server(), &[&own])
+        certificates.write("ca.pem", &own.pem);
+        certificates.takes(&certificates.server(), &[&own])
     };
     assert!(takes(params("a")));
     assert!(takes(authority("a")));
@@ -349,27 +353,30 @@ fn a_certificate_in_the_ca_file_itself_is_trusted() {
 
 #[test]
 fn only_allowed_names_come_in() {
-    let room = CertificateFolder::new();
-    let (alice, bob) = (room.client_ca.signs(params("alice")), room.client_ca.signs(params("bob")));
-    let info = TlsInfo { allowed_cn: vec!["carol".into(), "alice".into()], ..room.info() };
+    let certificates = CertificateFolder::new();
+    let (alice, bob) = (
+        certificates.client_ca.signs(params("alice")),
+        certificates.client_ca.signs(params("bob")),
+    );
+    let info = TlsInfo { allowed_cn: vec!["carol".into(), "alice".into()], ..certificates.info() };
     let server = Server::new(info).unwrap();
-    assert!(room.takes(&server, &[&alice]));
-    let refused = room.connect(&server, &[&bob]).err().unwrap();
+    assert!(certificates.takes(&server, &[&alice]));
+    let refused = certificates.connect(&server, &[&bob]).err().unwrap();
     assert!(refused.contains("client certificate authentication failed"), "{refused}");
     for (host, taken) in [("localhost", true), ("alice", false)] {
-        let info = TlsInfo { allowed_hostname: vec![host.into()], ..room.info() };
-        assert_eq!(room.takes(&Server::new(info).unwrap(), &[&alice]), taken, "{host}");
+        let info = TlsInfo { allowed_hostname: vec![host.into()], ..certificates.info() };
+        assert_eq!(certificates.takes(&Server::new(info).unwrap(), &[&alice]), taken, "{host}");
     }
 }
 
 #[test]
 fn a_server_is_held_to_the_allowed_names_too() {
-    let room = CertificateFolder::new();
-    let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..room.info() };
+    let certificates = CertificateFolder::new();
+    let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..certificates.info() };
     let server = Server::new(info).unwrap();
-    room.write("servers.pem", &room.server_ca.pem);
+    certificates.write("servers.pem", &certificates.server_ca.pem);
     for (name, taken) in [("server", true), ("another", false)] {
-        let trusted_ca_file = Some(room.path("servers.pem"));
+        let trusted_ca_file = Some(certificates.path("servers.pem"));
         let allowed_cn = vec![name.to_owned()];
         let info = TlsInfo { trusted_ca_file, allowed_cn, ..TlsInfo::default() };
         let client = Client::new(&info, false).unwrap();
@@ -398,78 +405,81 @@ fn members_agree_on_the_post_quantum_key_exchange_unless_tls_1_2_is_the_limit() 
 
 #[test]
 fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
-    let room = CertificateFolder::new();
+    let certificates = CertificateFolder::new();
     let numbered = |serial: u64| {
         let number = SerialNumber::from(serial);
-        room.client_ca.signs(with("a", |params| params.serial_number = Some(number)))
+        certificates.client_ca.signs(with("a", |params| params.serial_number = Some(number)))
     };
     let (first, second) = (numbered(0x81), numbered(0x0102));
-    let info = TlsInfo { crl_file: Some(room.path("crl")), ..room.info() };
+    let info = TlsInfo { crl_file: Some(certificates.path("crl")), ..certificates.info() };
     let server = Server::new(info).unwrap();
-    assert!(!room.takes(&server, &[&first]), "a list that was never read refuses everybody");
-    room.write("crl", room.client_ca.revokes(&[0x81]));
-    let refused = room.connect(&server, &[&first]).err().unwrap();
+    assert!(
+        !certificates.takes(&server, &[&first]),
+        "a list that was never read refuses everybody"
+    );
+    certificates.write("crl", certificates.client_ca.revokes(&[0x81]));
+    let refused = certificates.connect(&server, &[&first]).err().unwrap();
     assert!(refused.contains("transport: certificate serial 81 revoked"), "{refused}");
-    assert!(room.takes(&server, &[&second]));
-    room.write("crl", "broken");
-    assert!(!room.takes(&server, &[&first]), "a broken list leaves the old one in force");
-    assert!(room.takes(&server, &[&second]));
-    room.write("crl", room.client_ca.revokes(&[0x0102]));
-    assert!(room.takes(&server, &[&first]));
-    assert!(!room.takes(&server, &[&second]));
+    assert!(certificates.takes(&server, &[&second]));
+    certificates.write("crl", "broken");
+    assert!(!certificates.takes(&server, &[&first]), "a broken list leaves the old one in force");
+    assert!(certificates.takes(&server, &[&second]));
+    certificates.write("crl", certificates.client_ca.revokes(&[0x0102]));
+    assert!(certificates.takes(&server, &[&first]));
+    assert!(!certificates.takes(&server, &[&second]));
 }
 
 #[test]
 fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
-    let room = CertificateFolder::new();
-    let server = room.server();
-    let client = room.client_ca.signs(params("a"));
+    let certificates = CertificateFolder::new();
+    let server = certificates.server();
+    let client = certificates.client_ca.signs(params("a"));
     let other = root(authority("other"));
-    room.serve(&other.signs(params("server")));
+    certificates.serve(&other.signs(params("server")));
     assert!(connect(&server, &other.der, &[&client]).is_ok());
-    room.write("cert.pem", "broken");
+    certificates.write("cert.pem", "broken");
     assert!(connect(&server, &other.der, &[&client]).is_ok());
-    room.write("ca.pem", &other.pem);
+    certificates.write("ca.pem", &other.pem);
     assert!(connect(&server, &other.der, &[&client]).is_err());
     assert!(connect(&server, &other.der, &[&other.signs(params("a"))]).is_ok());
-    room.write("key.pem", root(params("x")).key.serialize_pem());
-    room.write("cert.pem", &other.pem);
+    certificates.write("key.pem", root(params("x")).key.serialize_pem());
+    certificates.write("cert.pem", &other.pem);
     assert!(connect(&server, &other.der, &[&other.signs(params("a"))]).is_ok());
 }
 
 #[test]
 fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
-    let room = CertificateFolder::new();
+    let certificates = CertificateFolder::new();
     let refused = |info: TlsInfo| Server::new(info).unwrap_err().to_string();
-    let cert = room.path("cert.pem");
+    let cert = certificates.path("cert.pem");
     assert_eq!(
-        refused(TlsInfo { key_file: None, ..room.info() }),
+        refused(TlsInfo { key_file: None, ..certificates.info() }),
         format!("KeyFile and CertFile must both be present[key: , cert: {}]", cert.display())
     );
     assert!(
-        refused(TlsInfo { client_cert_file: Some(cert), ..room.info() })
+        refused(TlsInfo { client_cert_file: Some(cert), ..certificates.info() })
             .starts_with("ClientKeyFile and ClientCertFile must both be present or both absent")
     );
     assert_eq!(
         refused(TlsInfo {
             allowed_cn: vec!["a".into()],
             allowed_hostname: vec!["b".into()],
-            ..room.info()
+            ..certificates.info()
         }),
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"a\"], hostnames=[\"b\"])"
     );
     let strange = KeyPair::generate().unwrap();
-    room.write("key.pem", strange.serialize_pem());
-    let mismatch = refused(room.info());
+    certificates.write("key.pem", strange.serialize_pem());
+    let mismatch = refused(certificates.info());
     assert!(mismatch.contains("private key does not match public key"), "{mismatch}");
 }
 
 #[test]
 fn no_error_tells_what_is_in_a_key() {
-    let room = CertificateFolder::new();
+    let certificates = CertificateFolder::new();
     let secret = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
-    room.write("key.pem", secret);
-    let told = Server::new(room.info()).unwrap_err();
+    certificates.write("key.pem", secret);
+    let told = Server::new(certificates.info()).unwrap_err();
     assert!(!format!("{told} {told:?}").contains("ecret"), "{told:?}");
 }
 

@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use crate::codec::{Decoder, Encoder, StreamType, link_heartbeat};
 
-/// What an entry takes beside its bytes, and a growing list of them half of that again: two bytes of input can ask
+/// What an entry takes besides its bytes, and a growing list of them half of that again: two bytes of input can ask
 /// for an entry.
 const MEMORY: (u64, u64) = (64 << 10, 256);
 

@@ -158,7 +158,7 @@ impl Gauge {
     pub(crate) fn count_while_held(&self) -> impl Drop + use<'_> {
         let _ = self.0.compare_exchange(NEVER, 0, Ordering::Relaxed, Ordering::Relaxed);
         self.0.fetch_add(1, Ordering::Relaxed);
-        OneMore(self)
+        GaugeGuard(self)
     }
 
     /// The state; None before there was one.
@@ -167,9 +167,9 @@ impl Gauge {
     }
 }
 
-struct OneMore<'a>(&'a Gauge);
+struct GaugeGuard<'a>(&'a Gauge);
 
-impl Drop for OneMore<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -16,7 +16,7 @@ const LAST_WRITE_BYTES: u64 = 1 << 20;
 const SHORTEST_PART: u64 = 16;
 
 /// A segment takes at most this part of the free space, but never less than the shortest segment. So nearly empty
-/// segments do not fill a small volume, where the store needs room too.
+/// segments do not fill a small volume, where the store needs space too.
 const FREE_PART: u64 = 8;
 
 /// Name of a log's first segment.
@@ -44,13 +44,13 @@ pub(crate) fn first_segment<D: Disk>(
     disk.create_dir(dir).map_err(|error| Error::io("create", dir, error))?;
     let (building, path) = (dir.join(BUILDING), FIRST.path(dir));
     let file = take(disk, dir, &building)?;
-    let mut room = 0;
+    let mut space = 0;
     let clean =
         |path: &Path| drop(if was_there { disk.remove(path) } else { disk.remove_dir(dir) });
     let filled = allocate(disk, dir, &file, options)
         .map_err(|error| Error::io("reserve space for", &building, error))
         .and_then(|bytes| {
-            room = bytes;
+            space = bytes;
             let written = write_synced(&file, head, options);
             written.map_err(|error| Error::io("write", &building, error))
         })
@@ -60,7 +60,7 @@ pub(crate) fn first_segment<D: Disk>(
         });
     filled.inspect_err(|_| clean(&building))?;
     sync_dir(disk, dir, options).inspect_err(|_| clean(&path))?;
-    Ok((Segment { name: FIRST, path, file: Some(file) }, room))
+    Ok((Segment { name: FIRST, path, file: Some(file) }, space))
 }
 
 /// Creates and locks the file `building`. Only its owner may create a log in `dir`. If the file exists, another
@@ -131,7 +131,7 @@ fn clear_etcds<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
 #[derive(Debug)]
 pub(crate) struct Reserved<F> {
     pub(crate) file: F,
-    pub(crate) room: u64,
+    pub(crate) space: u64,
 }
 
 /// A locked file of a segment's length, its space reserved.
@@ -146,8 +146,8 @@ pub(crate) fn reserve<D: Disk>(
         return Err(Error::Locked { path: path.into() });
     }
     let reserved = allocate(disk, parent(path), &file, options);
-    let room = reserved.map_err(|error| Error::io("reserve space for", path, error))?;
-    Ok(Reserved { file, room })
+    let space = reserved.map_err(|error| Error::io("reserve space for", path, error))?;
+    Ok(Reserved { file, space })
 }
 
 /// Gives a segment in `dir` its length, and reserves space for that and for one last write beyond it. On a small
@@ -159,16 +159,16 @@ pub(crate) fn allocate<D: Disk>(
     options: &Options,
 ) -> io::Result<u64> {
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
-    let mut room = options.segment_bytes;
-    let smallest = room / SHORTEST_PART;
-    while room / 2 >= smallest && room + LAST_WRITE_BYTES > free / FREE_PART {
-        room /= 2;
+    let mut space = options.segment_bytes;
+    let smallest = space / SHORTEST_PART;
+    while space / 2 >= smallest && space + LAST_WRITE_BYTES > free / FREE_PART {
+        space /= 2;
     }
     // Space that the file already has costs nothing.
-    room = room.max(file.size()?.min(options.segment_bytes));
-    debug_assert!(room <= options.segment_bytes, "no segment is longer than the usual one");
-    file.allocate(room, room + LAST_WRITE_BYTES)?;
-    Ok(room)
+    space = space.max(file.size()?.min(options.segment_bytes));
+    debug_assert!(space <= options.segment_bytes, "no segment is longer than the usual one");
+    file.allocate(space, space + LAST_WRITE_BYTES)?;
+    Ok(space)
 }
 
 /// Writes the head of a segment.

@@ -54,7 +54,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn create_new_dir(&self, dir: &Path) -> io::Result<()>;
     /// Removes a directory and all in it; one that does not exist is fine.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Bytes that are free for files in a directory. A disk that does not know has room.
+    /// Bytes that are free for files in a directory. A disk that does not know has space.
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
     }

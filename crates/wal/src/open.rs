@@ -39,7 +39,7 @@ pub(crate) struct Opened<F> {
     pub(crate) bytes: u64,
     pub(crate) last_index: u64,
     /// Length that is reserved for the last segment.
-    pub(crate) room: u64,
+    pub(crate) space: u64,
     /// The first damaged place. The contents are those before it.
     damage: Option<Error>,
 }
@@ -83,7 +83,7 @@ pub(crate) fn open<D: Disk>(
     );
     let tail = opened.segments.last().expect("a log has a segment");
     let file = tail.file.as_ref().expect("the last segment is always opened");
-    opened.room = prepare_tail(disk, dir, file, opened.end, options)
+    opened.space = prepare_tail(disk, dir, file, opened.end, options)
         .map_err(|error| Error::io("prepare", &tail.path, error))?;
     if options.sync {
         // Also syncs the parent: a process may have been killed after it created the directory, before a sync.
@@ -169,7 +169,7 @@ fn read_segments<D: Disk>(
         offset: end.offset,
         damage,
     })?;
-    Ok(Opened { contents, emptied, segments, end, bytes, last_index, room: 0, damage })
+    Ok(Opened { contents, emptied, segments, end, bytes, last_index, space: 0, damage })
 }
 
 /// Cuts off everything behind the end, reserves the segment's space, and makes durable what was read.
@@ -183,11 +183,11 @@ fn prepare_tail<D: Disk>(
     if end.dirty {
         file.set_len(end.offset)?;
     }
-    let room = create::allocate(disk, dir, file, options)?;
+    let space = create::allocate(disk, dir, file, options)?;
     if options.sync {
         file.sync_data()?;
     }
-    Ok(room)
+    Ok(space)
 }
 
 /// The snapshot marks of the log in `dir` that it can be opened at, in the order they were written: those that were

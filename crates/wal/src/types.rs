@@ -32,7 +32,7 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// What raft must remember across a restart beside the entries.
+/// What raft must remember across a restart besides the entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct HardState {
     /// Newest term this member has seen.

@@ -48,7 +48,7 @@ pub struct Wal<D: Disk = RealDisk> {
     /// Bytes of the last segment that are durable.
     synced: u64,
     /// Length that is reserved for it; from there on it is closed.
-    room: u64,
+    space: u64,
     /// The next segment is not reserved again before this one has come so far.
     reserve_from: u64,
     encoder: Encoder,
@@ -92,7 +92,7 @@ impl<D: Disk> Wal<D> {
         let mut encoder = Encoder::default();
         encoder.segment_head(metadata);
         encoder.snapshot(&SnapshotMark::default());
-        let (first, room) = create::first_segment(&disk, dir, &encoder.buf, options)?;
+        let (first, space) = create::first_segment(&disk, dir, &encoder.buf, options)?;
         let mut wal = Self {
             disk,
             dir: dir.into(),
@@ -100,7 +100,7 @@ impl<D: Disk> Wal<D> {
             metadata: Bytes::copy_from_slice(metadata),
             segments: VecDeque::from([first]),
             end: encoder.buf.len() as u64,
-            room,
+            space,
             reserve_from: 0,
             synced: encoder.buf.len() as u64,
             appended_bytes: encoder.buf.len() as u64,
@@ -134,7 +134,7 @@ impl<D: Disk> Wal<D> {
         at: &SnapshotMark,
         options: &Options,
     ) -> Result<(Self, Contents), Error> {
-        let Opened { contents, segments, end, bytes, last_index, room, .. } =
+        let Opened { contents, segments, end, bytes, last_index, space, .. } =
             open::open(&disk, dir, at, options)?;
         let mut wal = Self {
             disk,
@@ -143,7 +143,7 @@ impl<D: Disk> Wal<D> {
             metadata: contents.metadata.clone(),
             segments: segments.into(),
             end: end.offset,
-            room,
+            space,
             reserve_from: 0,
             synced: end.offset,
             appended_bytes: bytes,
@@ -275,7 +275,7 @@ impl<D: Disk> Wal<D> {
 
     /// Reserves the space of the next segment, unless that is done or under way. The log also starts this by itself
     /// when it is opened and after each new segment. If that has failed, the next call of this function returns the
-    /// error, because there is still room in the current segment. A full disk is no error until three quarters of the
+    /// error, because there is still space in the current segment. A full disk is no error until three quarters of the
     /// current segment are used, as long as a write of `largest` bytes still fits: a checkpoint may free space. Until
     /// then the caller must write no more than [`Self::last_bytes`].
     ///
@@ -288,22 +288,22 @@ impl<D: Disk> Wal<D> {
         match self.next.reserve(&self.disk, self.dir.join(NEXT_NAME), &self.options) {
             Err(error)
                 if error.is_disk_full()
-                    && self.end < self.room / 4 * 3
-                    && self.room - self.end > largest =>
+                    && self.end < self.space / 4 * 3
+                    && self.space - self.end > largest =>
             {
-                self.reserve_from = self.end + self.room / 32;
+                self.reserve_from = self.end + self.space / 32;
                 Ok(())
             }
             reserved => reserved,
         }
     }
 
-    /// Bytes left in the current segment, if the disk had no room for the next one.
+    /// Bytes left in the current segment, if the disk had no space for the next one.
     #[must_use]
     pub fn last_bytes(&self) -> Option<u64> {
         self.next
             .is_missing()
-            .then(|| self.room.saturating_sub(self.end + self.encoder.buf.len() as u64))
+            .then(|| self.space.saturating_sub(self.end + self.encoder.buf.len() as u64))
     }
 
     /// Whether the log can go on into its next segment on a full disk.
@@ -392,7 +392,7 @@ impl<D: Disk> Wal<D> {
 
     fn finish(&mut self, sync: bool) -> Result<(), Error> {
         let waiting = self.encoder.buf.len();
-        if self.end + waiting as u64 >= self.room {
+        if self.end + waiting as u64 >= self.space {
             self.guard(Self::cut)?;
             self.reserve_for_later();
             Ok(())
@@ -456,7 +456,7 @@ impl<D: Disk> Wal<D> {
         if waited.is_err() || !self.next.is_ready() {
             self.next.reserve(&self.disk, self.dir.join(NEXT_NAME), &self.options)?;
         }
-        let Reserved { file: next, room } = self.next.take().expect("just reserved");
+        let Reserved { file: next, space } = self.next.take().expect("just reserved");
         assert!(self.is_synced(), "a segment is durable before the next one begins");
         let tail = self.segments.back().expect("a log has a segment");
         let name = Name { seq: tail.name.seq + 1, index: self.last_index + 1 };
@@ -479,7 +479,7 @@ impl<D: Disk> Wal<D> {
             synced.map_err(|error| Error::io("sync", &self.dir, error))?;
         }
         self.end = head.len() as u64;
-        (self.room, self.reserve_from) = (room, 0);
+        (self.space, self.reserve_from) = (space, 0);
         self.synced = self.end;
         self.appended_bytes += self.end;
         self.encoder.buf.clear();

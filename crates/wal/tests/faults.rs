@@ -108,14 +108,14 @@ impl Disk for Faulty {
 }
 
 /// A folder for a log.
-struct Place {
+struct LogFolder {
     disk: Faulty,
     options: Options,
     dir: PathBuf,
     _temp: TempDir,
 }
 
-impl Place {
+impl LogFolder {
     fn new() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let options = Options { segment_bytes: SEGMENT, ..Options::default() };
@@ -161,7 +161,7 @@ fn kind_of<T>(result: Result<T, Error>) -> ErrorKind {
 
 #[test]
 fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
-    let place = Place::new();
+    let place = LogFolder::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = place.create().unwrap();
     assert!(!wal.next_is_reserved());
@@ -183,7 +183,7 @@ fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
 
 #[test]
 fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
-    let place = Place::new();
+    let place = LogFolder::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = place.create().unwrap();
     let left = wal.last_bytes().unwrap();
@@ -194,7 +194,7 @@ fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
 #[test]
 fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
     let full = || {
-        let place = Place::new();
+        let place = LogFolder::new();
         place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
         let mut wal = place.create().unwrap();
         append(&mut wal, 1000).unwrap();
@@ -216,7 +216,7 @@ fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
 
 #[test]
 fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_its_last_byte() {
-    let place = Place::new();
+    let place = LogFolder::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::PermissionDenied);
     let mut wal = place.create().unwrap();
     let error = wal.reserve_next(1).unwrap_err().to_string();
@@ -228,7 +228,7 @@ fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_i
 
 #[test]
 fn a_segment_that_could_not_be_reserved_early_is_made_when_it_is_needed() {
-    let place = Place::new();
+    let place = LogFolder::new();
     place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
     let mut wal = place.create().unwrap();
     place.disk.set(|_, _| Ok(()));
@@ -246,7 +246,7 @@ fn segments_are_shorter_on_a_small_volume() {
         (free_for(SEGMENT / 4), SEGMENT / 4),
         (0, SEGMENT / 16),
     ] {
-        let mut place = Place::new();
+        let mut place = LogFolder::new();
         place.disk.free_bytes = Some(free);
         assert_eq!(place.create().unwrap().free_bytes(), free);
         assert_eq!(place.dir.join(FIRST).metadata().unwrap().len(), expected, "{free} bytes free");
@@ -255,7 +255,7 @@ fn segments_are_shorter_on_a_small_volume() {
 
 #[test]
 fn no_write_waits_while_the_next_segment_is_reserved() {
-    let place = Place::with_threads();
+    let place = LogFolder::with_threads();
     let gate = place.disk.delay(Operation::Open(OpenMode::Create));
     let mut wal = place.create().unwrap();
     wal.reserve_next(1).unwrap();
@@ -266,7 +266,7 @@ fn no_write_waits_while_the_next_segment_is_reserved() {
 
 #[test]
 fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotten() {
-    let place = Place::with_threads();
+    let place = LogFolder::with_threads();
     let mut wal = place.create().unwrap();
     let gate = place.disk.delay(Operation::Remove);
     let first = outdate_a_segment(&mut wal);
@@ -282,7 +282,7 @@ fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotte
 #[test]
 fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
     for (kind, is_reported) in [(ErrorKind::PermissionDenied, true), (ErrorKind::NotFound, false)] {
-        let place = Place::with_threads();
+        let place = LogFolder::with_threads();
         let mut wal = place.create().unwrap();
         let index = outdate_a_segment(&mut wal);
         place.disk.refuse(Operation::Remove, ".wal", kind);
@@ -295,7 +295,7 @@ fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
 
 #[test]
 fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
-    let place = Place::new();
+    let place = LogFolder::new();
     for (operation, name) in [
         (Operation::List, "wal"),
         (Operation::List, "wal.tmp"),
@@ -311,7 +311,7 @@ fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
 
 #[test]
 fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
-    let place = Place::new();
+    let place = LogFolder::new();
     drop(place.create().unwrap());
     let read = |kind: ErrorKind, failures: u32| {
         let left = Mutex::new(0..failures);
@@ -328,7 +328,7 @@ fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
 
 #[test]
 fn a_file_that_cannot_be_written_is_still_read() {
-    let place = Place::new();
+    let place = LogFolder::new();
     drop(place.create().unwrap());
     for (kind, is_read) in [
         (ErrorKind::ReadOnlyFilesystem, true),

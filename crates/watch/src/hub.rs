@@ -90,7 +90,7 @@ pub(super) struct StreamState {
     pub(super) watchers: BTreeMap<i64, Id>,
     /// The next id to try for a watcher whose client gave none.
     pub(super) next_watch_id: i64,
-    /// Watchers that wait for room in the outbox.
+    /// Watchers that wait for capacity in the outbox.
     pub(super) parked: FxHashMap<Id, Cursor>,
 }
 
@@ -319,7 +319,7 @@ impl Inner {
         }
     }
 
-    /// Makes a watcher wait for room in its stream. The stream has been asked to report it.
+    /// Makes a watcher wait for capacity in its stream. The stream has been asked to report it.
     pub(super) fn park_at(&mut self, id: Id, cursor: Cursor) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be parked exists");
         watcher.state = State::Parked(cursor);
@@ -338,7 +338,7 @@ impl Inner {
         self.ready.insert(id, cursor);
     }
 
-    /// Called when a stream has room again. Its parked watchers can be served.
+    /// Called when a stream has capacity again. Its parked watchers can be served.
     pub(super) fn unpark(&mut self, stream: Id) {
         let Some(stream) = self.streams.get_mut(stream) else { return };
         for (id, cursor) in std::mem::take(&mut stream.parked) {

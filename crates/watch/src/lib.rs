@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! apply ── notify(records) ──> Hub ──> Outbox of each concerned stream ──> poll_replies (caller)
-//!                               ^                     │ full                      │ room again
+//!                               ^                     │ full                      │ capacity again
 //!                               │                     v                           v
 //!                            CatchUp::run <── unsynced watchers: past ones and slow ones
 //!                               │
@@ -19,7 +19,7 @@
 //!    after all events up to its revision.
 //! 3. The hub's revision is the last one that was notified. All synced watchers have been offered its events.
 //! 4. An outbox has events of at most twice its limit and two revisions, for any behaviour of the client. Answers to
-//!    the client's requests come in addition, so the caller asks [`Stream::poll_room`] before it reads the next
+//!    the client's requests come in addition, so the caller asks [`Stream::poll_capacity`] before it reads the next
 //!    request.
 //!
 //! This crate does not use gRPC, a runtime or a clock. Its callers have the threads and the timers.

@@ -109,8 +109,8 @@ struct State {
     events: usize,
     events_taken: u64,
     closed: bool,
-    /// Whether watchers of this stream wait in the hub for room.
-    room_wanted: bool,
+    /// Whether watchers of this stream wait in the hub for capacity.
+    capacity_wanted: bool,
     reader: Option<Waker>,
     requester: Option<Waker>,
 }
@@ -119,8 +119,8 @@ struct State {
 pub(super) struct Drained {
     /// False if the stream is closed and everything was taken out.
     pub(super) open: bool,
-    /// Whether watchers wait in the hub for the new room.
-    pub(super) room_made: bool,
+    /// Whether watchers wait in the hub for the new capacity.
+    pub(super) capacity_made: bool,
 }
 
 impl Outbox {
@@ -133,11 +133,11 @@ impl Outbox {
         self.put(&mut self.state.lock(), item, wakes);
     }
 
-    /// Queues an item, unless the stream is full. If it is, the hub gets a message when there is room.
+    /// Queues an item, unless the stream is full. If it is, the hub gets a message when there is capacity.
     pub(super) fn offer(&self, item: Item, wakes: &mut Wakes) -> bool {
         let mut state = self.state.lock();
         if self.is_full(&state) {
-            state.room_wanted = true;
+            state.capacity_wanted = true;
             return false;
         }
         self.put(&mut state, item, wakes);
@@ -152,16 +152,16 @@ impl Outbox {
         }
     }
 
-    /// Whether the stream is full. If it is, the hub gets a message when there is room.
+    /// Whether the stream is full. If it is, the hub gets a message when there is capacity.
     pub(super) fn wait_if_full(&self) -> bool {
         let mut state = self.state.lock();
         let full = self.is_full(&state);
-        state.room_wanted |= full;
+        state.capacity_wanted |= full;
         full
     }
 
     /// Bytes that may be added before the stream is full.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn capacity(&self) -> usize {
         self.limits.outbox_bytes.saturating_sub(self.state.lock().bytes)
     }
 
@@ -207,7 +207,7 @@ impl Outbox {
     }
 
     /// Ready if the stream is not full, or if it is closed.
-    pub(super) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+    pub(super) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
         if self.is_full(&state) && !state.closed {
             keep_waker(&mut state.requester, cx);
@@ -247,19 +247,19 @@ impl Outbox {
             items.extend(state.queue.pop_front());
         }
         state.bytes -= taken;
-        if state.queue.is_empty() && state.queue.capacity() > ROOMY {
+        if state.queue.is_empty() && state.queue.capacity() > QUEUE_CAPACITY_MAX {
             state.queue = VecDeque::new();
         }
         let low = state.bytes <= self.limits.outbox_bytes / 2;
-        let room_made = low && std::mem::take(&mut state.room_wanted);
+        let capacity_made = low && std::mem::take(&mut state.capacity_wanted);
         let requester = if low { state.requester.take() } else { None };
         let open = !state.closed || !items.is_empty();
-        (Drained { open, room_made }, requester)
+        (Drained { open, capacity_made }, requester)
     }
 }
 
 /// Capacity that an empty queue may keep.
-const ROOMY: usize = 64;
+const QUEUE_CAPACITY_MAX: usize = 64;
 
 /// Bytes that are counted for an item and for an event, in addition to the encoded events.
 const ITEM_BYTES: usize = 128;

@@ -52,9 +52,9 @@ impl Wants {
 pub(super) enum State {
     /// It was offered everything up to the hub's revision, and is in the index.
     Synced,
-    /// It waits for a catch-up round, and its stream has room.
+    /// It waits for a catch-up round, and its stream has capacity.
     Ready(Cursor),
-    /// It waits for room in its stream.
+    /// It waits for capacity in its stream.
     Parked(Cursor),
     /// A catch-up round is reading for it.
     Reading(Cursor),

@@ -5,7 +5,7 @@
 //! that crate alone.
 
 /// What one crate may and must not know.
-struct Room {
+struct CrateRule {
     name: &'static str,
     /// Our own crates it may depend on.
     may_use: &'static [&'static str],
@@ -18,42 +18,46 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const ROOMS: [Room; 38] = [
-    Room { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
-    Room { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
-    Room { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
-    Room { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
-    Room { name: "etched-mvcc", may_use: &["etched-proto"], must_not_reach: &PURE },
-    Room { name: "etched-watch", may_use: &["etched-proto", "etched-mvcc"], must_not_reach: &PURE },
-    Room { name: "etched-lease", may_use: &["etched-proto"], must_not_reach: &PURE },
-    Room { name: "etched-auth-store", may_use: &["etched-proto"], must_not_reach: &PURE },
-    Room {
+const RULES: [CrateRule; 38] = [
+    CrateRule { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
+    CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
+    CrateRule { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
+    CrateRule { name: "etched-bolt", may_use: &["etched-proto"], must_not_reach: &NET_AND_RAFT },
+    CrateRule { name: "etched-mvcc", may_use: &["etched-proto"], must_not_reach: &PURE },
+    CrateRule {
+        name: "etched-watch",
+        may_use: &["etched-proto", "etched-mvcc"],
+        must_not_reach: &PURE,
+    },
+    CrateRule { name: "etched-lease", may_use: &["etched-proto"], must_not_reach: &PURE },
+    CrateRule { name: "etched-auth-store", may_use: &["etched-proto"], must_not_reach: &PURE },
+    CrateRule {
         name: "etched-wal",
         may_use: &["etched-failpoints", "etched-proto"],
         must_not_reach: &NET_AND_RAFT,
     },
-    Room {
+    CrateRule {
         name: "etched-storage",
         may_use: &["etched-failpoints", "etched-proto", "etched-mvcc"],
         must_not_reach: &NET_AND_RAFT,
     },
-    Room {
+    CrateRule {
         name: "etched-consensus",
         may_use: &["etched-failpoints", "etched-proto", "etched-wal"],
         must_not_reach: &NET,
     },
-    Room { name: "etched-tls", may_use: &[], must_not_reach: &NET_AND_RAFT },
-    Room {
+    CrateRule { name: "etched-tls", may_use: &[], must_not_reach: &NET_AND_RAFT },
+    CrateRule {
         name: "etched-transport",
         may_use: &["etched-proto"],
         must_not_reach: &["raft", "redb", "h2", "tonic"],
     },
-    Room {
+    CrateRule {
         name: "etched-cluster",
         may_use: &["etched-proto", "etched-storage", "etched-consensus"],
         must_not_reach: &NET,
     },
-    Room {
+    CrateRule {
         name: "etched-apply",
         may_use: &[
             "etched-proto",
@@ -67,13 +71,17 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &NET,
     },
-    Room { name: "etched-audit", may_use: &["etched-proto", "etched-apply"], must_not_reach: &NET },
-    Room {
+    CrateRule {
+        name: "etched-audit",
+        may_use: &["etched-proto", "etched-apply"],
+        must_not_reach: &NET,
+    },
+    CrateRule {
         name: "etched-authentication",
         may_use: &["etched-auth-store", "etched-budgets", "etched-tls", "etched-apply"],
         must_not_reach: &["hyper", "h2", "tonic"],
     },
-    Room {
+    CrateRule {
         name: "etched-metrics",
         may_use: &[
             "etched-proto",
@@ -84,7 +92,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &["h2", "tonic"],
     },
-    Room {
+    CrateRule {
         name: "etched-datadir",
         may_use: &[
             "etched-bolt",
@@ -101,12 +109,12 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &NET,
     },
-    Room {
+    CrateRule {
         name: "etched-client",
         may_use: &["etched-proto", "etched-tls"],
         must_not_reach: &["raft", "redb"],
     },
-    Room {
+    CrateRule {
         name: "etched-discovery",
         may_use: &[
             "etched-proto",
@@ -117,7 +125,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etched-migrate",
         may_use: &[
             "etched-client",
@@ -132,7 +140,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etched-backup",
         may_use: &[
             "etched-bolt",
@@ -147,12 +155,12 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etched-console",
         may_use: &["etched-proto", "etched-tls", "etched-client", "etched-backup"],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etched-member",
         may_use: &[
             "etched-audit",
@@ -178,7 +186,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &["h2", "tonic"],
     },
-    Room {
+    CrateRule {
         name: "etched-api",
         may_use: &[
             "etched-audit",
@@ -202,7 +210,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etched-server",
         may_use: &[
             "etched-audit",
@@ -231,7 +239,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etched-proxy",
         may_use: &[
             "etched-proto",
@@ -242,7 +250,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &["raft", "redb"],
     },
-    Room {
+    CrateRule {
         name: "etched-recover",
         may_use: &[
             "etched-bolt",
@@ -259,12 +267,12 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &NET,
     },
-    Room {
+    CrateRule {
         name: "etched",
         may_use: &["etched-failpoints", "etched-server", "etched-proxy", "etched-cli", "etchedutl"],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etchedutl",
         may_use: &[
             "etched-bolt",
@@ -278,7 +286,7 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &[],
     },
-    Room {
+    CrateRule {
         name: "etched-sim",
         may_use: &[
             "etched-fuzz",
@@ -289,16 +297,16 @@ const ROOMS: [Room; 38] = [
         ],
         must_not_reach: &[],
     },
-    Room { name: "etched-exposition", may_use: &[], must_not_reach: &NET_AND_RAFT },
-    Room {
+    CrateRule { name: "etched-exposition", may_use: &[], must_not_reach: &NET_AND_RAFT },
+    CrateRule {
         name: "etched-net",
         may_use: &["etched-budgets", "etched-exposition", "etched-proto", "etched-tls"],
         must_not_reach: &["raft", "redb"],
     },
-    Room { name: "etched-cli", may_use: &["etched-cluster"], must_not_reach: &NET },
-    Room { name: "etched-fuzz", may_use: &[], must_not_reach: &PURE },
-    Room { name: "floor", may_use: &["etched-proto"], must_not_reach: &["raft", "redb"] },
-    Room { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },
+    CrateRule { name: "etched-cli", may_use: &["etched-cluster"], must_not_reach: &NET },
+    CrateRule { name: "etched-fuzz", may_use: &[], must_not_reach: &PURE },
+    CrateRule { name: "floor", may_use: &["etched-proto"], must_not_reach: &["raft", "redb"] },
+    CrateRule { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },
 ];
 
 /// A package that only some crates may name in their own `Cargo.toml`, tests included.
@@ -356,10 +364,10 @@ pub(super) fn check() -> Result<Vec<String>, String> {
     let metadata = super::metadata(&["--no-deps"])?;
     let packages = super::list_of(&metadata, "packages");
     let names: Vec<&str> = packages.iter().map(|package| super::text_of(package, "name")).collect();
-    let mut failures = without_room(&names);
+    let mut failures = without_rule(&names);
     failures.extend(packages.iter().flat_map(edges).filter_map(|edge| refuse(&edge)));
-    for room in &ROOMS {
-        failures.extend(reached(room, &tree(room.name)?));
+    for rule in &RULES {
+        failures.extend(reached(rule, &tree(rule.name)?));
     }
     Ok(failures)
 }
@@ -375,12 +383,14 @@ fn edges(package: &serde_json::Value) -> Vec<Edge> {
         .collect()
 }
 
-fn without_room(names: &[&str]) -> Vec<String> {
-    let known = |name: &str| ROOMS.iter().any(|room| room.name == name);
+fn without_rule(names: &[&str]) -> Vec<String> {
+    let known = |name: &str| RULES.iter().any(|rule| rule.name == name);
     let new = names.iter().filter(|name| !known(name));
-    let gone = ROOMS.iter().filter(|room| !names.contains(&room.name));
-    new.map(|name| format!("crate {name} has no row in tidy's table of rooms"))
-        .chain(gone.map(|room| format!("tidy's table of rooms names {}: no such crate", room.name)))
+    let gone = RULES.iter().filter(|rule| !names.contains(&rule.name));
+    new.map(|name| format!("crate {name} has no row in tidy's table of crates"))
+        .chain(
+            gone.map(|rule| format!("tidy's table of crates names {}: no such crate", rule.name)),
+        )
         .collect()
 }
 
@@ -390,11 +400,11 @@ fn refuse(edge: &Edge) -> Option<String> {
     if let Some(owners) = owners.filter(|owners| !owners.contains(&from.as_str())) {
         return Some(format!("{from} names {to}, which belongs to {}", owners.join(" and ")));
     }
-    let ours = ROOMS.iter().any(|room| room.name == to);
-    let room = ROOMS.iter().find(|room| room.name == from)?;
-    let allowed = room.may_use.contains(&to.as_str()) || (*only_in_tests && is_for_tests(from, to));
+    let ours = RULES.iter().any(|rule| rule.name == to);
+    let rule = RULES.iter().find(|rule| rule.name == from)?;
+    let allowed = rule.may_use.contains(&to.as_str()) || (*only_in_tests && is_for_tests(from, to));
     (ours && !allowed)
-        .then(|| format!("{from} depends on {to}, against the direction of the rooms"))
+        .then(|| format!("{from} depends on {to}, against the direction of the crates"))
 }
 
 fn is_for_tests(from: &str, to: &str) -> bool {
@@ -409,10 +419,10 @@ fn tree(name: &str) -> Result<Vec<String>, String> {
     Ok(listing.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect())
 }
 
-fn reached(room: &Room, tree: &[String]) -> Vec<String> {
-    let banned = room.must_not_reach.iter().filter(|name| tree.iter().any(|have| have == *name));
+fn reached(rule: &CrateRule, tree: &[String]) -> Vec<String> {
+    let banned = rule.must_not_reach.iter().filter(|name| tree.iter().any(|have| have == *name));
     banned
-        .map(|name| format!("{} is built with {name}, which it must not know", room.name))
+        .map(|name| format!("{} is built with {name}, which it must not know", rule.name))
         .collect()
 }
 
@@ -460,16 +470,16 @@ mod tests {
 
     #[test]
     fn a_crate_without_a_row_and_a_row_without_a_crate_are_named() {
-        let mut names: Vec<&str> = ROOMS.iter().map(|room| room.name).collect();
-        assert!(without_room(&names).is_empty());
+        let mut names: Vec<&str> = RULES.iter().map(|rule| rule.name).collect();
+        assert!(without_rule(&names).is_empty());
         names[0] = "etched-new";
-        assert_eq!(without_room(&names).len(), 2);
+        assert_eq!(without_rule(&names).len(), 2);
     }
 
     #[test]
     fn a_banned_package_deep_in_the_tree_is_found() {
         let tree = ["etched-mvcc", "bytes", "tokio"].map(str::to_owned);
-        let room = ROOMS.iter().find(|room| room.name == "etched-mvcc").unwrap();
-        assert_eq!(reached(room, &tree).len(), 1);
+        let rule = RULES.iter().find(|rule| rule.name == "etched-mvcc").unwrap();
+        assert_eq!(reached(rule, &tree).len(), 1);
     }
 }

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_limit_clients_without_a_connection_make_room() {
+    fn beyond_the_limit_clients_without_a_connection_make_space() {
         let clients = Clients::default();
         let mut connections: Vec<_> =
             (0..CLIENTS_MAX).map(|number| clients.count_of(address(number))).collect();

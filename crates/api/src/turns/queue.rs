@@ -84,18 +84,18 @@ struct Caller {
     /// The virtual time at which its admitted requests are done.
     done_at: u64,
     /// Its key in [`FairQueue::next`].
-    place: Option<Place>,
+    place: Option<Position>,
 }
 
 /// The tag and number of the first waiting request of a caller.
-type Place = (u64, u64, CallerId);
+type Position = (u64, u64, CallerId);
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct FairQueue<R> {
     pub(super) rule: R,
     callers: HashMap<CallerId, Caller>,
-    next: BTreeSet<Place>,
+    next: BTreeSet<Position>,
     time: u64,
     used: usize,
     waiting: usize,
@@ -233,7 +233,7 @@ impl<R: Rule> FairQueue<R> {
         }
     }
 
-    fn choose(&mut self) -> Option<Place> {
+    fn choose(&mut self) -> Option<Position> {
         for place in &self.next {
             let caller = &self.callers[&place.2];
             let used = Used { by_all: self.used, by_caller: caller.used };

@@ -211,7 +211,7 @@ impl Call {
         Err(status)
     }
 
-    /// Logs a slow or audited request. The values are passed by value, because the future would otherwise reserve room for them.
+    /// Logs a slow or audited request. The values are passed by value, because the future would otherwise reserve space for them.
     fn timed(
         &self,
         request: PendingRequest,

@@ -114,7 +114,7 @@ async fn range_on_pool(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Fr
             answer.header = Some(shared.header(revision));
             reply(&answer)
         }
-        RangeAnswer::Large(range) => large_range::by_windows(shared, range, revision).await,
+        RangeAnswer::Large(range) => large_range::stream_in_chunks(shared, range, revision).await,
         RangeAnswer::LargeUnordered => {
             let (answer, share) = read_large(&shared, request).await?;
             whole_answer::send(shared, share, answer).await

@@ -40,7 +40,7 @@ const PIN: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// The first window cannot be read, or the answer is larger than a message may be.
-pub(super) async fn by_windows(
+pub(super) async fn stream_in_chunks(
     shared: Arc<Api>,
     range: LargeRange,
     revision: i64,

@@ -22,11 +22,11 @@ use etched_net::grpc::{Framed, Method, PREFIX};
 thread_local! {
     /// The requests in progress on a network thread. They are here and not in the futures of the calls, because each
     /// future would be larger then.
-    static UNDER_WAY: RefCell<Places> = const { RefCell::new(Places { all: Vec::new(), free: Vec::new() }) };
+    static UNDER_WAY: RefCell<InFlightRequests> = const { RefCell::new(InFlightRequests { all: Vec::new(), free: Vec::new() }) };
 }
 
 /// The requests and their start times.
-struct Places {
+struct InFlightRequests {
     all: Vec<Option<(Instant, Bytes)>>,
     free: Vec<u32>,
 }

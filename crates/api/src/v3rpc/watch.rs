@@ -85,7 +85,7 @@ async fn take_requests(
     while let Some(body) = reader.next().await? {
         shared.received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
-        poll_fn(|cx| stream.poll_room(cx)).await;
+        poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let seen = shared.reader.current_revision();

@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::RunError;
-use super::cluster::{Cluster, ClusterError, Now, Session};
+use super::cluster::{Cluster, ClusterError, Observation, Session};
 use crate::error::Error;
 use crate::format::{Auth, BaseContent, Fingerprint, LastChange};
 use crate::names::{Base, Millis, TimelineName};
-use crate::place::Place;
+use crate::repository::Repository;
 use crate::snapshot::BaseWriter;
 
 /// Changes of this size are read fast enough, however small the last base is.
@@ -141,7 +141,7 @@ impl Bases {
 /// The reason, and the error of removing the parts.
 pub(super) async fn store_base(
     cluster: &Cluster,
-    place: Place,
+    repository: Repository,
     timeline: TimelineName,
     last_change: Option<LastChange>,
     fingerprint: Option<Fingerprint>,
@@ -155,7 +155,7 @@ pub(super) async fn store_base(
         if is_other || began.cluster_id != timeline.cluster {
             return Err(ClusterError::Lost("another cluster has answered".to_owned()).into());
         }
-        Ok((session, began, BaseWriter::new(place, timeline).map_err(Error::from)?))
+        Ok((session, began, BaseWriter::new(repository, timeline).map_err(Error::from)?))
     };
     let (session, began, mut writer) = connect.await.map_err(|error| (error, None))?;
     writer.set_fingerprint(fingerprint);
@@ -169,7 +169,7 @@ pub(super) async fn store_base(
 async fn fill(
     writer: &mut BaseWriter,
     session: &Session,
-    began: &Now,
+    began: &Observation,
 ) -> Result<StoredBase, RunError> {
     let mut parts = session.snapshot().await?;
     while let Some(part) = parts.message().await.map_err(ClusterError::from)? {

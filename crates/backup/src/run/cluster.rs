@@ -82,7 +82,7 @@ impl From<Status> for ClusterError {
 
 /// The state of the cluster by a linearizable read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Now {
+pub(crate) struct Observation {
     pub(super) cluster_id: u64,
     pub(super) revision: i64,
     pub(super) raft_term: u64,
@@ -91,7 +91,7 @@ pub(crate) struct Now {
     pub(super) time: Millis,
 }
 
-impl From<ClusterStatus> for Now {
+impl From<ClusterStatus> for Observation {
     fn from(status: ClusterStatus) -> Self {
         let ClusterStatus { cluster_id, revision, raft_term, auth_enabled, auth_revision } = status;
         let auth = Auth { enabled: auth_enabled, revision: auth_revision };
@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// Connects to a member that can answer a linearizable read.
-    pub(crate) async fn connect(&self) -> Result<(Session, Now), ClusterError> {
+    pub(crate) async fn connect(&self) -> Result<(Session, Observation), ClusterError> {
         let (channel, status) =
             self.client.connect().await.map_err(|error| self.without_user(error.into()))?;
         Ok((Session { channel }, status.into()))
@@ -164,7 +164,7 @@ impl Cluster {
 }
 
 impl Session {
-    pub(super) async fn now(&self) -> Result<Now, ClusterError> {
+    pub(super) async fn now(&self) -> Result<Observation, ClusterError> {
         Ok(self.channel.status().await?.into())
     }
 

@@ -25,8 +25,8 @@ use crate::encryption::Encryption;
 use crate::error::Error;
 use crate::format::State;
 use crate::names::now;
-use crate::place::Place;
 use crate::prune::Keep;
+use crate::repository::Repository;
 
 mod bases;
 pub(crate) mod cluster;
@@ -37,7 +37,7 @@ mod small;
 mod tasks;
 mod writing;
 
-use cluster::{Answer, Cluster, ClusterError, Now, Position, Session, Watch};
+use cluster::{Answer, Cluster, ClusterError, Observation, Position, Session, Watch};
 use figures::Figures;
 use open::{End, Report, Verdict};
 use tasks::{Done, Tasks};
@@ -65,7 +65,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Settings {
     pub access: Access,
     /// A folder, or a URL of an object store.
-    pub place: String,
+    pub repository: String,
     pub encryption: Encryption,
     /// Time between two pieces while there are changes. At least a second.
     pub interval: Duration,
@@ -128,7 +128,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
 
 struct Running<'t> {
     cluster: Arc<Cluster>,
-    place: Place,
+    repository: Repository,
     figures: Arc<Figures>,
     tell: &'t mut dyn FnMut(&str),
     interval: Duration,
@@ -170,17 +170,18 @@ enum Event {
 impl<'t> Running<'t> {
     fn new(settings: &Settings, tell: &'t mut dyn FnMut(&str)) -> Result<Self, RunError> {
         let cluster = Arc::new(Cluster::new(&settings.access)?);
-        let place = Place::open(&settings.place, true)?.with(settings.encryption.clone());
+        let repository =
+            Repository::open(&settings.repository, true)?.with(settings.encryption.clone());
         let figures = Arc::new(Figures::default());
         Ok(Self {
             tasks: Tasks::new(
                 Arc::clone(&cluster),
-                place.clone(),
+                repository.clone(),
                 Arc::clone(&figures),
                 settings.keep,
             ),
             cluster,
-            place,
+            repository,
             figures,
             tell,
             // Pieces are stored at ticks, and these are not exact.
@@ -247,7 +248,7 @@ impl<'t> Running<'t> {
         let reason = match timeout(END_TIMEOUT, writing.save_now(session)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("{} does not answer", self.place.name()),
+            Err(_) => format!("{} does not answer", self.repository.name()),
         };
         if writing.writer.has_changes() {
             return Err(RunError::Unsaved(reason));
@@ -356,7 +357,7 @@ impl<'t> Running<'t> {
     async fn begin(
         &mut self,
         session: &Session,
-        now: &Now,
+        now: &Observation,
         was_away: bool,
     ) -> Result<(), RunError> {
         if let Some(writing) = &mut self.writing {
@@ -375,14 +376,14 @@ impl<'t> Running<'t> {
                 && let Verdict::Continues(sample) = end.compare(session, now).await?
             {
                 writing.sample = sample;
-                writing.end_gap(&self.place, now);
+                writing.end_gap(&self.repository, now);
                 return Ok(());
             }
             writing.bases.end(None);
         }
         self.tasks.abort();
         let mut report = Report { tell: self.tell, damages: 0 };
-        let writing = open::open(&self.place, session, now, &mut report).await?;
+        let writing = open::open(&self.repository, session, now, &mut report).await?;
         self.figures.losses.add(report.damages);
         let end = writing.writer.end().main - 1;
         let (cluster, timeline) = (now.cluster_id, writing.timeline);

@@ -7,7 +7,7 @@ use etched_mvcc::Revision;
 
 use super::RunError;
 use super::bases::Bases;
-use super::cluster::{ClusterError, Now, Session};
+use super::cluster::{ClusterError, Observation, Session};
 use super::small::SmallPieces;
 use super::writing::Writing;
 use crate::backup::Backup;
@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::fingerprint::Sample;
 use crate::format::{BaseContent, Fingerprint, LastChange, PieceContent};
 use crate::names::TimelineName;
-use crate::place::Place;
+use crate::repository::Repository;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 use crate::writer::Writer;
@@ -40,7 +40,7 @@ impl End<'_> {
     pub(super) async fn compare(
         &self,
         session: &Session,
-        now: &Now,
+        now: &Observation,
     ) -> Result<Verdict, ClusterError> {
         if now.raft_term < self.raft_term || self.revision > Revision::start_of(now.revision + 1) {
             return Ok(Verdict::Differs);
@@ -88,13 +88,13 @@ impl Report<'_> {
 /// # Errors
 /// [`Error::Foreign`], [`Error::NoRecipient`], and those of the storage.
 pub(super) async fn open(
-    place: &Place,
+    repository: &Repository,
     session: &Session,
-    now: &Now,
+    now: &Observation,
     report: &mut Report<'_>,
 ) -> Result<Writing, RunError> {
     let mut name = TimelineName { cluster: now.cluster_id, serial: 1 };
-    match Backup::open(place.clone()).await {
+    match Backup::open(repository.clone()).await {
         Err(Error::Empty(_)) => {}
         backup => {
             let backup = backup?;
@@ -116,25 +116,26 @@ pub(super) async fn open(
             }
         }
     }
-    let writer = Writer::new(place.clone(), name, Revision::start_of(now.revision + 1), now.time);
+    let writer =
+        Writer::new(repository.clone(), name, Revision::start_of(now.revision + 1), now.time);
     Ok(Writing::new(name, writer, now))
 }
 
 /// A forgotten flag must not put the secrets next to their encrypted copies.
 async fn check_encryption(backup: &Backup, report: &mut Report<'_>) -> Result<(), Error> {
-    let place = backup.place();
+    let repository = backup.repository();
     let mut checksums = Vec::new();
     for timeline in &backup.timelines {
         checksums.extend(timeline.pieces.iter().map(|piece| piece.checksum));
         checksums.extend(timeline.states.iter().map(|state| state.checksum));
         if let Some(&base) = timeline.bases.last() {
-            let content = place.read::<BaseContent>(&base_name(timeline.name, base)).await;
+            let content = repository.read::<BaseContent>(&base_name(timeline.name, base)).await;
             checksums.extend(content.ok().map(|content| content.checksums.first().copied()));
         }
     }
-    match place.encryption().encrypts() {
+    match repository.encryption().encrypts() {
         false if checksums.iter().any(Option::is_some) => {
-            return Err(Error::NoRecipient(place.name().to_owned()));
+            return Err(Error::NoRecipient(repository.name().to_owned()));
         }
         true if checksums.contains(&None) => {
             (report.tell)(
@@ -150,18 +151,18 @@ async fn continued(
     backup: &Backup,
     timeline: &Timeline,
     session: &Session,
-    now: &Now,
+    now: &Observation,
     report: &mut Report<'_>,
 ) -> Result<Option<Writing>, RunError> {
-    let place = backup.place();
+    let repository = backup.repository();
     let state = match backup.state(timeline, i64::MAX).await {
         Err(Error::NoIdentity) => None,
         state => report.unless_damaged(state)?.flatten(),
     };
-    let piece = report.unless_damaged(last_piece(place, timeline).await)?;
+    let piece = report.unless_damaged(last_piece(repository, timeline).await)?;
     let mut base = None;
     if let Some(&last) = timeline.bases.last() {
-        let content = place.read::<BaseContent>(&base_name(timeline.name, last)).await;
+        let content = repository.read::<BaseContent>(&base_name(timeline.name, last)).await;
         base = report.unless_damaged(content)?.map(|content| (last, content));
     }
     let of_piece = piece.as_ref().and_then(|piece| piece.fingerprint.as_ref());
@@ -184,7 +185,7 @@ async fn continued(
     let start = timeline.end().unwrap_or(Revision::start_of(now.revision + 1));
     let until = timeline.spans().last().map_or(now.time, |span| span.until);
     let has_stepped = until > now.time + STEP_MIN;
-    let mut writer = Writer::new(place.clone(), timeline.name, start, until);
+    let mut writer = Writer::new(repository.clone(), timeline.name, start, until);
     let last_batch = piece.as_ref().and_then(|piece| piece.batches.last());
     writer.stored_time = last_batch.map_or(0, |batch| batch.time.min(until));
     let mut writing = Writing::new(timeline.name, writer, now);
@@ -194,7 +195,7 @@ async fn continued(
         // Later revisions cannot be restored across a damaged piece.
         None => writing.bases.note_gap(),
     }
-    if !place.encryption().encrypts() {
+    if !repository.encryption().encrypts() {
         writing.small = SmallPieces::of(timeline);
     }
     if has_stepped {
@@ -207,13 +208,13 @@ async fn continued(
 }
 
 /// The contents of the last piece; empty if there is none. Of an encrypted one, only the fingerprint.
-async fn last_piece(place: &Place, timeline: &Timeline) -> Result<PieceContent, Error> {
+async fn last_piece(repository: &Repository, timeline: &Timeline) -> Result<PieceContent, Error> {
     let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
     let Some(piece) = last else { return Ok(PieceContent::default()) };
     let name = format!("{}/changes/{piece}", timeline.name);
     let content = match piece.checksum {
-        None => place.read(&name).await,
-        Some(_) => place
+        None => repository.read(&name).await,
+        Some(_) => repository
             .fingerprint(&name)
             .await
             .map(|fingerprint| PieceContent { fingerprint, ..PieceContent::default() }),

@@ -20,8 +20,8 @@ use crate::error::Error;
 use crate::format::State;
 use crate::merge::merge;
 use crate::names::{Millis, Piece, TimelineName, now};
-use crate::place::Place;
 use crate::prune::{Keep, Pruned, prune};
+use crate::repository::Repository;
 use crate::snapshot::parts_folder;
 use crate::timeline::Timeline;
 
@@ -34,7 +34,7 @@ const PRUNE_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Tasks {
     cluster: Arc<Cluster>,
-    place: Place,
+    repository: Repository,
     figures: Arc<Figures>,
     keep: Option<Keep>,
     running: JoinSet<Done>,
@@ -55,14 +55,14 @@ pub(super) enum Done {
 impl Tasks {
     pub(super) fn new(
         cluster: Arc<Cluster>,
-        place: Place,
+        repository: Repository,
         figures: Arc<Figures>,
         keep: Option<Keep>,
     ) -> Self {
         let now = Instant::now();
         Self {
             cluster,
-            place,
+            repository,
             figures,
             keep,
             running: JoinSet::new(),
@@ -89,30 +89,31 @@ impl Tasks {
             if let Some(written) = writing.written() {
                 // It is of no use to download a base that the next one replaces.
                 let depth = if writing.bases.is_pending() { Depth::Names } else { Depth::Contents };
-                let (place, state) = (self.place.clone(), writing.state.time);
+                let (repository, state) = (self.repository.clone(), writing.state.time);
                 self.next_check = None;
                 self.running.spawn(async move {
-                    Done::Checked(check_written(&place, timeline, depth, written, state).await)
+                    Done::Checked(check_written(&repository, timeline, depth, written, state).await)
                 });
             }
         }
         if writing.bases.begin(now()) {
-            let (cluster, place) = (Arc::clone(&self.cluster), self.place.clone());
+            let (cluster, repository) = (Arc::clone(&self.cluster), self.repository.clone());
             let (change, fingerprint) =
                 (writing.writer.last_change.clone(), writing.writer.fingerprint.clone());
             self.running.spawn(async move {
-                Done::Base(store_base(&cluster, place, timeline, change, fingerprint).await)
+                Done::Base(store_base(&cluster, repository, timeline, change, fingerprint).await)
             });
         }
         if let Some((level, pieces)) = writing.small.take() {
-            let place = self.place.clone();
-            self.running
-                .spawn(async move { Done::Merged(level, merge(&place, timeline, &pieces).await) });
+            let repository = self.repository.clone();
+            self.running.spawn(async move {
+                Done::Merged(level, merge(&repository, timeline, &pieces).await)
+            });
         }
         if let Some(keep) = self.keep.filter(|_| self.next_prune <= instant) {
             self.next_prune = instant + PRUNE_INTERVAL;
-            let place = self.place.clone();
-            let pruned = async move { prune(&Backup::open(place).await?, keep, false).await };
+            let repository = self.repository.clone();
+            let pruned = async move { prune(&Backup::open(repository).await?, keep, false).await };
             self.running.spawn(async move { Done::Pruned(pruned.await) });
         }
     }
@@ -122,9 +123,9 @@ impl Tasks {
         self.next_prune = Instant::now() + PRUNE_PAUSE;
         writing.state = State::default();
         writing.bases.wish(false);
-        let (place, timeline, revision) =
-            (self.place.clone(), writing.timeline, writing.writer.end().main - 1);
-        let removed = async move { remove_future(&place, timeline, revision).await };
+        let (repository, timeline, revision) =
+            (self.repository.clone(), writing.timeline, writing.writer.end().main - 1);
+        let removed = async move { remove_future(&repository, timeline, revision).await };
         self.running.spawn(async move { Done::Pruned(removed.await.map(|()| Pruned::default())) });
     }
 
@@ -201,7 +202,8 @@ impl Tasks {
                 let (revision, bytes) = (stored.base.revision, stored.bytes);
                 // Only the parts of this base are checked from now on.
                 let own = parts_folder(writing.timeline, stored.base.id);
-                self.place.forget(|name| !name.contains("/changes/") && !name.starts_with(&own));
+                self.repository
+                    .forget(|name| !name.contains("/changes/") && !name.starts_with(&own));
                 self.figures.bases.add(1);
                 writing.bases.end(Some(stored));
                 tell(&format!("stored a base at revision {revision}, {bytes} bytes"));
@@ -229,36 +231,40 @@ impl Tasks {
 
 /// See [`Done::Checked`]. `state` is the time of the last stored state, or 0.
 async fn check_written(
-    place: &Place,
+    repository: &Repository,
     name: TimelineName,
     depth: Depth,
     written: Written,
     state: Millis,
 ) -> Result<Result<bool, Error>, Error> {
-    let (timeline, _) = check(place, name, depth, Some(written)).await?;
+    let (timeline, _) = check(repository, name, depth, Some(written)).await?;
     let is_needless = |name: &str| {
         let piece = name.split_once("/changes/").and_then(|(_, piece)| piece.parse::<Piece>().ok());
         piece.is_some_and(|piece| piece.end.main <= written.base || piece.start == piece.end)
     };
-    place.forget(is_needless);
+    repository.forget(is_needless);
     if state != 0 && timeline.states.iter().all(|stored| stored.time != state) {
         return Ok(Err(Error::Missing { name: format!("the last object of {name}/states") }));
     }
-    Ok(check_state(place, &timeline, i64::MAX).await)
+    Ok(check_state(repository, &timeline, i64::MAX).await)
 }
 
 /// Removes the states and the pieces without changes that have this revision and a time in the future.
-async fn remove_future(place: &Place, name: TimelineName, revision: i64) -> Result<(), Error> {
-    let timeline = Timeline::list(place, name).await?;
+async fn remove_future(
+    repository: &Repository,
+    name: TimelineName,
+    revision: i64,
+) -> Result<(), Error> {
+    let timeline = Timeline::list(repository, name).await?;
     let future = now() + STEP_MIN;
     for piece in &timeline.pieces {
         if piece.start == piece.end && piece.end.main == revision + 1 && piece.until > future {
-            place.delete(&format!("{name}/changes/{piece}")).await?;
+            repository.delete(&format!("{name}/changes/{piece}")).await?;
         }
     }
     for state in &timeline.states {
         if state.revision == revision && state.time > future {
-            place.delete(&format!("{name}/states/{state}")).await?;
+            repository.delete(&format!("{name}/states/{state}")).await?;
         }
     }
     Ok(())

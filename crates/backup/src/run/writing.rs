@@ -6,7 +6,7 @@ use etched_mvcc::Revision;
 use tokio::time::Instant;
 
 use super::bases::Bases;
-use super::cluster::{Answer, ClusterError, Now, Position, Session};
+use super::cluster::{Answer, ClusterError, Observation, Position, Session};
 use super::leases::Leases;
 use super::small::SmallPieces;
 use crate::check::Written;
@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::fingerprint::Sample;
 use crate::format::State;
 use crate::names::{TimelineName, now};
-use crate::place::Place;
+use crate::repository::Repository;
 use crate::writer::Writer;
 
 /// Time between two pieces without changes. They say that nothing has changed.
@@ -46,7 +46,7 @@ pub(super) struct Writing {
 }
 
 impl Writing {
-    pub(super) fn new(timeline: TimelineName, writer: Writer, at: &Now) -> Self {
+    pub(super) fn new(timeline: TimelineName, writer: Writer, at: &Observation) -> Self {
         Self {
             timeline,
             writer,
@@ -74,10 +74,10 @@ impl Writing {
     }
 
     /// Continues after changes that the cluster has compacted.
-    pub(super) fn end_gap(&mut self, place: &Place, at: &Now) {
+    pub(super) fn end_gap(&mut self, repository: &Repository, at: &Observation) {
         if std::mem::take(&mut self.has_gap) {
             let start = Revision::start_of(at.revision + 1);
-            self.writer = Writer::new(place.clone(), self.timeline, start, at.time);
+            self.writer = Writer::new(repository.clone(), self.timeline, start, at.time);
             self.bases.note_gap();
         }
     }
@@ -99,7 +99,11 @@ impl Writing {
     }
 
     /// Returns the revision from which the next watch must report.
-    pub(super) async fn begin_watch(&mut self, session: &Session, at: &Now) -> Result<i64, Error> {
+    pub(super) async fn begin_watch(
+        &mut self,
+        session: &Session,
+        at: &Observation,
+    ) -> Result<i64, Error> {
         self.save_now(session).await?;
         // Whether there was a pause is known when the revision of the cluster has arrived.
         let first = self.writer.begin_watch(self.writer.until()).await?;

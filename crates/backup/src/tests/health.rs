@@ -10,11 +10,11 @@ use crate::{BaseWriter, Error, Keep, Writer};
 
 #[test]
 fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(200);
     run(async {
         for (last, floor) in [(1, 1), (2, 1), (90, 90), (150, 30), (199, 1)] {
-            let mut base = BaseWriter::new(place.clone(), NAME).unwrap();
+            let mut base = BaseWriter::new(repository.clone(), NAME).unwrap();
             for part in cluster.snapshot(last, floor).chunks(7000) {
                 base.write(part).await.unwrap();
             }
@@ -24,7 +24,7 @@ fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
                 "{named:?}"
             );
         }
-        assert!(open(&place).await.1.bases.is_empty());
+        assert!(open(&repository).await.1.bases.is_empty());
     });
 }
 
@@ -60,10 +60,11 @@ fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_th
     let cluster = Cluster::new(80);
     // The revisions 41 to 43 get the times of 61 to 63, or those of 21 to 23.
     for (step, asked) in [(20, 62), (-20, 22)] {
-        let (_folder, place) = folder();
+        let (_folder, repository) = folder();
         run(async {
-            write_base(&place, &cluster, 10, 1).await.unwrap();
-            let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(11), time(10));
+            write_base(&repository, &cluster, 10, 1).await.unwrap();
+            let mut writer =
+                Writer::new(repository.clone(), NAME, Revision::start_of(11), time(10));
             for revision in 11..=80 {
                 let wrong = if (41..=43).contains(&revision) { step } else { 0 };
                 if [41, 44].contains(&revision) {
@@ -72,7 +73,7 @@ fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_th
                 writer.add(cluster.events(revision), true, time(revision + wrong)).unwrap();
                 writer.save().await.unwrap();
             }
-            let (backup, timeline) = open(&place).await;
+            let (backup, timeline) = open(&repository).await;
             assert_eq!(timeline.times(), Some((time(10), time(80))));
             let found = backup.at(time(asked) + 1).await.unwrap();
             assert_eq!((found.revision, found.doubt.is_some()), (asked, true));
@@ -86,17 +87,17 @@ fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_th
 
 #[test]
 fn the_last_revision_before_a_gap_stays_as_long_as_the_states_of_the_days() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(80);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 40, 6).await.unwrap();
-        write_base(&place, &cluster, 70, 60).await.unwrap();
+        write_base(&repository, &cluster, 70, 60).await.unwrap();
         for (days, stays) in [(2, true), (2, true), (1, false)] {
             let keep = Keep { hours: 0, days };
-            prune_at(&open(&place).await.0, keep, false, time(100_000)).await.unwrap();
-            assert_eq!(open(&place).await.1.newest_base(40).is_ok(), stays, "{days} days");
+            prune_at(&open(&repository).await.0, keep, false, time(100_000)).await.unwrap();
+            assert_eq!(open(&repository).await.1.newest_base(40).is_ok(), stays, "{days} days");
         }
     });
 }

@@ -20,8 +20,8 @@ use fault::Killed;
 
 use crate::merge::merge;
 use crate::{
-    Backup, BaseWriter, Error, Keys, Millis, Moment, Place, State, Timeline, TimelineName, View,
-    Writer,
+    Backup, BaseWriter, Error, Keys, Millis, Moment, Repository, State, Timeline, TimelineName,
+    View, Writer,
 };
 
 const NAME: TimelineName = TimelineName { cluster: 0xabc, serial: 1 };
@@ -30,10 +30,10 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-fn folder() -> (TempDir, Place) {
+fn folder() -> (TempDir, Repository) {
     let folder = tempfile::tempdir().unwrap();
-    let place = Place::open(folder.path().to_str().unwrap(), true).unwrap();
-    (folder, place)
+    let repository = Repository::open(folder.path().to_str().unwrap(), true).unwrap();
+    (folder, repository)
 }
 
 /// The time of a revision in these tests.
@@ -42,12 +42,12 @@ fn time(revision: i64) -> Millis {
 }
 
 async fn write_base(
-    place: &Place,
+    repository: &Repository,
     cluster: &Cluster,
     revision: i64,
     floor: i64,
 ) -> Result<(), Error> {
-    let mut base = BaseWriter::new(place.clone(), NAME).unwrap();
+    let mut base = BaseWriter::new(repository.clone(), NAME).unwrap();
     // The snapshot also has some later revisions, as that of a busy cluster.
     for part in cluster.snapshot(revision + 3, floor).chunks(7000) {
         base.write(part).await?;
@@ -77,19 +77,19 @@ async fn write_changes(
     writer.save().await.map(drop)
 }
 
-async fn open(place: &Place) -> (Backup, Timeline) {
-    let backup = Backup::open(place.clone()).await.unwrap();
+async fn open(repository: &Repository) -> (Backup, Timeline) {
+    let backup = Backup::open(repository.clone()).await.unwrap();
     let timeline = backup.timelines.last().unwrap().clone();
     (backup, timeline)
 }
 
-async fn view(place: &Place, revision: i64, keys: Keys) -> Result<View, Error> {
-    let (backup, timeline) = open(place).await;
+async fn view(repository: &Repository, revision: i64, keys: Keys) -> Result<View, Error> {
+    let (backup, timeline) = open(repository).await;
     View::at(&backup, &timeline, revision, keys, &std::env::temp_dir()).await
 }
 
-async fn assert_same_keys(place: &Place, cluster: &Cluster, revision: i64) {
-    let view = view(place, revision, Keys::all()).await.unwrap();
+async fn assert_same_keys(repository: &Repository, cluster: &Cluster, revision: i64) {
+    let view = view(repository, revision, Keys::all()).await.unwrap();
     // A view has all revisions since the floor of its base.
     for revision in [revision, view.base().floor.max(revision - 5)] {
         let keys: Result<Vec<_>, Error> = view.rows_at(revision).collect();
@@ -103,23 +103,23 @@ fn spans(timeline: &Timeline) -> Vec<(i64, i64)> {
 
 #[test]
 fn every_revision_since_the_first_base_is_restored_as_it_was() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(200);
     run(async {
-        write_base(&place, &cluster, 60, 30).await.unwrap();
+        write_base(&repository, &cluster, 60, 30).await.unwrap();
         // Two writers with other pieces, and one that begins at a later base.
         for (start, answer) in [(61, 3), (61, 4), (121, 7)] {
             let start = Revision::start_of(start);
-            let mut writer = Writer::new(place.clone(), NAME, start, time(start.main - 1));
+            let mut writer = Writer::new(repository.clone(), NAME, start, time(start.main - 1));
             write_changes(&mut writer, &cluster, 200, answer).await.unwrap();
         }
-        write_base(&place, &cluster, 120, 100).await.unwrap();
-        assert_eq!(spans(&open(&place).await.1), [(30, 200)]);
+        write_base(&repository, &cluster, 120, 100).await.unwrap();
+        assert_eq!(spans(&open(&repository).await.1), [(30, 200)]);
         for revision in (30..=200).step_by(3).chain([59, 60, 61, 62, 63, 64, 119, 120, 121, 200]) {
-            assert_same_keys(&place, &cluster, revision).await;
+            assert_same_keys(&repository, &cluster, revision).await;
         }
         for outside in [29, 201] {
-            let refused = view(&place, outside, Keys::all()).await;
+            let refused = view(&repository, outside, Keys::all()).await;
             assert!(matches!(refused, Err(Error::NoRevision(_))), "revision {outside}");
         }
     });
@@ -127,14 +127,14 @@ fn every_revision_since_the_first_base_is_restored_as_it_was() {
 
 #[test]
 fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(150);
     run(async {
-        write_base(&place, &cluster, 50, 1).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(51), time(50));
+        write_base(&repository, &cluster, 50, 1).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(51), time(50));
         write_changes(&mut writer, &cluster, 140, 6).await.unwrap();
-        write_base(&place, &cluster, 130, 129).await.unwrap();
-        let (backup, timeline) = open(&place).await;
+        write_base(&repository, &cluster, 130, 129).await.unwrap();
+        let (backup, timeline) = open(&repository).await;
         let (key, scratch) = (b"/registry/pods/07", std::env::temp_dir());
         let keys = Keys::one(key);
         let view =
@@ -155,12 +155,15 @@ fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
 }
 
 /// Writes until the store stops. Returns the place after the last change that was surely stored.
-async fn write_until_killed(place: &Place, cluster: &Cluster) -> (Option<Revision>, bool) {
-    if write_base(place, cluster, 20, 10).await.is_err() {
+async fn write_until_killed(
+    repository: &Repository,
+    cluster: &Cluster,
+) -> (Option<Revision>, bool) {
+    if write_base(repository, cluster, 20, 10).await.is_err() {
         return (None, false);
     }
     let mut stored = Revision::start_of(21);
-    let mut writer = Writer::new(place.clone(), NAME, stored, time(20));
+    let mut writer = Writer::new(repository.clone(), NAME, stored, time(20));
     for revision in 21..=60 {
         writer.add(cluster.events(revision), true, time(revision)).unwrap();
         if revision % 10 == 0 {
@@ -169,7 +172,7 @@ async fn write_until_killed(place: &Place, cluster: &Cluster) -> (Option<Revisio
             }
             stored = writer.end();
         }
-        if revision == 40 && write_base(place, cluster, 40, 35).await.is_err() {
+        if revision == 40 && write_base(repository, cluster, 40, 35).await.is_err() {
             return (Some(stored), false);
         }
     }
@@ -186,10 +189,10 @@ fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_cont
             let folder = tempfile::tempdir().unwrap();
             let store = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
             let killed = Killed { folder: store, left: left.into(), stores_last };
-            let clean = Place::open(folder.path().to_str().unwrap(), true).unwrap();
+            let clean = Repository::open(folder.path().to_str().unwrap(), true).unwrap();
             run(async {
                 let (stored, whole) =
-                    write_until_killed(&Place::of("killed", Arc::new(killed)), &cluster).await;
+                    write_until_killed(&Repository::of("killed", Arc::new(killed)), &cluster).await;
                 complete = whole;
                 let Ok(backup) = Backup::open(clean.clone()).await else {
                     return assert!(stored.is_none());
@@ -221,11 +224,11 @@ fn objects(folder: &Path, kind: &str) -> Vec<PathBuf> {
 
 #[test]
 fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
-    let (folder, place) = folder();
+    let (folder, repository) = folder();
     let cluster = Cluster::new(80);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
         let pieces = objects(folder.path(), "changes");
         let sound = std::fs::read(&pieces[1]).unwrap();
@@ -236,28 +239,28 @@ fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
             [damaged, sound[..sound.len() - 1].to_vec(), std::fs::read(&pieces[0]).unwrap()]
         {
             std::fs::write(&pieces[1], wrong).unwrap();
-            let Err(Error::Damaged { name, .. }) = view(&place, 80, Keys::all()).await else {
+            let Err(Error::Damaged { name, .. }) = view(&repository, 80, Keys::all()).await else {
                 panic!("the damage was not found");
             };
             assert!(pieces[1].ends_with(&name), "{name}");
         }
         std::fs::remove_file(&pieces[1]).unwrap();
-        let (_, timeline) = open(&place).await;
+        let (_, timeline) = open(&repository).await;
         let last = timeline.pieces[0].end.main - 1;
         assert_eq!(spans(&timeline), [(10, last)]);
-        assert_same_keys(&place, &cluster, last).await;
+        assert_same_keys(&repository, &cluster, last).await;
         let part = std::fs::read_dir(objects(folder.path(), "snapshots")[0].as_path()).unwrap();
         std::fs::remove_file(part.last().unwrap().unwrap().path()).unwrap();
-        assert!(matches!(view(&place, 15, Keys::all()).await, Err(Error::Missing { .. })));
+        assert!(matches!(view(&repository, 15, Keys::all()).await, Err(Error::Missing { .. })));
     });
 }
 
 #[test]
 fn a_snapshot_that_ends_early_becomes_no_base() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let snapshot = Cluster::new(40).snapshot(40, 1);
     run(async {
-        let mut base = BaseWriter::new(place.clone(), NAME).unwrap();
+        let mut base = BaseWriter::new(repository.clone(), NAME).unwrap();
         base.write(&snapshot[..snapshot.len() - 4096]).await.unwrap();
         assert!(matches!(base.finish(40, time(40)).await, Err(Error::Snapshot)));
     });
@@ -268,20 +271,21 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
     let cluster = Cluster::new(80);
     let mut has_merged = false;
     for left in 1.. {
-        let (folder, place) = folder();
+        let (folder, repository) = folder();
         let store = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
-        let killed = Place::of(
+        let killed = Repository::of(
             "killed",
             Arc::new(Killed { folder: store, left: left.into(), stores_last: left % 2 == 0 }),
         );
         run(async {
-            write_base(&place, &cluster, 20, 10).await.unwrap();
-            let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+            write_base(&repository, &cluster, 20, 10).await.unwrap();
+            let mut writer =
+                Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
             write_changes(&mut writer, &cluster, 60, 2).await.unwrap();
             // A pause, which must stay visible.
             writer.begin_watch(time(65)).await.unwrap();
             write_changes(&mut writer, &cluster, 80, 2).await.unwrap();
-            let (backup, before) = open(&place).await;
+            let (backup, before) = open(&repository).await;
             let mut reading = backup.changes(&before, 21..=80, Keys::all()).unwrap();
             let mut found = reading.next().await.unwrap().unwrap().changes;
             has_merged = merge(&killed, NAME, &before.pieces).await.is_ok();
@@ -293,10 +297,10 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
                 events,
                 (21..=80).flat_map(|revision| cluster.events(revision)).collect::<Vec<_>>()
             );
-            let (_, after) = open(&place).await;
+            let (_, after) = open(&repository).await;
             assert_eq!((spans(&after), after.pauses()), (spans(&before), before.pauses()));
             for revision in [21, 45, 60, 61, 80] {
-                assert_same_keys(&place, &cluster, revision).await;
+                assert_same_keys(&repository, &cluster, revision).await;
             }
             assert!(!has_merged || after.pieces.len() < 5, "{:?}", after.pieces);
         });
@@ -308,24 +312,24 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
 
 #[test]
 fn folders_without_a_backup_are_refused() {
-    let (folder, place) = folder();
+    let (folder, repository) = folder();
     run(async {
-        assert!(matches!(Backup::open(place.clone()).await, Err(Error::Empty(_))));
+        assert!(matches!(Backup::open(repository.clone()).await, Err(Error::Empty(_))));
         std::fs::write(folder.path().join("notes.txt"), "a file").unwrap();
-        assert!(matches!(Backup::open(place).await, Err(Error::Foreign(_))));
+        assert!(matches!(Backup::open(repository).await, Err(Error::Foreign(_))));
     });
     let absent = folder.path().join("absent");
-    assert!(matches!(Place::open(absent.to_str().unwrap(), false), Err(Error::Empty(_))));
+    assert!(matches!(Repository::open(absent.to_str().unwrap(), false), Err(Error::Empty(_))));
     assert!(!absent.exists());
 }
 
 #[test]
 fn a_time_has_the_revision_that_was_the_last_one_then() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(80);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         for revision in 21..=40 {
             writer.add(cluster.events(revision), true, time(revision)).unwrap();
         }
@@ -335,7 +339,7 @@ fn a_time_has_the_revision_that_was_the_last_one_then() {
         let missed = (41..=50).flat_map(|revision| cluster.events(revision)).collect();
         writer.add(missed, true, time(50) + 1).unwrap();
         writer.save().await.unwrap();
-        let (backup, _) = open(&place).await;
+        let (backup, _) = open(&repository).await;
         let paused = Some((time(45), time(50)));
         for (at, revision, pause) in [
             (time(20), 20, None),
@@ -357,11 +361,11 @@ fn a_time_has_the_revision_that_was_the_last_one_then() {
 
 #[test]
 fn leases_and_other_state_are_found_for_a_revision() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(40);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         for revision in 21..=23 {
             writer.add(cluster.events(revision), true, time(revision)).unwrap();
         }
@@ -377,25 +381,25 @@ fn leases_and_other_state_are_found_for_a_revision() {
             let state = State { revision, time: time(revision), raft_term, ..State::default() };
             writer.save_state(&state).await.unwrap();
         }
-        let (backup, timeline) = open(&place).await;
+        let (backup, timeline) = open(&repository).await;
         for (revision, term) in [(19, None), (22, Some(2)), (24, Some(3))] {
             let state = backup.state(&timeline, revision).await.unwrap();
             assert_eq!(state.map(|state| state.raft_term), term);
         }
-        let view = view(&place, 24, Keys::all()).await.unwrap();
+        let view = view(&repository, 24, Keys::all()).await.unwrap();
         assert_eq!((view.ttl(3).unwrap(), view.ttl(9).unwrap()), (Some(603), None));
     });
 }
 
 #[test]
 fn a_watch_that_begins_again_within_a_revision_adds_no_change_twice_and_misses_none() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(40);
     let large = (21..=30).find(|&revision| cluster.events(revision).len() > 2).unwrap();
     run(async {
-        write_base(&place, &cluster, large - 1, 10).await.unwrap();
+        write_base(&repository, &cluster, large - 1, 10).await.unwrap();
         let start = Revision::start_of(large);
-        let mut writer = Writer::new(place.clone(), NAME, start, time(large - 1));
+        let mut writer = Writer::new(repository.clone(), NAME, start, time(large - 1));
         let mut fragment = cluster.events(large);
         fragment.truncate(2);
         writer.add(fragment, false, time(large)).unwrap();
@@ -406,7 +410,7 @@ fn a_watch_that_begins_again_within_a_revision_adds_no_change_twice_and_misses_n
             matches!(skipped, Err(Error::Gap { expected, got }) if (expected, got) == (large + 1, large + 2))
         );
         writer.save().await.unwrap();
-        let (backup, timeline) = open(&place).await;
+        let (backup, timeline) = open(&repository).await;
         let mut changes = backup.changes(&timeline, large..=large, Keys::all()).unwrap();
         let mut found = Vec::new();
         while let Some(part) = changes.next().await.unwrap() {

@@ -7,25 +7,26 @@ use etched_proto::mvccpb::{Event, KeyValue};
 use super::cluster::Cluster;
 use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
 use crate::prune::prune_at;
-use crate::{BaseWriter, Error, Keep, Place, TimelineName, VerifyError, Writer, verify};
+use crate::{BaseWriter, Error, Keep, Repository, TimelineName, VerifyError, Writer, verify};
 
 /// A timeline with a base at the revision `first`, and the changes up to `last`.
-async fn write_timeline(place: &Place, name: TimelineName, first: i64, last: i64) {
+async fn write_timeline(repository: &Repository, name: TimelineName, first: i64, last: i64) {
     let cluster = Cluster::new(last);
-    let mut base = BaseWriter::new(place.clone(), name).unwrap();
+    let mut base = BaseWriter::new(repository.clone(), name).unwrap();
     base.write(&cluster.snapshot(first, 1)).await.unwrap();
     base.finish(first, time(first)).await.unwrap();
-    let mut writer = Writer::new(place.clone(), name, Revision::start_of(first + 1), time(first));
+    let mut writer =
+        Writer::new(repository.clone(), name, Revision::start_of(first + 1), time(first));
     write_changes(&mut writer, &cluster, last, 1000).await.unwrap();
 }
 
 #[test]
 fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(80);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         writer.add(cluster.events(21), true, time(21)).unwrap();
         writer.save().await.unwrap();
         assert!(!writer.is_late(time(22)) && writer.is_late(time(40)));
@@ -41,12 +42,12 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
                 writer.expect(45, time(45));
             }
             if revision == 30 {
-                assert_eq!(open(&place).await.1.spans()[0].until, time(21));
+                assert_eq!(open(&repository).await.1.spans()[0].until, time(21));
             }
         }
         writer.add(cluster.events(46), true, time(46)).unwrap();
         writer.save().await.unwrap();
-        let (backup, _) = open(&place).await;
+        let (backup, _) = open(&repository).await;
         for (at, revision, pause) in [
             (21, 21, None),
             (30, 21, Some((time(21), time(40)))),
@@ -63,17 +64,17 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
 
 #[test]
 fn a_missing_piece_fails_a_verification_of_the_last_revision() {
-    let (folder, place) = folder();
+    let (folder, repository) = folder();
     let cluster = Cluster::new(80);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         for revision in 21..=23 {
             writer.add(cluster.events(revision), true, time(revision)).unwrap();
             writer.save().await.unwrap();
         }
         std::fs::remove_file(&objects(folder.path(), "changes")[1]).unwrap();
-        let (backup, _) = open(&place).await;
+        let (backup, _) = open(&repository).await;
         let last = verify(&backup, None, None).await;
         let Err(VerifyError::Backup(Error::MissingRevisions { first: 22, last: 22 })) = last else {
             panic!("{last:?}");
@@ -84,12 +85,12 @@ fn a_missing_piece_fails_a_verification_of_the_last_revision() {
 
 #[test]
 fn the_timeline_that_was_written_last_is_verified_whatever_the_id_of_its_cluster() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let restored = TimelineName { cluster: NAME.cluster - 1, serial: 1 };
     run(async {
-        write_timeline(&place, NAME, 20, 30).await;
-        write_timeline(&place, restored, 40, 50).await;
-        let (backup, _) = open(&place).await;
+        write_timeline(&repository, NAME, 20, 30).await;
+        write_timeline(&repository, restored, 40, 50).await;
+        let (backup, _) = open(&repository).await;
         assert_eq!(verify(&backup, None, None).await.unwrap().timeline, restored);
         assert_eq!(backup.at(time(30)).await.unwrap().timeline, NAME);
         let between = backup.at(time(35)).await;
@@ -99,12 +100,12 @@ fn the_timeline_that_was_written_last_is_verified_whatever_the_id_of_its_cluster
 
 #[test]
 fn of_two_clusters_that_were_backed_up_at_the_same_time_none_is_chosen() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let other = TimelineName { cluster: NAME.cluster + 1, serial: 1 };
     run(async {
-        write_timeline(&place, NAME, 20, 60).await;
-        write_timeline(&place, other, 30, 40).await;
-        let (backup, _) = open(&place).await;
+        write_timeline(&repository, NAME, 20, 60).await;
+        write_timeline(&repository, other, 30, 40).await;
+        let (backup, _) = open(&repository).await;
         assert!(matches!(backup.newest(|_| true), Err(Error::TwoTimelines(..))));
         assert!(matches!(backup.at(time(35)).await, Err(Error::TwoTimelines(..))));
         assert_eq!(backup.at(time(50)).await.unwrap().timeline, NAME);
@@ -115,32 +116,32 @@ fn of_two_clusters_that_were_backed_up_at_the_same_time_none_is_chosen() {
 
 #[test]
 fn an_old_timeline_stays_until_the_next_one_has_a_base() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let next = TimelineName { serial: 2, ..NAME };
     let (keep, now) = (Keep { hours: 1, days: 1 }, time(1_000_000));
     run(async {
-        write_timeline(&place, NAME, 20, 30).await;
-        let mut writer = Writer::new(place.clone(), next, Revision::start_of(2), now - 1);
+        write_timeline(&repository, NAME, 20, 30).await;
+        let mut writer = Writer::new(repository.clone(), next, Revision::start_of(2), now - 1);
         writer.seen(now);
         writer.save().await.unwrap();
         assert_eq!(
-            prune_at(&open(&place).await.0, keep, false, now).await.unwrap().objects.len(),
+            prune_at(&open(&repository).await.0, keep, false, now).await.unwrap().objects.len(),
             0
         );
-        write_timeline(&place, next, 40, 50).await;
+        write_timeline(&repository, next, 40, 50).await;
         let always = Keep { hours: u32::MAX, days: u32::MAX };
         assert_eq!(
-            prune_at(&open(&place).await.0, always, false, now).await.unwrap().objects.len(),
+            prune_at(&open(&repository).await.0, always, false, now).await.unwrap().objects.len(),
             0
         );
-        assert_eq!(prune_at(&open(&place).await.0, keep, false, now).await.unwrap().bases, 1);
+        assert_eq!(prune_at(&open(&repository).await.0, keep, false, now).await.unwrap().bases, 1);
     });
 }
 
 #[test]
 fn small_deletions_fill_a_piece_by_their_memory() {
-    let (_folder, place) = folder();
-    let mut writer = Writer::new(place, NAME, Revision::start_of(2), 0);
+    let (_folder, repository) = folder();
+    let mut writer = Writer::new(repository, NAME, Revision::start_of(2), 0);
     let kv = KeyValue { key: "k".into(), mod_revision: 2, ..KeyValue::default() };
     let event = Event { r#type: EventType::Delete.into(), kv: Some(kv), ..Event::default() };
     writer.add(vec![event; (8 << 20) / size_of::<Event>()], false, 1).unwrap();

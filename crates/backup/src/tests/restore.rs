@@ -56,17 +56,17 @@ fn contents(data_dir: &Path) -> (Vec<KeyValue>, BTreeMap<i64, i64>) {
 
 #[test]
 fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
-    let (_folder, place) = folder();
+    let (_folder, repository) = folder();
     let cluster = Cluster::new(120);
     run(async {
-        write_base(&place, &cluster, 60, 30).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(61), time(60));
+        write_base(&repository, &cluster, 60, 30).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(61), time(60));
         for revision in 61..=120 {
             writer.add(cluster.events(revision), true, time(revision)).unwrap();
         }
         writer.add_lease(2, 600);
         writer.save().await.unwrap();
-        let (backup, timeline) = open(&place).await;
+        let (backup, timeline) = open(&repository).await;
         // Before the base, at it, where the snapshot already has later revisions, and at the end.
         for revision in [30, 45, 60, 62, 120] {
             let out = tempfile::tempdir().unwrap();
@@ -98,15 +98,15 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
 
 #[test]
 fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
-    let (place_folder, place) = folder();
+    let (place_folder, repository) = folder();
     let cluster = Cluster::new(80);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
         let piece = objects(place_folder.path(), "changes").pop().unwrap();
         std::fs::write(piece, "no piece").unwrap();
-        let (backup, timeline) = open(&place).await;
+        let (backup, timeline) = open(&repository).await;
         for server in [Server::Etched, Server::Etcd] {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());
@@ -123,18 +123,18 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
 
 #[test]
 fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
-    let (place_folder, place) = folder();
+    let (place_folder, repository) = folder();
     let cluster = Cluster::new(80);
     run(async {
-        write_base(&place, &cluster, 20, 10).await.unwrap();
+        write_base(&repository, &cluster, 20, 10).await.unwrap();
         let older = objects(place_folder.path(), "snapshots").remove(0);
-        let mut writer = Writer::new(place.clone(), NAME, Revision::start_of(21), time(20));
+        let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
-        write_base(&place, &cluster, 60, 50).await.unwrap();
+        write_base(&repository, &cluster, 60, 50).await.unwrap();
         let snapshots = objects(place_folder.path(), "snapshots");
         let newer = snapshots.iter().find(|snapshot| **snapshot != older).unwrap();
         std::fs::write(newer.join("000000.zst"), "no part").unwrap();
-        let (backup, timeline) = open(&place).await;
+        let (backup, timeline) = open(&repository).await;
         let restore_in = async |out: &Path| {
             restore(
                 &backup,

@@ -206,14 +206,14 @@ fn newest_mark<D: Disk>(
         return Err(TakeOverError::Behind { database, mark: mark.index });
     }
     if mark.index > 0 && mark.conf_state.is_none() {
-        mark.conf_state = Some(members_beside(disk, paths, &mark)?);
+        mark.conf_state = Some(members_of_snap_file(disk, paths, &mark)?);
     }
     Ok(mark)
 }
 
 /// The members at a mark of etcd 3.4. Such a mark has no members; they are in the `.snap` file that belongs to it. A
 /// directory has such a mark until a later release makes its first snapshot, after a hundred thousand entries.
-fn members_beside<D: Disk>(
+fn members_of_snap_file<D: Disk>(
     disk: &D,
     paths: &Paths,
     mark: &SnapshotMark,
@@ -442,7 +442,7 @@ mod tests {
         let members = |file: &[u8]| {
             let path = folder.join("0000000000000001-0000000000000005.snap");
             disk.put(&path, file).expect("a working disk");
-            members_beside(&disk, &paths, &mark)
+            members_of_snap_file(&disk, &paths, &mark)
         };
         let mut file = snap_file(&snapshot());
         assert_eq!(members(&file).expect("a whole file").voters, [1, 0xabc]);

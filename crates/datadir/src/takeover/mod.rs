@@ -199,7 +199,7 @@ impl<D: Disk> Conversion<'_, D> {
     ) -> Result<Option<PreparedIndex>, TakeOverError> {
         let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
         let options = Options { sums: Some(sums.clone()), ..import::options() };
-        let (storage, _) = open(&self.beside(UNFINISHED), options).map_err(ImportError::from)?;
+        let (storage, _) = open(&self.sibling(UNFINISHED), options).map_err(ImportError::from)?;
         self.transfer(database, found, Some(&storage), &mut indexing)?;
         check_rows(|table| storage.rows(table))?;
         Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: found.index }))
@@ -242,7 +242,7 @@ impl<D: Disk> Conversion<'_, D> {
         // If etcd was killed, the end of its log may not be on the disk yet.
         etched_wal::make_durable(self.disk, &self.paths.wal)?;
         let SecondName { path: kept, is_new } = self.keep(found)?;
-        let unfinished = self.beside(UNFINISHED);
+        let unfinished = self.sibling(UNFINISHED);
         let sync = || self.disk.sync_dir(folder);
         let switched = sync().map_err(io_error("sync", folder)).and_then(|()| {
             self.disk.rename(&unfinished, store).map_err(io_error("rename", &unfinished))
@@ -264,7 +264,7 @@ impl<D: Disk> Conversion<'_, D> {
         let name = found.kept_name();
         for number in 1..=KEPT_MAX {
             let suffix = if number == 1 { String::new() } else { format!("-{number}") };
-            let path = self.beside(&format!("{name}{suffix}"));
+            let path = self.sibling(&format!("{name}{suffix}"));
             match self.disk.link(store, &path) {
                 Ok(()) => return Ok(SecondName { path, is_new: true }),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -276,7 +276,7 @@ impl<D: Disk> Conversion<'_, D> {
             }
         }
         let source = io::ErrorKind::AlreadyExists.into();
-        Err(io_error("link etcd's database as", &self.beside(&name))(source))
+        Err(io_error("link etcd's database as", &self.sibling(&name))(source))
     }
 
     /// Length and first bytes of a file.
@@ -293,7 +293,7 @@ impl<D: Disk> Conversion<'_, D> {
 
     fn remove_unfinished(&self) -> Result<(), TakeOverError> {
         for name in [UNFINISHED, UNFINISHED_NEW] {
-            let path = self.beside(name);
+            let path = self.sibling(name);
             match self.disk.remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(io_error("remove", &path)(error));
@@ -304,7 +304,7 @@ impl<D: Disk> Conversion<'_, D> {
         Ok(())
     }
 
-    fn beside(&self, name: &str) -> PathBuf {
+    fn sibling(&self, name: &str) -> PathBuf {
         self.paths.store.with_file_name(name)
     }
 }

@@ -85,7 +85,7 @@ fn invalid(error: &serde_json::Error) -> String {
 }
 
 pub(super) struct RotatingFile {
-    aside: Aside,
+    aside: RotatedFiles,
     file: File,
     size: u64,
     /// Compresses what is set aside.
@@ -99,7 +99,7 @@ impl RotatingFile {
         }
         let file = OpenOptions::new().append(true).create(true).open(path)?;
         let size = file.metadata()?.len();
-        let aside = Aside { path: path.to_owned(), rotation };
+        let aside = RotatedFiles { path: path.to_owned(), rotation };
         Ok(Self { aside, file, size, compressing: None })
     }
 
@@ -144,14 +144,14 @@ impl Drop for RotatingFile {
     }
 }
 
-/// The files beside the log that it has been.
+/// Earlier log files.
 #[derive(Clone)]
-struct Aside {
+struct RotatedFiles {
     path: PathBuf,
     rotation: Rotation,
 }
 
-impl Aside {
+impl RotatedFiles {
     fn name_at(&self, now: SystemTime) -> PathBuf {
         let (prefix, extension) = self.name_parts();
         let zone = if self.rotation.local_time { TimeZone::system() } else { TimeZone::UTC };

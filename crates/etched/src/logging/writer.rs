@@ -42,7 +42,7 @@ struct State {
     written: u64,
     /// An output did not keep up: nobody waits for it.
     is_late: bool,
-    /// Lines that found no room since the last report.
+    /// Lines that found no space since the last report.
     lost: u64,
     is_closed: bool,
 }

@@ -12,7 +12,7 @@ use super::moment::Found;
 
 /// Bytes of the keys that are known at the same time, with [`ENTRY_BYTES`] for each.
 const KEYS_BYTES: usize = if cfg!(test) { 1000 } else { 48 << 20 };
-/// Memory of an entry beside its key.
+/// Memory of an entry besides its key.
 const ENTRY_BYTES: usize = 100;
 
 /// The last changes between two revisions. If the backup has a gap there, only those after it.

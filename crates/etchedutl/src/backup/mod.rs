@@ -22,7 +22,7 @@ mod verify;
 use std::fs::File;
 use std::io::Read as _;
 
-use etched_backup::{Backup, Encryption, Millis, Place};
+use etched_backup::{Backup, Encryption, Millis, Repository};
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_cli::go_values::io_reason;
 use jiff::Timestamp;
@@ -206,7 +206,7 @@ fn with_backup<T, E: std::fmt::Display>(
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
     let encryption = identities(given)?;
     let opened = async {
-        let backup = Backup::open(Place::open(place, false)?.with(encryption)).await?;
+        let backup = Backup::open(Repository::open(place, false)?.with(encryption)).await?;
         match given.text(&TIMELINE) {
             "" => Ok(backup),
             name => backup.only(name),

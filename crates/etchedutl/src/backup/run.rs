@@ -62,7 +62,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let prunes = [HOURLY, DAILY].iter().any(|flag| !matches!(given.text(flag), "" | "0"));
     let keep = prunes.then(|| prune::keep(given));
     let settings =
-        Settings { access, place: place.to_owned(), encryption, interval, metrics, keep };
+        Settings { access, repository: place.to_owned(), encryption, interval, metrics, keep };
     super::allocator::keep_no_free_memory();
     etched_backup::run(&settings, &mut |line| eprintln!("{line}"))
         .map_err(|error| Failure::Failed(error.to_string()))?;

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use etched_backup::{Backup, Error, Keys, Place, Span, Timeline, block_on};
+use etched_backup::{Backup, Error, Keys, Repository, Span, Timeline, block_on};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_recover::Directory;
 use jiff::Timestamp;
@@ -51,7 +51,7 @@ pub(super) fn compare(
     }
     let encryption = crate::backup::identities(given)?;
     let work = async {
-        let backup = Backup::open(Place::open(place, false)?.with(encryption)).await?;
+        let backup = Backup::open(Repository::open(place, false)?.with(encryption)).await?;
         let timelines = backup.timelines.iter();
         // Without a log, the cluster is not known.
         let timelines =

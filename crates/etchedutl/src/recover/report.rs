@@ -29,7 +29,7 @@ pub(super) struct Report {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) backup: Option<NewestBackup>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) made: Option<Made>,
+    pub(super) made: Option<NewCluster>,
 }
 
 #[derive(Serialize)]
@@ -73,7 +73,7 @@ struct Member {
 /// The new data directory.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Made {
+pub(super) struct NewCluster {
     pub(super) data_dir: PathBuf,
     pub(super) members: usize,
     pub(super) revision: i64,
@@ -166,7 +166,7 @@ impl Report {
         }
         lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
         lines.extend(self.backup.as_ref().map(NewestBackup::text));
-        lines.extend(self.made.as_ref().map(Made::text));
+        lines.extend(self.made.as_ref().map(NewCluster::text));
         lines.join("\n") + "\n"
     }
 
@@ -276,7 +276,7 @@ impl Member {
     }
 }
 
-impl Made {
+impl NewCluster {
     fn text(&self) -> String {
         let (dir, revision) = (self.data_dir.display(), self.revision);
         let raised = match self.bump {

@@ -29,7 +29,7 @@ impl AppliedEntry<'_> {
             took = ?self.took,
             "expected-duration" = ?expected,
             prefix = "",
-            request = %Shown(self.entry),
+            request = %EntryRequest(self.entry),
             response = self.response(),
             error = self.result.as_ref().err().map(|error| error.status().1),
             "apply request took too long"
@@ -42,7 +42,7 @@ impl AppliedEntry<'_> {
     pub(crate) fn report_failed(&self, error: &Error) {
         tracing::warn!(
             took = ?self.took,
-            request = %Shown(self.entry),
+            request = %EntryRequest(self.entry),
             response = "",
             error = error.status().1,
             "failed to apply request"
@@ -63,9 +63,9 @@ impl AppliedEntry<'_> {
 }
 
 /// The request in an entry.
-struct Shown<'a>(&'a Entry);
+struct EntryRequest<'a>(&'a Entry);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for EntryRequest<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = Schema::get().find("etcdserverpb.InternalRaftRequest");
         out.write_str(&id.map_or_else(String::new, |id| text::describe(id, &self.0.data)))

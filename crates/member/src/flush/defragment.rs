@@ -122,7 +122,7 @@ fn copy_in_steps(shared: &MemberState) -> Result<Retired, Error> {
     let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
     let mut pace = Pace::new(&shared.raft_status);
     let mut is_busy = false;
-    while if is_busy { copy.step_beside_writes(STEP_BYTES)? } else { copy.step(STEP_BYTES)? } {
+    while if is_busy { copy.step_during_writes(STEP_BYTES)? } else { copy.step(STEP_BYTES)? } {
         if shared.flush.is_stopping() {
             return Err(Error::Stopped);
         }
@@ -163,7 +163,7 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn a_second_call_waits_for_the_copy_and_not_for_the_room_of_the_old_file() {
+    fn a_second_call_waits_for_the_copy_and_not_for_the_space_of_the_old_file() {
         let booted = testing::start_as(&SimDisk::new(), testing::config()).expect("a fresh member");
         testing::with_member(booted, async |shared, _| {
             let reader = shared.storage.view();

@@ -1,6 +1,6 @@
-//! Refuses deletions for which the store's file has no room.
+//! Refuses deletions for which the store's file has no space.
 //!
-//! A deletion adds a tombstone for each key, and gives no room back before the next compaction. If the tombstones do
+//! A deletion adds a tombstone for each key, and gives no space back before the next compaction. If the tombstones do
 //! not fit into the file, the flusher cannot write any later entry, not even a compaction. So the request is refused
 //! before it is proposed.
 //!
@@ -17,11 +17,11 @@ use etched_storage::Margin;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::disk_state::FileState;
-use crate::flush::room;
+use crate::flush::space;
 use crate::member_state::MemberState;
 use crate::network_thread::deadlines::within;
 
-/// A deletion of more keys may have to be measured. For fewer keys there is always room, unless the file is
+/// A deletion of more keys may have to be measured. For fewer keys there is always space, unless the file is
 /// [`FileState::UsedUp`].
 const KEYS_MAX: usize = 100;
 /// If so many bytes are free, and [`KEY_BYTES`] for each key, nothing is measured.
@@ -47,7 +47,7 @@ pub(crate) fn lease_reserve(lessor: &Lessor) -> u64 {
 }
 
 impl MemberState {
-    /// Refuses everything that adds tombstones while the disk has no room for any.
+    /// Refuses everything that adds tombstones while the disk has no space for any.
     ///
     /// # Errors
     /// [`Error::NoSpace`].
@@ -58,7 +58,7 @@ impl MemberState {
         }
     }
 
-    /// Refuses a deletion if the disk has no room for tombstones. Returns true if [`Self::measure_deletions`] has to
+    /// Refuses a deletion if the disk has no space for tombstones. Returns true if [`Self::measure_deletions`] has to
     /// measure the deletion, because it has many keys and the disk is nearly full.
     ///
     /// # Errors
@@ -72,7 +72,7 @@ impl MemberState {
     }
 
     fn needs_measure(&self, keys: usize) -> bool {
-        keys > KEYS_MAX && room::available_bytes(self) < PLENTY_BYTES + keys as u64 * KEY_BYTES
+        keys > KEYS_MAX && space::available_bytes(self) < PLENTY_BYTES + keys as u64 * KEY_BYTES
     }
 
     /// Refuses to revoke a lease whose keys the store's file cannot delete. The caller keeps a returned guard until the
@@ -98,7 +98,7 @@ impl MemberState {
         Box::pin(self.measure(bytes)).await.map(Some)
     }
 
-    /// Refuses a request that deletes more keys than the store's file has room for. There is one such request at a
+    /// Refuses a request that deletes more keys than the store's file has space for. There is one such request at a
     /// time: the caller keeps the returned guard until the request is answered.
     ///
     /// # Errors
@@ -132,7 +132,7 @@ impl MemberState {
             let work = move || {
                 let bytes = etched_storage::COMMIT_BYTES + reader.memory_bytes() as u64 + bytes();
                 // The client may be gone.
-                let _ = sender.send(storage.has_room_for(bytes, Margin::Deletions));
+                let _ = sender.send(storage.has_space_for(bytes, Margin::Deletions));
             };
             self.threads.spawn("measure", work).map_err(|_| Error::Stopped)?;
             match fits.await {

@@ -1,15 +1,15 @@
-//! What the flusher does when the disk has no room for the store's file. `raft/log.rs` has the same for the log.
+//! What the flusher does when the disk has no space for the store's file. `raft/log.rs` has the same for the log.
 //!
 //! ```text
-//! a step finds no room ──> free_room: removals and checkpoints alone ──> the step again
-//!   └── again ──> new data is refused, by alarm NOSPACE; the step leaves less room free
+//! a step finds no space ──> free_space: removals and checkpoints alone ──> the step again
+//!   └── again ──> new data is refused, by alarm NOSPACE; the step leaves less space free
 //!         └── again ──> deletions are refused too, see `deletions`; it leaves still less
-//!               └── again ──> pause, until the operator makes room
-//! look_for_room ──> there is room: deletions are taken again, and new data when the alarm is disarmed
+//!               └── again ──> pause, until the operator makes space
+//! look_for_space ──> there is space: deletions are taken again, and new data when the alarm is disarmed
 //! ```
 //! All entries of the log must still fit into the file. Otherwise the log could never be shortened. So each kind of
-//! change is refused while there is still room for the changes that were accepted before. Compactions are always
-//! accepted, because they make room.
+//! change is refused while there is still space for the changes that were accepted before. Compactions are always
+//! accepted, because they make space.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -18,18 +18,18 @@ use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::{Durability, Error as StorageError, Margin};
 
 use super::queue::Step;
-use super::{Flusher, room};
+use super::{Flusher, space};
 use crate::clock;
 use crate::disk_state::FileState;
 use crate::member_state::MemberState;
 
-/// Time between two checks whether there is room again.
+/// Time between two checks whether there is space again.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// A check may read the whole file. The pause after it is so many times as long as the check.
 const LOOK_REST: u32 = 10;
-/// So many checkpoints in a row can free room, see [`Flusher::idle_checkpoints`].
+/// So many checkpoints in a row can free space, see [`Flusher::idle_checkpoints`].
 const USEFUL_CHECKPOINTS: u32 = 2;
-/// Deletions are accepted again when there is room for so many bytes of tombstones.
+/// Deletions are accepted again when there is space for so many bytes of tombstones.
 const TOMBSTONES_BYTES: u64 = 1 << 20;
 
 /// A pause after an attempt to write a step, because the attempt may have read all of a large file.
@@ -44,28 +44,28 @@ impl Pause {
     /// The pause ends early when the volume has more space.
     pub(super) fn is_over(&self, shared: &MemberState) -> bool {
         clock::now() >= self.until
-            || room::available_bytes(shared) >= self.left.saturating_add(room::NEW_RECORDS_BYTES)
+            || space::available_bytes(shared) >= self.left.saturating_add(space::NEW_RECORDS_BYTES)
     }
 }
 
 impl Flusher {
-    /// Whether new records found no room in the file, and the alarm for that is not disarmed yet. Only this thread
+    /// Whether new records found no space in the file, and the alarm for that is not disarmed yet. Only this thread
     /// changes that.
     pub(super) fn was_full(&self) -> bool {
         self.shared.disk.file() != FileState::Writable
     }
 
-    /// Whether there is no room for new records now.
-    pub(super) fn lacks_room(&self) -> bool {
+    /// Whether there is no space for new records now.
+    pub(super) fn lacks_space(&self) -> bool {
         self.shared.disk.file_is_full()
     }
 
-    /// The room that a commit of `step` must leave free.
+    /// The space that a commit of `step` must leave free.
     pub(super) fn margin(&self, step: &Step) -> Margin {
-        let is_short = self.lacks_room() || self.shared.has_nospace_alarm();
+        let is_short = self.lacks_space() || self.shared.has_nospace_alarm();
         // Removals, or a compaction.
-        let makes_room = step.since.is_none() || is_short && step.commit.records.is_empty();
-        if makes_room {
+        let makes_space = step.since.is_none() || is_short && step.commit.records.is_empty();
+        if makes_space {
             Margin::None
         } else if !is_short {
             Margin::Data
@@ -76,14 +76,14 @@ impl Flusher {
         }
     }
 
-    /// Called when there was no room for a step that began at `began`. Makes room, or refuses further changes. After
+    /// Called when there was no space for a step that began at `began`. Makes space, or refuses further changes. After
     /// that, the step is tried again.
-    pub(super) fn make_room(
+    pub(super) fn make_space(
         &mut self,
         error: &StorageError,
         began: Instant,
     ) -> Result<(), StorageError> {
-        if self.shared.storage.check().is_ok() && self.free_room()? {
+        if self.shared.storage.check().is_ok() && self.free_space()? {
             return Ok(());
         }
         match self.shared.disk.commit_refused() {
@@ -99,7 +99,7 @@ impl Flusher {
             }
             FileState::UsedUp => {
                 let until = clock::now() + PAUSE.max(clock::since(began) * LOOK_REST);
-                self.pause = Some(Pause { until, left: room::available_bytes(&self.shared) });
+                self.pause = Some(Pause { until, left: space::available_bytes(&self.shared) });
             }
         }
         self.shared.raise(AlarmType::Nospace);
@@ -108,7 +108,7 @@ impl Flusher {
 
     /// Removes records that earlier steps made unnecessary, and makes checkpoints until they free nothing more. Returns
     /// whether anything was freed.
-    fn free_room(&mut self) -> Result<bool, StorageError> {
+    fn free_space(&mut self) -> Result<bool, StorageError> {
         let mut gave = false;
         while self.removals.has_next() || self.idle_checkpoints < USEFUL_CHECKPOINTS {
             let mut step = Step::default();
@@ -134,7 +134,7 @@ impl Flusher {
         let walks = space < self.lease_reserve && self.next_walk <= started && !self.was_full();
         if walks && self.lease_reserve > super::deletions::FEW_TOMBSTONES_BYTES {
             // This also counts the free pages of the file.
-            storage.has_room_for(self.lease_reserve, Margin::Deletions)?;
+            storage.has_space_for(self.lease_reserve, Margin::Deletions)?;
             self.next_walk = clock::now() + clock::since(started) * LOOK_REST;
             space = storage.spare_bytes(Margin::Deletions)?;
         }
@@ -143,37 +143,37 @@ impl Flusher {
         Ok(())
     }
 
-    /// After the disk was full: checks whether there is room for deletions and for new records again, when no records
-    /// are left to remove. Until there is room, the alarm is raised again each time it is disarmed.
-    pub(super) fn look_for_room(&mut self) -> Result<(), StorageError> {
+    /// After the disk was full: checks whether there is space for deletions and for new records again, when no records
+    /// are left to remove. Until there is space, the alarm is raised again each time it is disarmed.
+    pub(super) fn look_for_space(&mut self) -> Result<(), StorageError> {
         let started = clock::now();
-        // A client that waits for a physical compaction expects the freed room after it.
+        // A client that waits for a physical compaction expects the freed space after it.
         let is_awaited = self.removals.is_due();
         let is_due = self.next_look <= started || is_awaited;
         let log_is_full = is_awaited && self.shared.disk.log_is_full();
         if !(self.was_full() || log_is_full) || self.removals.has_next() || !is_due {
             return Ok(());
         }
-        if self.lacks_room() || is_awaited {
-            self.free_room()?;
+        if self.lacks_space() || is_awaited {
+            self.free_space()?;
         }
         if !self.was_full() {
             return Ok(());
         }
         let walks = self.next_walk <= started || is_awaited;
         let (storage, disk) = (&self.shared.storage, &self.shared.disk);
-        let needed = room::NEW_RECORDS_BYTES + self.lease_reserve;
-        let has_room = match walks {
-            true => storage.has_room_for(needed, Margin::Data)?,
-            false => storage.surely_has_room_for(needed, Margin::Data)?,
+        let needed = space::NEW_RECORDS_BYTES + self.lease_reserve;
+        let has_space = match walks {
+            true => storage.has_space_for(needed, Margin::Data)?,
+            false => storage.surely_has_space_for(needed, Margin::Data)?,
         };
-        if has_room || walks {
-            disk.records_measured(has_room);
+        if has_space || walks {
+            disk.records_measured(has_space);
         }
-        if storage.surely_has_room_for(TOMBSTONES_BYTES, Margin::Deletions)? {
+        if storage.surely_has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
             disk.tombstones_fit();
         }
-        if self.lacks_room() {
+        if self.lacks_space() {
             self.shared.raise(AlarmType::Nospace);
         } else if !self.shared.has_nospace_alarm() {
             disk.alarm_ended();

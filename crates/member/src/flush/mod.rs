@@ -22,7 +22,7 @@ mod failpoints;
 mod full_disk;
 pub mod queue;
 pub mod removals;
-mod room;
+mod space;
 #[cfg(test)]
 mod tests;
 
@@ -42,7 +42,7 @@ use crate::flush::removals::Removals;
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
 
-/// A checkpoint is due after so many removed records. Until then their room cannot be used again.
+/// A checkpoint is due after so many removed records. Until then their space cannot be used again.
 const CHECKPOINT_REMOVED: usize = 100_000;
 /// It is also due when the removed records had this part of the store's bytes, and at least [`REMOVED_BYTES_MIN`].
 const REMOVED_PART: u64 = 16;
@@ -72,7 +72,7 @@ pub struct Flusher {
     /// Checkpoints since the last commit that changed something. The first one gives back old files of the log, the
     /// second one the pages of removed records.
     idle_checkpoints: u32,
-    /// On a full disk, the time of the next check for room.
+    /// On a full disk, the time of the next check for space.
     next_look: Instant,
     /// The time from which that check may read the whole file.
     next_walk: Instant,
@@ -110,9 +110,9 @@ impl Flusher {
     /// Limits the records that wait for the file to those that will fit. Returns the free bytes of the disk.
     fn limit_waiting_bytes(&mut self) -> u64 {
         self.lease_reserve = deletions::lease_reserve(&self.shared.lessor.lock());
-        let left = room::available_bytes(&self.shared);
+        let left = space::available_bytes(&self.shared);
         let for_data = left.saturating_sub(self.lease_reserve);
-        self.shared.flush.set_waiting_bytes_max(room::waiting_bytes_max(for_data));
+        self.shared.flush.set_waiting_bytes_max(space::waiting_bytes_max(for_data));
         left
     }
 
@@ -165,27 +165,27 @@ impl Flusher {
         let logged = step.log_bytes.max(self.log_bytes);
         let left = self.limit_waiting_bytes();
         let due = logged.saturating_sub(self.checkpoint_log_bytes)
-            >= room::checkpoint_log_bytes(&self.shared, left)
+            >= space::checkpoint_log_bytes(&self.shared, left)
             || self.has_removed_much()
             || self.frees_pages
             || self.shared.file_sizes.needs_count(self.shared.config.quota_bytes)
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
-            || self.lacks_room();
+            || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
         let started = clock::now();
         let going_on = match self.commit(step, durability) {
             Err(error) if error.is_no_space() && !self.shared.flush.is_stopping() => {
-                self.make_room(&error, started)?;
+                self.make_space(&error, started)?;
                 if self.removals.is_due() {
-                    // `make_room` may have removed the last records of a compaction. Its client is answered below.
-                    self.look_for_room()?;
+                    // `make_space` may have removed the last records of a compaction. Its client is answered below.
+                    self.look_for_space()?;
                 }
                 true
             }
             done => {
                 let going_on = done? && !is_last;
                 if going_on {
-                    self.look_for_room()?;
+                    self.look_for_space()?;
                 }
                 going_on
             }
@@ -239,7 +239,7 @@ impl Flusher {
     }
 
     fn take_slice(&mut self, commit: &mut Commit) {
-        let most = if self.lacks_room() { FULL_DISK_SLICE } else { removals::SLICE };
+        let most = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE };
         commit.removed = self.removals.take(most, &mut commit.rows);
     }
 

@@ -26,7 +26,7 @@ use crate::flush::removals::{self, Batch, append};
 use crate::raft::event::Waiter;
 
 /// Most bytes of records that are in memory and in the log, but not in the file yet. Above it, proposals with new data
-/// wait for the flusher. On a disk with little room the limit is lower.
+/// wait for the flusher. On a disk with little space the limit is lower.
 pub const MEMORY_TABLE_BYTES_MAX: usize = 64 << 20;
 /// How long a change may wait for others before it is written.
 const COMMIT_DELAY: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Tests of a store's file on a disk with little room, step by step.
+//! Tests of a store's file on a disk with little space, step by step.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ use crate::testing;
 const KEYS: usize = 20_000;
 /// On a large volume, deletions leave 8 MiB free, and the last ones leave half of it. Each commit of removals needs one
 /// MiB.
-const ROOM_FOR_REMOVALS: u64 = 5 << 20;
+const SPACE_FOR_REMOVALS: u64 = 5 << 20;
 
 fn start(disk: &SimDisk) -> SteppedMember<SimDisk> {
     let config =
@@ -58,7 +58,7 @@ fn removing(shared: &MemberState) -> usize {
 }
 
 #[test]
-fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_room() {
+fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_space() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     put_many(&mut member, 1);
@@ -68,7 +68,7 @@ fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_room(
     let dropped = removing(&member.shared);
     assert!(dropped > KEYS / 2, "all but one slice is there still");
     member.propose(Field::DeleteRange, &all()).expect("a working disk");
-    disk.set_left_for_store(Some(ROOM_FOR_REMOVALS));
+    disk.set_left_for_store(Some(SPACE_FOR_REMOVALS));
     member.flush().expect("the flusher waits");
     assert_eq!(removing(&member.shared), 0);
     let shared = Arc::clone(&member.shared);
@@ -89,7 +89,7 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
     put_many(&mut member, 1);
     // Without a leader, the member cannot raise its alarm.
     member.shared.raft_status.leader.store(0, Ordering::Relaxed);
-    disk.set_left_for_store(Some(2 * ROOM_FOR_REMOVALS + (4 << 20)));
+    disk.set_left_for_store(Some(2 * SPACE_FOR_REMOVALS + (4 << 20)));
     while member.shared.reader.memory_bytes() > 0 {
         assert_ne!(member.shared.disk.file(), FileState::UsedUp);
         member.flush().expect("a working disk");
@@ -99,7 +99,7 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
 }
 
 #[test]
-fn room_that_comes_from_outside_is_seen_before_the_file_is_looked_through_again() {
+fn space_that_comes_from_outside_is_seen_before_the_file_is_looked_through_again() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     disk.set_left_for_store(Some(0));
@@ -150,7 +150,7 @@ fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
 }
 
 #[test]
-fn a_deletion_whose_tombstones_find_no_room_is_refused_before_it_is_in_the_log() {
+fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     put_many(&mut member, 1);
@@ -172,7 +172,7 @@ fn a_deletion_whose_tombstones_find_no_room_is_refused_before_it_is_in_the_log()
     };
     let some = pb::DeleteRangeRequest { range_end: "many/00000000000000000100".into(), ..all() };
     assert_eq!(admit(&all()), Ok(()));
-    disk.set_left_for_store(Some(ROOM_FOR_REMOVALS));
+    disk.set_left_for_store(Some(SPACE_FOR_REMOVALS));
     assert_eq!(admit(&all()), Err(Error::NoSpace));
     assert_eq!(admit(&some), Ok(()), "there is room for a few");
     while shared.disk.commit_refused() != FileState::UsedUp {}

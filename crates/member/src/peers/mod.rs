@@ -89,7 +89,7 @@ struct RaftHandle {
 }
 
 impl RaftHandle {
-    /// Puts a message into the inbox, if there is room.
+    /// Puts a message into the inbox, if there is space.
     fn enter(&self, message: Message) -> Result<(), MessageRefused> {
         let gone = || MessageRefused::Because(STOPPING.to_owned());
         let shared = self.shared.upgrade().ok_or_else(gone)?;

@@ -89,7 +89,7 @@ impl<D: Disk> RaftThread<D> {
             return false;
         }
         if self.shared.admit_tombstones().is_err() {
-            // These leases are revoked when the disk has room for the tombstones of their keys.
+            // These leases are revoked when the disk has space for the tombstones of their keys.
             return false;
         }
         let shared = Arc::clone(&self.shared);

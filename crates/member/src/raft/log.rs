@@ -32,7 +32,7 @@ use crate::raft::inbox::Inbox;
 
 /// A sync of the log that takes longer is logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
-/// Pause before the next try to reserve room for the log.
+/// Pause before the next try to reserve space for the log.
 const FULL_LOG_PAUSE: Duration = Duration::from_secs(1);
 /// Above this many waiting bytes, a leader takes no further proposals into its log, so that a blocked disk does not
 /// fill the memory. A follower needs no such limit, because its leader limits the entries that are on their way.
@@ -41,7 +41,7 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 /// Most bytes that the log needs for a request in addition to its own bytes.
 const REQUEST_HEAD_BYTES: u64 = 64 << 10;
-/// Most bytes that the log thread writes at once. The log always has room for so many, because entries of other members
+/// Most bytes that the log thread writes at once. The log always has space for so many, because entries of other members
 /// cannot wait.
 const BATCH_BYTES_MAX: u64 = 20 << 20;
 /// Bytes of memory that an entry takes in addition to its data.
@@ -113,25 +113,25 @@ impl<D: Disk> Log<D> {
         Ok(output)
     }
 
-    /// Reserves room for the log's next file, for a single member.
+    /// Reserves space for the log's next file, for a single member.
     pub(super) fn reserve(&self, now: Instant) {
         self.shared_log.reserve(now);
     }
 
-    /// Most bytes of proposals that the log has room for now. There is a limit only on a full disk.
+    /// Most bytes of proposals that the log has space for now. There is a limit only on a full disk.
     pub(super) fn batch_bytes_max(&self) -> usize {
         let most = self.shared_log.batch_bytes_max.load(Ordering::Relaxed);
         most.saturating_sub(self.shared_log.waiting_bytes.load(Ordering::Relaxed))
     }
 
-    /// Whether there is room for another proposal. If no other one waits, there is always room for the largest.
-    pub(super) fn has_room(&self) -> bool {
+    /// Whether there is space for another proposal. If no other one waits, there is always space for the largest.
+    pub(super) fn has_space(&self) -> bool {
         self.batch_bytes_max() > 0 || self.shared_log.waiting_bytes.load(Ordering::Relaxed) == 0
     }
 
-    /// Sets the bytes that there is room for, and the bytes that wait.
+    /// Sets the bytes that there is space for, and the bytes that wait.
     #[cfg(test)]
-    pub(super) fn set_room(&self, batch_bytes_max: usize, waiting_bytes: usize) {
+    pub(super) fn set_space(&self, batch_bytes_max: usize, waiting_bytes: usize) {
         self.shared_log.batch_bytes_max.store(batch_bytes_max, Ordering::Relaxed);
         self.shared_log.waiting_bytes.store(waiting_bytes, Ordering::Relaxed);
     }
@@ -211,7 +211,7 @@ impl<D: Disk> SharedLog<D> {
         }
     }
 
-    /// Reserves room for the log's next file, as soon as the current one has room for the largest write only. Returns
+    /// Reserves space for the log's next file, as soon as the current one has space for the largest write only. Returns
     /// when to try again.
     fn reserve(&self, now: Instant) -> Instant {
         let mut locked = self.writer.lock();
@@ -221,7 +221,7 @@ impl<D: Disk> SharedLog<D> {
     }
 
     fn limit_batches(&self, locked: &mut LockedWriter<D>) {
-        // The other half is for deletions and compactions, which do not wait for room.
+        // The other half is for deletions and compactions, which do not wait for space.
         let half = |left| usize::try_from(left / 2).unwrap_or(usize::MAX);
         let most = locked.writer().last_bytes().map_or(usize::MAX, half);
         self.batch_bytes_max.store(most, Ordering::Relaxed);
@@ -245,7 +245,7 @@ impl<D: Disk> SharedLog<D> {
         let number =
             locked.writer().write_all(appends.inspect(|append| written += bytes(append)))?;
         locked.observe(&self.shared);
-        // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more room for a moment.
+        // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more space for a moment.
         self.limit_batches(&mut locked);
         drop(locked);
         self.waiting_bytes.fetch_sub(written, Ordering::Relaxed);
@@ -300,7 +300,7 @@ impl<D: Disk> LockedWriter<D> {
         observe(&self.times, &shared.metrics);
     }
 
-    /// Creates the log's next file while there is room for it. Without it the log ends with the current file.
+    /// Creates the log's next file while there is space for it. Without it the log ends with the current file.
     fn reserve(&mut self, shared: &MemberState, now: Instant) {
         if now < self.next_reserve {
             return;

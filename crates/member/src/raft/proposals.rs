@@ -125,7 +125,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Moves proposals with new data to the next batch, up to `most` bytes of them. The first one is always moved,
-    /// because there is reserved room for it.
+    /// because there is reserved space for it.
     fn take_waiting(&mut self, most: usize) {
         let mut bytes = 0;
         let fits = |(_, data): &&(u64, Bytes)| {
@@ -140,7 +140,7 @@ impl<D: Disk> RaftThread<D> {
     /// Whether there is space for another proposal with new data. If not, apply or the log thread sends an event when
     /// there is.
     fn has_space_for_data(&self) -> bool {
-        self.memory_left() > 0 && self.log.has_room()
+        self.memory_left() > 0 && self.log.has_space()
     }
 
     /// Bytes of the committed changes that are not in the store's file yet.

@@ -356,25 +356,25 @@ fn proposed_addition(from: u64, node_id: u64) -> raftpb::Message {
 }
 
 #[test]
-fn held_proposals_wait_until_the_last_file_of_the_log_has_room() {
+fn held_proposals_wait_until_the_last_file_of_the_log_has_space() {
     let (mut raft_thread, now) = (member(), clock::now());
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
     raft_thread.log.turn().expect("a working disk");
-    raft_thread.log.set_room(0, 1);
+    raft_thread.log.set_space(0, 1);
     put(&mut raft_thread);
     put(&mut raft_thread);
     raft_thread.advance(now).expect("a working disk");
     assert_eq!(raft_thread.waiting.len(), 2);
     let deadline = raft_thread.next_deadline();
     assert!(deadline.is_none_or(|at| at > now), "it waits for the log's thread");
-    raft_thread.log.set_room(0, 0);
+    raft_thread.log.set_space(0, 0);
     raft_thread.advance(now).expect("a working disk");
     assert_eq!(raft_thread.waiting.len(), 1, "the largest one fits alone");
 }
 
 #[test]
-fn with_others_a_full_disk_is_reported_while_the_log_has_room_for_their_entries() {
+fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries() {
     let disk = SimDisk::new();
     let config = Config { log_segment_bytes: 16 << 20, log_beside: false, ..testing::config() };
     let parts = testing::start_as(&disk, config).expect("an empty disk");

@@ -138,7 +138,7 @@ fn disk_has_space(shared: &MemberState) -> bool {
     let usable = shared.sizes().0.saturating_add(shared.storage.available_bytes());
     let reserve = crate::flush::deletions::lease_reserve(&shared.lessor.lock());
     let bytes = DISK_BYTES.min(usable / DISK_PART) + reserve;
-    shared.storage.has_room_for(bytes, Margin::Data).unwrap_or(false)
+    shared.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ fn end(len: usize) -> u32 {
     u32::try_from(len).expect("a node is split long before its keys fill 4 GiB")
 }
 
-/// Makes room for `more` elements and an eighth more. The usual doubling would waste half of the memory.
+/// Makes space for `more` elements and an eighth more. The usual doubling would waste half of the memory.
 pub(super) fn grow<T>(list: &mut Vec<T>, more: usize) {
     if list.capacity() - list.len() < more {
         list.reserve_exact(more.max(list.len() / 8).max(4));

@@ -108,7 +108,7 @@ fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
 }
 
 #[test]
-fn a_new_tree_has_room_in_each_node_and_finds_each_key() {
+fn a_new_tree_has_space_in_each_node_and_finds_each_key() {
     for (keys, bytes, most) in (1..90).map(|keys| (keys, 1, 4)).chain([(9, 8 << 10, 2)]) {
         let tree = built(keys, bytes);
         let Shape { leaves, inner } = Shape::of(&tree);

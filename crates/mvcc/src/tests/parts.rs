@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::fake::{FakeRecords, Rig};
-use super::replay::ROOM;
+use super::replay::PREFIX;
 use super::specs::{everything, range, txn};
 use crate::{
     CompactState, LargeRange, Leases, RangeAnswer, Reader, Record, Records, RecordsError,
@@ -154,7 +154,7 @@ fn the_size_of_a_whole_message_decides_how_many_keys_the_next_chunk_has() {
     let mut rig = with_keys(200);
     let keys = |reader: &Reader, target| {
         let mut stream = reader.range_stream(&everything(), target).unwrap();
-        [(); 2].map(|()| stream.next_chunk(ROOM).unwrap().unwrap().keys)
+        [(); 2].map(|()| stream.next_chunk(PREFIX).unwrap().unwrap().keys)
     };
     // Once with an even size, and once with an odd one.
     for value in ["value", "value!"] {
@@ -175,7 +175,7 @@ fn a_chunk_ends_early_when_it_has_more_than_twice_the_wanted_size() {
     let reader = with_keys(10).store.reader();
     let mut stream = reader.range_stream(&everything(), bytes_of(&reader, &first(1))).unwrap();
     // In tests, it can end after each second key.
-    assert_eq!(stream.next_chunk(ROOM).unwrap().unwrap().keys, 4);
+    assert_eq!(stream.next_chunk(PREFIX).unwrap().unwrap().keys, 4);
 }
 
 #[test]

@@ -21,12 +21,12 @@ pub(super) fn decoded<M: Message + Default>(reply: &impl Wire) -> M {
     M::decode(out).expect("a reply is a message")
 }
 
-/// Room before the keys of a chunk.
-pub(super) const ROOM: usize = 7;
+/// Space before the keys of a chunk.
+pub(super) const PREFIX: usize = 7;
 
 /// Decodes a chunk of a stream, without its header.
 pub(super) fn reply_of(chunk: &Chunk) -> RangeResponse {
-    let mut reply = RangeResponse::decode(&chunk.kvs[ROOM..]).expect("fields of a message");
+    let mut reply = RangeResponse::decode(&chunk.kvs[PREFIX..]).expect("fields of a message");
     assert_eq!(reply.kvs.len(), chunk.keys);
     (reply.more, reply.count) = (chunk.more, chunk.count);
     reply
@@ -152,7 +152,7 @@ impl Replay {
         };
         let mut sent = RangeResponse::default();
         let mut ended = None;
-        while let Some(chunk) = stream.next_chunk(ROOM).unwrap() {
+        while let Some(chunk) = stream.next_chunk(PREFIX).unwrap() {
             assert_eq!(ended, None, "nothing follows the last chunk");
             let reply = reply_of(&chunk);
             assert!(chunk.last.is_some() || (reply.count == 0 && !reply.more));

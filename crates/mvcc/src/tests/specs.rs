@@ -13,7 +13,7 @@ use etched_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::fake::Rig;
-use super::replay::{ROOM, decoded};
+use super::replay::{PREFIX, decoded};
 use crate::{
     CompactState, Error, RangeAnswer, Reader, Record, RecordsError, ReplyMode, Revision, Store,
 };
@@ -359,7 +359,7 @@ fn stream_sizes_its_chunks_as_etcd() {
     let sizes = |target: usize| {
         let mut stream = rig.store.reader().range_stream(&everything(), target).unwrap();
         let mut sizes = Vec::new();
-        while let Some(chunk) = stream.next_chunk(ROOM).unwrap() {
+        while let Some(chunk) = stream.next_chunk(PREFIX).unwrap() {
             sizes.push(chunk.keys);
         }
         sizes
@@ -378,15 +378,15 @@ fn stream_ends_when_its_revision_is_compacted() {
         rig.put(format!("{nth:02}"), "v");
     }
     let mut stream = rig.store.reader().range_stream(&everything(), 1 << 20).unwrap();
-    assert_eq!(stream.next_chunk(ROOM).unwrap().unwrap().keys, 10);
+    assert_eq!(stream.next_chunk(PREFIX).unwrap().unwrap().keys, 10);
     rig.put("a later write", "is not part of it");
     drop(rig.store.compact(31).unwrap());
-    assert_eq!(stream.next_chunk(ROOM).unwrap().unwrap().keys, 20);
+    assert_eq!(stream.next_chunk(PREFIX).unwrap().unwrap().keys, 20);
     let mut stream = rig.store.reader().range_stream(&everything(), 1 << 20).unwrap();
-    assert!(stream.next_chunk(ROOM).unwrap().is_some());
+    assert!(stream.next_chunk(PREFIX).unwrap().is_some());
     rig.put("k", "v");
     drop(rig.store.compact(33).unwrap());
-    assert_eq!(stream.next_chunk(ROOM), Err(Error::Compacted));
+    assert_eq!(stream.next_chunk(PREFIX), Err(Error::Compacted));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use etched_proto::raw::Wire;
 use prost::Message;
 
 use super::fake::Rig;
-use super::replay::{ROOM, decoded, reply_of};
+use super::replay::{PREFIX, decoded, reply_of};
 use crate::{Error, ReplyMode, check};
 
 const MAX_OPS: usize = 128;
@@ -92,7 +92,7 @@ impl Player {
         check::range_stream(range)?;
         let mut stream = self.rig.store.reader().range_stream(range, 3 << 19)?;
         let mut joined = RangeResponse::default();
-        while let Some(chunk) = stream.next_chunk(ROOM)? {
+        while let Some(chunk) = stream.next_chunk(PREFIX)? {
             let reply = reply_of(&chunk);
             joined.kvs.extend(reply.kvs);
             (joined.more, joined.count) = (reply.more, reply.count);

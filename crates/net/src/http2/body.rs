@@ -3,7 +3,7 @@
 //! ```text
 //! library ──as soon as it comes──> Inflow ──when it is asked for──> reader
 //!    ^                                                                 │
-//!    └────────────── room for more, once it was asked for ─────────────┘
+//!    └────────────── capacity for more, once it was asked for ─────────────┘
 //! ```
 //! The library stores each frame separately, and ends a connection on which too many small ones wait. So this module
 //! takes each frame out at once and keeps the bytes in one piece until the service asks for them. The client's window

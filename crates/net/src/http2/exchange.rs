@@ -76,7 +76,7 @@ fn is_plain_end(body: &Body) -> bool {
 struct Sending {
     stream: SendStream<Bytes>,
     body: Body,
-    /// Data that waits until the client has room.
+    /// Data that waits until the client has capacity.
     waiting: Option<Bytes>,
     /// The position in the messages of a stream.
     position: MessagePosition,
@@ -96,7 +96,7 @@ impl Future for Sending {
                 return Poll::Ready(Err(reason.into()));
             }
             if this.waiting.is_some() {
-                ready!(this.poll_room(cx))?;
+                ready!(this.poll_capacity(cx))?;
                 let data = this.waiting.take().unwrap_or_default();
                 let is_all = this.body.is_end_stream();
                 this.stream.send_data(data, is_all)?;
@@ -108,7 +108,7 @@ impl Future for Sending {
                 None => return Poll::Ready(this.stream.send_data(Bytes::new(), true)),
                 Some(Err(_)) => return this.cut(Reason::INTERNAL_ERROR),
                 Some(Ok(frame)) => match frame.into_data() {
-                    // Nothing follows that would have to wait for room.
+                    // Nothing follows that would have to wait for capacity.
                     Ok(data) if matches!(this.body, Body::Trailers) => {
                         this.stream.send_data(data, false)?;
                     }
@@ -146,11 +146,11 @@ impl Sending {
         Poll::Ready(Err(reason.into()))
     }
 
-    /// Waits until the client has room.
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
+    /// Waits until the client has capacity.
+    fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
         while self.stream.capacity() == 0 {
             match ready!(self.stream.poll_capacity(cx)) {
-                Some(room) => drop(room?),
+                Some(capacity) => drop(capacity?),
                 None => return Poll::Ready(Err(Reason::CANCEL.into())),
             }
         }

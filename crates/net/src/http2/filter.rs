@@ -126,8 +126,8 @@ impl FrameHeader {
 impl Filter {
     /// Takes out the kept beginning of a frame, if it is short. The caller passes it again together with the next
     /// bytes, which then need not be copied.
-    pub(super) fn give_back(&mut self, room: usize) -> Option<Vec<u8>> {
-        let is_short = (1..=GIVEN_BACK_MAX.min(room / 2)).contains(&self.held.len());
+    pub(super) fn give_back(&mut self, capacity: usize) -> Option<Vec<u8>> {
+        let is_short = (1..=GIVEN_BACK_MAX.min(capacity / 2)).contains(&self.held.len());
         is_short.then(|| std::mem::take(&mut self.held))
     }
 

@@ -76,14 +76,14 @@ impl AsyncRead for Sent<'_> {
     }
 }
 
-/// The filtered `bytes`. They arrive in parts of `size`, and the library asks for `room` bytes at a time.
-fn pass_into(room: usize, bytes: &[u8], size: usize) -> Vec<u8> {
+/// The filtered `bytes`. They arrive in parts of `size`, and the library asks for `capacity` bytes at a time.
+fn pass_into(capacity: usize, bytes: &[u8], size: usize) -> Vec<u8> {
     let bytes = [PREFACE, bytes].concat();
     let heard = Heard::new(Cell::new(Instant::now()));
     let mut socket =
         pin!(FilteredSocket::new(join(Sent { bytes: &bytes, size }, sink()), None, heard));
     let (cx, mut all) = (&mut Context::from_waker(Waker::noop()), Vec::new());
-    let mut part = vec![0; room];
+    let mut part = vec![0; capacity];
     loop {
         let mut part = ReadBuf::new(&mut part);
         match socket.as_mut().poll_read(cx, &mut part) {
@@ -260,9 +260,9 @@ fn fuzzed_frames_pass_as_the_library_takes_them() {
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "frames").seeds(seeds);
     target.memory(16 << 20, 4096).run(|input| {
         let behind = pass(input, usize::MAX);
-        for (room, size) in [(8192, 1), (8192, 7), (8192, 100), (1, 9), (30, 30)] {
-            let parts = pass_into(room, input, size);
-            assert_eq!(parts, behind, "in parts of {size} bytes into {room}");
+        for (capacity, size) in [(8192, 1), (8192, 7), (8192, 100), (1, 9), (30, 30)] {
+            let parts = pass_into(capacity, input, size);
+            assert_eq!(parts, behind, "in parts of {size} bytes into {capacity}");
         }
         let (alone, behind) = (accepted(&[PREFACE, input].concat()), accepted(&behind));
         let may_have_ended = behind.is_empty() && continues_refused(input, &alone);

@@ -17,7 +17,7 @@ pub enum Error {
         /// Where that is.
         place: String,
     },
-    /// Half of a surrogate pair so near to the end that the other half has no room.
+    /// Half of a surrogate pair so near to the end that the other half has no space.
     EscapeCut,
     /// Messages inside each other, more than are decoded.
     TooNested,

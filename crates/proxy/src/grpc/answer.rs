@@ -13,7 +13,7 @@ use super::upstream::Received;
 
 pub(super) struct Passing {
     received: Received,
-    follower: Follower,
+    follower: MessageBoundaries,
     count: Counting,
 }
 
@@ -74,7 +74,7 @@ impl Drop for Counting {
 
 impl Passing {
     pub(super) fn new(received: Received, limit: usize, count: Counting) -> Self {
-        let follower = Follower { limit, prefix: [0; PREFIX], begun: 0, left: 0 };
+        let follower = MessageBoundaries { limit, prefix: [0; PREFIX], begun: 0, left: 0 };
         Self { received, follower, count }
     }
 }
@@ -104,7 +104,7 @@ impl ChunkSource for Passing {
 }
 
 /// Finds the beginnings of the messages.
-struct Follower {
+struct MessageBoundaries {
     limit: usize,
     /// What has come of the next message's prefix.
     prefix: [u8; PREFIX],
@@ -113,7 +113,7 @@ struct Follower {
     left: usize,
 }
 
-impl Follower {
+impl MessageBoundaries {
     /// How many messages begin in these bytes.
     ///
     /// # Errors
@@ -149,7 +149,8 @@ mod tests {
     fn messages_are_counted_wherever_their_bytes_are_cut() {
         let data = b"\0\0\0\0\x02ab\0\0\0\0\0\0\0\0\0\x01c";
         for size in 1..=data.len() {
-            let mut follower = Follower { limit: 2, prefix: [0; PREFIX], begun: 0, left: 0 };
+            let mut follower =
+                MessageBoundaries { limit: 2, prefix: [0; PREFIX], begun: 0, left: 0 };
             let counts = data.chunks(size).map(|part| follower.pass(part).expect("short"));
             assert_eq!(counts.sum::<u64>(), 3, "parts of {size}");
             assert!(follower.pass(b"\0\0\0\0\x03").is_err());

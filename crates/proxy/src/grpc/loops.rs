@@ -22,7 +22,7 @@ impl ProxyId {
     /// Adds the id to the headers of a request, before it is passed on.
     ///
     /// # Errors
-    /// The request has been here before, or there is no room for another header.
+    /// The request has been here before, or there is no capacity for another header.
     pub(super) fn mark(&self, headers: &mut HeaderMap) -> Result<(), Status> {
         if headers.get_all(VISITED).iter().any(|id| *id == self.0) {
             tracing::warn!("a request came back: the endpoints lead to this proxy");

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! task of the stream ──push──> Outlet ──> Answer ──> HTTP/2
-//!        ^─────────────── room ──────────────┘
+//!        ^─────────────── capacity ──────────────┘
 //! ```
 //! The outlet takes every message, but its producers wait, or find another way, when more than [`FULL_BYTES`] wait. When many
 //! clients stop to read, each outlet takes less, so that all of them fit into the memory.
@@ -26,7 +26,7 @@ pub(super) const FULL_BYTES: usize = 1 << 20;
 /// The same for the events of shared watches. They come for many clients at once, and a burst should not part the client from
 /// the others.
 const SHARED_BYTES_MAX: usize = 8 << 20;
-/// The same for all clients together. With more, each of them has room for [`CHUNK_BYTES`].
+/// The same for all clients together. With more, each of them has capacity for [`CHUNK_BYTES`].
 const ALL_BYTES_MAX: usize = 1 << 30;
 /// Larger pieces that many clients get are not copied for each of them.
 const COPIED_BYTES_MAX: usize = 4 << 10;
@@ -65,9 +65,9 @@ struct Queue {
     count: Counting,
     is_closed: bool,
     client: Option<Waker>,
-    /// Waits for room, or for the end of the client.
+    /// Waits for capacity, or for the end of the client.
     producer: Option<Waker>,
-    /// Whether the producer waits for room.
+    /// Whether the producer waits for capacity.
     is_awaited: bool,
 }
 
@@ -92,11 +92,11 @@ impl Outlet {
     /// Adds a message of a shared watch, unless the client is too far behind. Returns whether it did.
     pub(super) fn offer(&self, first: &[u8], rest: &Bytes) -> bool {
         let mut queue = self.0.lock();
-        let has_room = queue.bytes <= queue.all.limit(SHARED_BYTES_MAX);
-        if has_room {
+        let has_capacity = queue.bytes <= queue.all.limit(SHARED_BYTES_MAX);
+        if has_capacity {
             queue.push(first, rest);
         }
-        has_room
+        has_capacity
     }
 
     /// Adds a message that consists of two parts. `rest` may be shared with other clients.
@@ -121,7 +121,7 @@ impl Outlet {
     }
 
     /// Waits until the client has read something, if the outlet is full. False if the client is gone.
-    pub(super) async fn room(&self) -> bool {
+    pub(super) async fn capacity(&self) -> bool {
         self.wait(|queue| {
             queue.is_awaited = queue.is_full() && !queue.is_closed;
             !queue.is_awaited
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_has_less_room_while_much_waits_for_all() {
+    fn a_client_has_less_capacity_while_much_waits_for_all() {
         let all = Backlog::default();
         let count = Counting::start(&Arc::default(), Method::Watch, None);
         let (outlet, answer) = Outlet::new(false, count, &all);

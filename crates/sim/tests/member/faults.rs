@@ -1,4 +1,4 @@
-//! A disk that refuses something and lives on: a sync that fails once, no room, or no writes at all.
+//! A disk that refuses something and lives on: a sync that fails once, no space, or no writes at all.
 //!
 //! The member ends by it or goes on; then its process starts anew on the same system, which still shows what it could not
 //! bring to the disk. Only after that the power fails.
@@ -11,7 +11,7 @@ enum Fault {
     /// The sync after so many.
     Sync(u64),
     /// More bytes than there are and so many.
-    Room(u64),
+    Space(u64),
     /// All writes.
     Writes,
 }
@@ -20,7 +20,7 @@ impl Fault {
     fn draw(rng: &mut Rng) -> Self {
         match rng.below_u64(10) {
             0..7 => Self::Sync(rng.below_u64(250)),
-            7..9 => Self::Room(rng.below_u64(60_000)),
+            7..9 => Self::Space(rng.below_u64(60_000)),
             _ => Self::Writes,
         }
     }
@@ -28,7 +28,7 @@ impl Fault {
     fn begin(self, disk: &SimDisk) {
         match self {
             Self::Sync(after) => disk.fail_sync_after(after),
-            Self::Room(bytes) => disk.set_capacity(Some(disk.reserved_bytes() + bytes)),
+            Self::Space(bytes) => disk.set_capacity(Some(disk.reserved_bytes() + bytes)),
             Self::Writes => disk.set_read_only(true),
         }
     }
@@ -41,7 +41,7 @@ impl Fault {
 }
 
 /// Clears the alarm that a full disk has raised.
-async fn there_is_room(shared: &MemberState) {
+async fn there_is_space(shared: &MemberState) {
     let (action, alarm) = (pb::alarm_request::AlarmAction::Deactivate, pb::AlarmType::Nospace);
     let request = pb::AlarmRequest {
         action: action as i32,
@@ -70,7 +70,7 @@ fn fault_case(seed: u64) {
         check(&booted.shared, &done, &case);
         disk.crash_after(rng.below_u64(400));
         with_member(booted, async |shared, end| {
-            there_is_room(&shared).await;
+            there_is_space(&shared).await;
             write(shared, end, &mut rng, &mut done).await;
         });
         disk.restart(loss);

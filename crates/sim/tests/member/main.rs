@@ -83,14 +83,14 @@ async fn write(
     done: &mut Acknowledged,
 ) {
     let mut copies = Vec::new();
-    write_beside(&shared, end, rng, done, &mut copies).await;
+    write_concurrently(&shared, end, rng, done, &mut copies).await;
     for copy in copies {
         // Refused or not, it must have left the disk before the next start.
         let _ = copy.await.expect("a defragmentation does not panic");
     }
 }
 
-async fn write_beside(
+async fn write_concurrently(
     shared: &Arc<MemberState>,
     mut end: watch::Receiver<bool>,
     rng: &mut Rng,
@@ -371,7 +371,7 @@ async fn set_alarm(shared: &MemberState, action: pb::alarm_request::AlarmAction)
 }
 
 #[test]
-fn a_clean_end_gives_back_the_room_reserved_for_the_log() {
+fn a_clean_end_gives_back_the_space_reserved_for_the_log() {
     let disk = SimDisk::new();
     let names = || disk.list("/data/member/wal".as_ref()).expect("a folder");
     for _ in 0..2 {
@@ -430,10 +430,10 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
 }
 
 #[test]
-fn without_room_for_the_next_file_of_the_log_puts_are_refused_and_the_member_lives() {
+fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_lives() {
     let disk = SimDisk::new();
     // Nothing goes to the store's file, which would find the disk full as well. What time alone brings there on
-    // a slow machine is no checkpoint: one would give room back, and rightly end the alarm's reason.
+    // a slow machine is no checkpoint: one would give space back, and rightly end the alarm's reason.
     let config = Config { commit_bytes: usize::MAX, checkpoint_log_bytes: u64::MAX, ..config() };
     let booted = start_as(&disk, config).expect("a fresh member");
     with_member(booted, async |shared, _| {

@@ -246,7 +246,7 @@ fn crash_at_each_step(behind: &SimDisk, old: &State, sent: &Sent) {
     drop(booted);
     let all = disk.operations() - begin;
     assert!(received_by > 50 && all > received_by + 40, "{received_by} of {all}");
-    // The log reserves room beside: a start has a few steps more or less.
+    // The log reserves space beside: a start has a few steps more or less.
     let never = all + 100;
     for step in (0..all).chain([never]) {
         let loss = if step % 4 == 3 { Loss::Torn(step) } else { Loss::Unsynced };

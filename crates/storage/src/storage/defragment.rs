@@ -22,7 +22,7 @@ use bytes::Bytes;
 use etched_failpoints::{Failpoint, hit};
 use etched_mvcc::Revision;
 
-use super::{Storage, Writer, room};
+use super::{Storage, Writer, space};
 use crate::{
     codec::State,
     error::{Error, Result},
@@ -96,7 +96,7 @@ impl Storage {
     pub fn begin_defragment(&self) -> Result<Defragmentation<'_>> {
         let turn = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         self.view().guard().check()?;
-        self.check_room(0)?;
+        self.check_space(0)?;
         // The copy has its own guard, so that an error in it does not stop the file.
         let guard = Arc::new(Guard::new(&self.medium.name()));
         let file = OpenFile::create(self.medium.as_ref(), &guard, &self.options);
@@ -115,19 +115,19 @@ impl Storage {
 
     /// Whether the disk has space for a copy now.
     pub fn has_space_for_copy(&self) -> bool {
-        self.check_room(0).is_ok()
+        self.check_space(0).is_ok()
     }
 
-    /// Checks that there is room for the rest of a copy that has `copied` bytes.
-    fn check_room(&self, copied: u64) -> Result<()> {
+    /// Checks that there is space for the rest of a copy that has `copied` bytes.
+    fn check_space(&self, copied: u64) -> Result<()> {
         let view = self.view();
-        let room = self.medium.room().map_err(|error| view.guard().io("stat", error))?;
+        let space = self.medium.space().map_err(|error| view.guard().io("stat", error))?;
         let whole = view.live_bytes() + EMPTY_COPY_BYTES;
         let lacks = whole.saturating_sub(copied);
-        let left = room::free_after_copy(&room);
+        let left = space::free_after_copy(&space);
         // Pages that wait in the buffer of the copy, or that are filled badly.
         let more = whole.min(self.options.cache_bytes as u64);
-        if room.available < lacks + more + left {
+        if space.available < lacks + more + left {
             return Err(Error::NoSpace { file: view.guard().file(), usable: true });
         }
         Ok(())
@@ -150,7 +150,7 @@ impl Defragmentation<'_> {
     /// [`Error::NoSpace`] with `usable` if the copy does not fit, and any other error in the copy. The file itself
     /// still works. A failed read of the file returns the errors of [`View::get`].
     pub fn step(&mut self, budget: usize) -> Result<bool> {
-        self.storage.check_room(self.state.record_bytes + self.state.row_bytes)?;
+        self.storage.check_space(self.state.record_bytes + self.state.row_bytes)?;
         let mut writer = self.storage.writer();
         // Both are taken under the lock, so that they belong to the same commit.
         let (view, journal) = (self.storage.view(), writer.take_journal());
@@ -164,7 +164,7 @@ impl Defragmentation<'_> {
     ///
     /// # Errors
     /// As [`step`](Self::step).
-    pub fn step_beside_writes(&mut self, budget: usize) -> Result<bool> {
+    pub fn step_during_writes(&mut self, budget: usize) -> Result<bool> {
         in_short_syncs(|| self.step(budget))
     }
 

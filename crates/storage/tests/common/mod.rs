@@ -39,8 +39,8 @@ pub struct Disk {
     pub steps: Vec<Step>,
     /// Bytes that may still be added; `None` is endless.
     pub available: Option<u64>,
-    /// Pretend that the question for room was answered before somebody else took it.
-    pub room_lies: bool,
+    /// Pretend that the question for space was answered before somebody else took it.
+    pub space_lies: bool,
     /// Bytes that were read.
     pub read: usize,
     locked: Vec<bool>,
@@ -134,10 +134,10 @@ impl Medium for MemMedium {
         Ok(())
     }
 
-    fn room(&self) -> io::Result<DiskSpace> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let disk = self.disk();
         let taken = disk.main.map_or(0, |id| disk.files[id].len() as u64);
-        let available = disk.available.filter(|_| !disk.room_lies).unwrap_or(1 << 40);
+        let available = disk.available.filter(|_| !disk.space_lies).unwrap_or(1 << 40);
         Ok(DiskSpace { available, taken, total: 1 << 20 })
     }
 }

@@ -8,11 +8,11 @@ use crate::Hello;
 
 #[test]
 fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
-    let room = CertificateFolder::new();
-    let (server, alice) = (room.server(), room.client_ca.signs(params("alice")));
+    let certificates = CertificateFolder::new();
+    let (server, alice) = (certificates.server(), certificates.client_ca.signs(params("alice")));
     for version in [&TLS12, &TLS13] {
         let mut roots = RootCertStore::empty();
-        roots.add(room.server_ca.der.clone()).unwrap();
+        roots.add(certificates.server_ca.der.clone()).unwrap();
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_protocol_versions(&[version])
             .unwrap()

@@ -25,7 +25,7 @@ fn sequence(content: Vec<u8>) -> Vec<u8> {
 }
 
 /// The certificate without its version and its extensions, signed by `issuer`.
-fn version1(of: &Made, issuer: &KeyPair) -> CertificateDer<'static> {
+fn version1(of: &Issued, issuer: &KeyPair) -> CertificateDer<'static> {
     let (tbs, rest) = split(content(&of.der));
     let (_version, mut fields) = split(content(tbs));
     let mut kept = Vec::new();
@@ -41,13 +41,13 @@ fn version1(of: &Made, issuer: &KeyPair) -> CertificateDer<'static> {
 
 /// Connects with this chain, of whatever versions.
 fn show(
-    room: &CertificateFolder,
+    certificates: &CertificateFolder,
     chain: &[CertificateDer<'static>],
-    key: &Made,
+    key: &Issued,
     version: &'static SupportedProtocolVersion,
 ) -> Result<ServerConnection, String> {
     let mut roots = RootCertStore::empty();
-    roots.add(room.server_ca.der.clone()).unwrap();
+    roots.add(certificates.server_ca.der.clone()).unwrap();
     let provider = aws_lc_rs::default_provider();
     let key = provider.key_provider.load_private_key(key.secret()).unwrap();
     let own = SingleCertAndKey::from(CertifiedKey::new(chain.to_vec(), key));
@@ -56,52 +56,58 @@ fn show(
         .unwrap()
         .with_root_certificates(roots)
         .with_client_cert_resolver(Arc::new(own));
-    shake_hands(Arc::new(config), &room.server())
+    shake_hands(Arc::new(config), &certificates.server())
 }
 
 #[test]
 fn a_certificate_of_version_1_is_taken_from_its_holder() {
-    let room = CertificateFolder::new();
-    let alice = room.client_ca.signs(params("alice"));
-    let older = version1(&alice, &room.client_ca.key);
-    let other = room.client_ca.signs(params("mallory"));
+    let certificates = CertificateFolder::new();
+    let alice = certificates.client_ca.signs(params("alice"));
+    let older = version1(&alice, &certificates.client_ca.key);
+    let other = certificates.client_ca.signs(params("mallory"));
     for version in [&TLS12, &TLS13] {
-        let connection = show(&room, std::slice::from_ref(&older), &alice, version).unwrap();
+        let connection =
+            show(&certificates, std::slice::from_ref(&older), &alice, version).unwrap();
         let leaf = &connection.peer_certificates().unwrap()[0];
         assert_eq!(crate::Identity::of(leaf).unwrap().common_name, "alice");
-        assert!(show(&room, std::slice::from_ref(&older), &other, version).is_err(), "another key");
+        assert!(
+            show(&certificates, std::slice::from_ref(&older), &other, version).is_err(),
+            "another key"
+        );
     }
 }
 
 #[test]
 fn a_certificate_of_version_1_is_judged_as_any_other() {
-    let room = CertificateFolder::new();
-    let takes =
-        |chain: &[CertificateDer<'static>], key: &Made| show(&room, chain, key, &TLS13).is_ok();
-    let alice = room.client_ca.signs(params("alice"));
-    let older = version1(&alice, &room.client_ca.key);
+    let certificates = CertificateFolder::new();
+    let takes = |chain: &[CertificateDer<'static>], key: &Issued| {
+        show(&certificates, chain, key, &TLS13).is_ok()
+    };
+    let alice = certificates.client_ca.signs(params("alice"));
+    let older = version1(&alice, &certificates.client_ca.key);
     assert!(takes(std::slice::from_ref(&older), &alice));
-    assert!(!takes(&[version1(&alice, &room.server_ca.key)], &alice), "signed by another");
+    assert!(!takes(&[version1(&alice, &certificates.server_ca.key)], &alice), "signed by another");
     let mut changed = older.to_vec();
     let at = changed.windows(5).position(|bytes| bytes == b"alice").unwrap();
     changed[at..at + 5].copy_from_slice(b"admin");
     assert!(!takes(&[changed.into()], &alice), "its name was changed");
-    let old = room.client_ca.signs(with("alice", |params| {
+    let old = certificates.client_ca.signs(with("alice", |params| {
         params.not_before = OffsetDateTime::now_utc() - Duration::days(2);
         params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     }));
-    assert!(!takes(&[version1(&old, &room.client_ca.key)], &old), "expired");
+    assert!(!takes(&[version1(&old, &certificates.client_ca.key)], &old), "expired");
 }
 
 #[test]
 fn nobody_signs_with_a_certificate_of_version_1_but_a_root() {
-    let room = CertificateFolder::new();
-    let takes =
-        |chain: &[CertificateDer<'static>], key: &Made| show(&room, chain, key, &TLS13).is_ok();
-    let middle = room.client_ca.signs(authority("middle"));
+    let certificates = CertificateFolder::new();
+    let takes = |chain: &[CertificateDer<'static>], key: &Issued| {
+        show(&certificates, chain, key, &TLS13).is_ok()
+    };
+    let middle = certificates.client_ca.signs(authority("middle"));
     let leaf = middle.signs(params("a"));
     let older_leaf = version1(&leaf, &middle.key);
-    let older_middle = version1(&middle, &room.client_ca.key);
+    let older_middle = version1(&middle, &certificates.client_ca.key);
     assert!(takes(&[older_leaf.clone(), middle.der.clone()], &leaf));
     assert!(!takes(&[older_leaf, older_middle.clone()], &leaf));
     assert!(!takes(&[leaf.der.clone(), older_middle], &leaf));

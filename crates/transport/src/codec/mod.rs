@@ -23,7 +23,7 @@ pub(crate) use msgapp::{MsgAppDecoder, MsgAppEncoder};
 
 /// Bytes of one message, as etcd limits them; a stream with a larger one is given up.
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
-/// Entries of one message: each costs memory beside its bytes. Leaders put a megabyte into a message, which is a
+/// Entries of one message: each costs memory besides its bytes. Leaders put a megabyte into a message, which is a
 /// fifth of this many of the smallest entries there are.
 pub const ENTRIES_MAX: u64 = 1 << 20;
 

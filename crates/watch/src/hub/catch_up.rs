@@ -3,14 +3,14 @@
 //! ```text
 //! begin (hub locked)   the first watcher in the queue, and all that are ready at later revisions nearby
 //!        │
-//! read (no lock)       one scan for all of them: each takes whole revisions while its stream has room
+//! read (no lock)       one scan for all of them: each takes whole revisions while its stream has capacity
 //!        │
 //! finish (hub locked)  answers to the outboxes; watchers that read to the end also get the changes during the
-//!                      round, and are synced; the others go back into the queue or wait for room
+//!                      round, and are synced; the others go back into the queue or wait for capacity
 //! ```
 //! A round is limited by its [`Budget`]. The hub is locked only at the beginning and at the end. How long that takes
 //! depends on the number of watchers in the round, and not on the records that they read. After a round, a watcher goes
-//! to the end of the queue. But if it got nothing, because other watchers of its stream used up the room, it keeps its
+//! to the end of the queue. But if it got nothing, because other watchers of its stream used up the capacity, it keeps its
 //! place. Then it comes before these watchers in the next round, and the round begins at its first event.
 
 use std::ops::ControlFlow;
@@ -152,7 +152,7 @@ struct RoundWatcher {
     id: Id,
     cursor: Cursor,
     wants: Wants,
-    room: usize,
+    capacity: usize,
     /// The revision whose records it gets now.
     taking: i64,
     /// Its stream was full at this revision, so it gets neither this one nor later ones.
@@ -171,7 +171,7 @@ impl Inner {
         let ids: Vec<Id> =
             std::iter::once(first).chain(near).take(budget.watchers.max(1)).collect();
         let mut rooms = Vec::new();
-        let mut room_of = FxHashMap::default();
+        let mut capacity_of = FxHashMap::default();
         let mut reading = Reading {
             watchers: Vec::with_capacity(ids.len()),
             index: Index::new(),
@@ -186,15 +186,15 @@ impl Inner {
             let State::Ready(cursor) = watcher.state else { unreachable!("it stands in line") };
             self.ready.remove(id, cursor);
             watcher.state = State::Reading(cursor);
-            let room = *room_of.entry(watcher.stream).or_insert_with(|| {
-                rooms.push(watcher.outbox.room().max(1));
+            let capacity = *capacity_of.entry(watcher.stream).or_insert_with(|| {
+                rooms.push(watcher.outbox.capacity().max(1));
                 rooms.len() - 1
             });
             reading.index.insert(&watcher.span, reading.watchers.len());
-            reading.watchers.push(RoundWatcher::new(id, cursor, watcher.wants, room));
+            reading.watchers.push(RoundWatcher::new(id, cursor, watcher.wants, capacity));
         }
         let share = (budget.sent / rooms.len()).max(SHARE_MIN);
-        reading.rooms = rooms.into_iter().map(|room| room.min(share)).collect();
+        reading.rooms = rooms.into_iter().map(|capacity| capacity.min(share)).collect();
         self.new_records = Some(NewRecords::default());
         Some(reading)
     }
@@ -305,7 +305,7 @@ impl Reading {
         let mut events: Vec<Event<'_>> =
             self.records.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
         for watcher in &mut self.watchers {
-            watcher.make_answers(&mut events, &mut rooms[watcher.room], history)?;
+            watcher.make_answers(&mut events, &mut rooms[watcher.capacity], history)?;
         }
         Ok(())
     }
@@ -346,7 +346,7 @@ impl Reading {
         let mut wanted = false;
         index.visit(event::key_of(&record.bytes), &mut |place: usize| {
             let watcher = &mut watchers[place];
-            if watcher.takes(revision.main, record, &mut rooms[watcher.room], moving) {
+            if watcher.takes(revision.main, record, &mut rooms[watcher.capacity], moving) {
                 watcher.taken.push(records.len());
                 wanted = true;
             }
@@ -356,12 +356,12 @@ impl Reading {
 }
 
 impl RoundWatcher {
-    const fn new(id: Id, cursor: Cursor, wants: Wants, room: usize) -> Self {
+    const fn new(id: Id, cursor: Cursor, wants: Wants, capacity: usize) -> Self {
         Self {
             id,
             cursor,
             wants,
-            room,
+            capacity,
             taking: 0,
             stopped: None,
             taken: Vec::new(),
@@ -370,18 +370,24 @@ impl RoundWatcher {
     }
 
     /// Whether this watcher gets the record. Its first record of a revision decides about the whole revision.
-    fn takes(&mut self, main: i64, record: &Record, room: &mut usize, moving: &mut usize) -> bool {
+    fn takes(
+        &mut self,
+        main: i64,
+        record: &Record,
+        capacity: &mut usize,
+        moving: &mut usize,
+    ) -> bool {
         let is_wanted = main >= self.cursor.next && self.wants.takes(record.tombstone);
         if self.stopped.is_some() || !is_wanted {
             return false;
         }
-        if main != self.taking && *room == 0 {
+        if main != self.taking && *capacity == 0 {
             self.stopped = Some(main);
             *moving -= 1;
             return false;
         }
         self.taking = main;
-        *room = room.saturating_sub(EVENT_BYTES + record.bytes.len());
+        *capacity = capacity.saturating_sub(EVENT_BYTES + record.bytes.len());
         true
     }
 
@@ -391,12 +397,12 @@ impl RoundWatcher {
         self.stopped.unwrap_or(until).max(self.cursor.next)
     }
 
-    /// Makes answers from the events of this watcher, as long as its stream has room for them. Only now their sizes are
+    /// Makes answers from the events of this watcher, as long as its stream has capacity for them. Only now their sizes are
     /// known, because a previous value can be much larger than the change.
     fn make_answers(
         &mut self,
         events: &mut [Event<'_>],
-        room: &mut usize,
+        capacity: &mut usize,
         history: &dyn History,
     ) -> Result<(), RecordsError> {
         let mut revisions = 0;
@@ -404,7 +410,7 @@ impl RoundWatcher {
         for place in self.taken.drain(..) {
             let event = &mut events[place];
             if event.revision.main != last {
-                if *room == 0 {
+                if *capacity == 0 {
                     self.stopped = Some(event.revision.main);
                     break;
                 }
@@ -416,7 +422,7 @@ impl RoundWatcher {
             }
             let answer = self.answers.last_mut().expect("begun with its first revision");
             let event = event.encoded(self.wants.prev_kv, history)?;
-            *room = room.saturating_sub(EVENT_BYTES + event.len());
+            *capacity = capacity.saturating_sub(EVENT_BYTES + event.len());
             answer.push(event);
         }
         Ok(())

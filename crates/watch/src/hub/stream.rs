@@ -203,7 +203,7 @@ impl Stream {
         out: &mut Vec<WatchReply>,
     ) -> Poll<bool> {
         self.outbox.poll_drain(cx, header, max_bytes, out).map(|drained| {
-            if drained.room_made {
+            if drained.capacity_made {
                 let mut inner = self.hub.lock();
                 inner.unpark(self.id);
                 self.hub.signal_if_ready(&inner);
@@ -212,10 +212,10 @@ impl Stream {
         })
     }
 
-    /// Ready if there is room for the answers to the client's next request. Otherwise the task of `cx` is woken when
+    /// Ready if there is capacity for the answers to the client's next request. Otherwise the task of `cx` is woken when
     /// half of the outbox is free. Only the last task that asked is woken.
-    pub fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
-        self.outbox.poll_room(cx)
+    pub fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
+        self.outbox.poll_capacity(cx)
     }
 
     fn push_refusal(&self, inner: &Inner, reason: &str, wakes: &mut Wakes) {

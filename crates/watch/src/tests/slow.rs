@@ -364,14 +364,14 @@ fn requests_wait_while_the_outbox_is_full() {
     let waker = Waker::from(Arc::clone(&count));
     let cx = Context::from_waker(&waker);
     let stream = server.open_with(300);
-    assert!(stream.poll_room(&cx).is_ready());
+    assert!(stream.poll_capacity(&cx).is_ready());
     for _ in 0..3 {
         stream.create(&watch_key("a")).expect("created");
     }
-    assert!(stream.poll_room(&cx).is_pending());
+    assert!(stream.poll_capacity(&cx).is_pending());
     drain(&stream);
     assert_eq!(count.0.load(Ordering::Relaxed), 1);
-    assert!(stream.poll_room(&cx).is_ready());
+    assert!(stream.poll_capacity(&cx).is_ready());
 }
 
 #[test]

@@ -74,7 +74,7 @@ impl Drop for Call {
 
 impl Connection {
     /// Whether the server allows another call now.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.calls.open.load(Ordering::Relaxed) < self.requests.current_max_send_streams()
     }
 

@@ -57,7 +57,7 @@ impl Link {
     /// A connection that can open another call. If there is none, the link opens one.
     pub(super) fn connection(&self) -> Option<Connection> {
         let connections = self.connections.borrow();
-        let found = connections.iter().find(|connection| connection.has_room()).cloned();
+        let found = connections.iter().find(|connection| connection.has_capacity()).cloned();
         if found.is_none() {
             self.wanted.notify_one();
         }
@@ -75,14 +75,14 @@ impl Link {
         !self.connections.borrow().is_empty()
     }
 
-    fn has_room(&self) -> bool {
-        self.connections.borrow().iter().any(Connection::has_room)
+    fn has_capacity(&self) -> bool {
+        self.connections.borrow().iter().any(Connection::has_capacity)
     }
 
     async fn connect(self: Rc<Self>, dial: Rc<Dial>, ready: Arc<Notify>) {
         let mut pause = RETRY_FIRST;
         loop {
-            while self.has_room() {
+            while self.has_capacity() {
                 self.wanted.notified().await;
             }
             match connection::open(&self.endpoint, &dial, &ready).await {

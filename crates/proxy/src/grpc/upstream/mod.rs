@@ -1,7 +1,7 @@
 //! The cluster behind the proxy: connections to its endpoints, and calls over them.
 //!
 //! ```text
-//! call ──> pick: the next connection with room, to a member with a leader ──> h2 ──> server
+//! call ──> pick: the next connection with capacity, to a member with a leader ──> h2 ──> server
 //!            ^ waits for one
 //! Link, one for each endpoint: connects, and connects again when a connection opens no more calls
 //! ```
@@ -47,11 +47,11 @@ pub(super) struct Upstream {
     dial: Rc<Dial>,
     links: RefCell<Vec<Rc<Link>>>,
     turn: Cell<usize>,
-    /// Notified when a connection may have room for a call.
+    /// Notified when a connection may have capacity for a call.
     ready: Arc<Notify>,
 }
 
-/// Room for one call on a connection.
+/// Capacity for one call on a connection.
 struct CallSlot {
     requests: SendRequest<Bytes>,
     call: Call,

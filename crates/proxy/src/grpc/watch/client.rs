@@ -60,7 +60,7 @@ enum Step {
     Request(Result<Option<Bytes>, Status>),
     Answer(Result<Bytes, Ended>),
     Return(i64),
-    HasRoom,
+    HasCapacity,
 }
 
 impl Client {
@@ -104,9 +104,9 @@ impl Client {
             let requested =
                 self.own_stream.as_ref().map_or(0, |own_stream| own_stream.requested.len());
             let step = tokio::select! {
-                has_room = self.outlet.room(), if is_full => {
-                    if !has_room { return Status::cancelled("context canceled") }
-                    Step::HasRoom
+                has_capacity = self.outlet.capacity(), if is_full => {
+                    if !has_capacity { return Status::cancelled("context canceled") }
+                    Step::HasCapacity
                 }
                 Some(id) = self.returning.recv() => Step::Return(id),
                 answer = next_answer(&mut self.own_stream, limit), if !is_full => Step::Answer(answer),
@@ -118,7 +118,7 @@ impl Client {
                 reader.pause();
             }
             let done = match step {
-                Step::HasRoom => Ok(()),
+                Step::HasCapacity => Ok(()),
                 Step::Return(id) => self.take_back(id).await,
                 Step::Answer(Ok(message)) => self.take(message),
                 Step::Answer(Err(ended)) => self.resume(ended).await,

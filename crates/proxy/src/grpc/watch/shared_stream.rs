@@ -25,12 +25,12 @@ use crate::grpc::upstream::Duplex;
 const TURN_CLIENTS: usize = 16;
 
 pub(super) struct SharedStream {
-    asked: mpsc::UnboundedSender<Asked>,
+    asked: mpsc::UnboundedSender<PendingRequest>,
     /// The header of the last answer.
     last: RefCell<ResponseHeader>,
 }
 
-enum Asked {
+enum PendingRequest {
     Start(Rc<Group>),
     Stop(Rc<Group>),
     /// How far the watches are.
@@ -48,17 +48,17 @@ impl SharedStream {
     // The task may have ended. Then the group is about to dissolve, or needs nothing any more.
 
     pub(super) fn start(&self, group: &Rc<Group>) {
-        if self.asked.send(Asked::Start(Rc::clone(group))).is_err() {
+        if self.asked.send(PendingRequest::Start(Rc::clone(group))).is_err() {
             group.dissolve();
         }
     }
 
     pub(super) fn stop(&self, group: &Rc<Group>) {
-        let _ = self.asked.send(Asked::Stop(Rc::clone(group)));
+        let _ = self.asked.send(PendingRequest::Stop(Rc::clone(group)));
     }
 
     pub(super) fn ask_progress(&self, call: &Rc<Call>) {
-        let _ = self.asked.send(Asked::Progress(Rc::downgrade(call)));
+        let _ = self.asked.send(PendingRequest::Progress(Rc::downgrade(call)));
     }
 
     pub(super) fn last_header(&self) -> ResponseHeader {
@@ -83,7 +83,7 @@ async fn run(
     shared_stream: Weak<SharedStream>,
     hub: Rc<Hub>,
     rights: Rights,
-    mut asked: mpsc::UnboundedReceiver<Asked>,
+    mut asked: mpsc::UnboundedReceiver<PendingRequest>,
 ) {
     let stream = hub.upstream.open(PATH, &rights.headers()).await;
     let mut watches = Watches {
@@ -122,19 +122,19 @@ async fn run(
 
 impl Watches {
     /// Ends the groups, and those that were about to come.
-    async fn dissolve(self, mut asked: mpsc::UnboundedReceiver<Asked>) {
+    async fn dissolve(self, mut asked: mpsc::UnboundedReceiver<PendingRequest>) {
         asked.close();
         while let Some(request) = asked.recv().await {
-            if let Asked::Start(group) = request {
+            if let PendingRequest::Start(group) = request {
                 group.dissolve();
             }
         }
         self.groups.into_values().for_each(|group| group.dissolve());
     }
 
-    fn ask(&mut self, asked: Asked) {
+    fn ask(&mut self, asked: PendingRequest) {
         let request = match asked {
-            Asked::Start(group) => {
+            PendingRequest::Start(group) => {
                 self.number += 1;
                 let mut request = group.request();
                 request.watch_id = self.number;
@@ -142,13 +142,13 @@ impl Watches {
                 self.requested.push_back(self.number);
                 RequestUnion::CreateRequest(request)
             }
-            Asked::Stop(group) => {
+            PendingRequest::Stop(group) => {
                 let found = self.groups.iter().find(|(_, other)| Rc::ptr_eq(other, &group));
                 let Some(watch_id) = found.map(|(number, _)| *number) else { return };
                 self.groups.remove(&watch_id);
                 RequestUnion::CancelRequest(WatchCancelRequest { watch_id })
             }
-            Asked::Progress(call) => {
+            PendingRequest::Progress(call) => {
                 self.calls.retain(|call| call.strong_count() > 0);
                 self.calls.push(call);
                 RequestUnion::ProgressRequest(WatchProgressRequest {})

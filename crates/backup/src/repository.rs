@@ -43,7 +43,7 @@ type Versions = HashMap<String, (u64, Option<String>)>;
 
 /// Objects under names. Objects appear whole or not at all.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct Repository {
     /// What the user calls it.
     name: String,
     store: Arc<dyn ObjectStore>,
@@ -54,16 +54,16 @@ pub struct Place {
     whole: Arc<Mutex<Versions>>,
 }
 
-impl Place {
+impl Repository {
     /// Opens a folder or a URL such as `s3://bucket/prefix`. The credentials come from the environment, with the names
     /// that the tools of each provider use. Creates the folder if `create` is set.
     ///
     /// # Errors
-    /// [`Error::NoPlace`], [`Error::Settings`], [`Error::Empty`].
+    /// [`Error::BadLocation`], [`Error::Settings`], [`Error::Empty`].
     pub fn open(name: &str, create: bool) -> Result<Self, Error> {
-        let failed = |reason: String| Error::Settings { place: name.to_owned(), reason };
+        let failed = |reason: String| Error::Settings { repository: name.to_owned(), reason };
         let location = Location::read(name);
-        match location.map_err(|reason| Error::NoPlace { place: shown(name), reason })? {
+        match location.map_err(|reason| Error::BadLocation { repository: shown(name), reason })? {
             Location::Bucket(url, scheme, prefix) => {
                 let (store, hint) = cloud::open(&url, &scheme).map_err(failed)?;
                 Ok(Self { hint, ..Self::of(name, Arc::new(PrefixStore::new(store, prefix))) })
@@ -233,7 +233,7 @@ impl Place {
     }
 
     fn failed(&self, error: object_store::Error) -> Error {
-        Error::Storage { place: self.name.clone(), error: error.into(), hint: self.hint }
+        Error::Storage { repository: self.name.clone(), error: error.into(), hint: self.hint }
     }
 }
 

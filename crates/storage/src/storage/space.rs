@@ -1,8 +1,8 @@
-//! Checks whether the disk has room for a commit, before redb writes anything.
+//! Checks whether the disk has space for a commit, before redb writes anything.
 //!
 //! redb refuses everything after one failed write, so a disk that gets full during a commit costs a restart. After this
 //! check, the store stays usable: the commit is refused as a whole, reads continue, and the next commit works as soon
-//! as there is room. If another program takes the space between check and write, the error is [`Error::NoSpace`]
+//! as there is space. If another program takes the space between check and write, the error is [`Error::NoSpace`]
 //! without `usable`.
 
 use super::{Storage, Writer};
@@ -13,7 +13,7 @@ use crate::{
     types::{Commit, Durability, Margin, Options},
 };
 
-/// Commits that add data leave so many bytes free, so that removals, checkpoints and the log still have room.
+/// Commits that add data leave so many bytes free, so that removals, checkpoints and the log still have space.
 const MARGIN_BYTES: u64 = 32 << 20;
 /// A copy of the file leaves so many bytes free, for two more files of the log and for further commits.
 const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
@@ -21,7 +21,7 @@ const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
 const MARGIN_PART: u64 = 8;
 /// The same for a copy of the file.
 const FREE_AFTER_COPY_PART: u64 = 16;
-/// The room that each commit needs in addition to its changes: branch pages, the state row and redb's own tables.
+/// The space that each commit needs in addition to its changes: branch pages, the state row and redb's own tables.
 pub const COMMIT_BYTES: u64 = 1 << 20;
 const PAGE_BYTES: u64 = 4096;
 const PAGE_HEAD_BYTES: u64 = 8;
@@ -36,8 +36,8 @@ const RECORD_HEAD_BYTES: u64 = 25;
 const STORED_HEAD_BYTES: usize = 5;
 
 impl Margin {
-    fn bytes(self, room: &DiskSpace) -> u64 {
-        let whole = MARGIN_BYTES.min(room.total / MARGIN_PART);
+    fn bytes(self, space: &DiskSpace) -> u64 {
+        let whole = MARGIN_BYTES.min(space.total / MARGIN_PART);
         match self {
             Self::Data => whole,
             Self::Deletions => whole / 4,
@@ -72,7 +72,7 @@ pub(crate) fn check(
     Ok(spends - COMMIT_BYTES)
 }
 
-/// Whether there is room for a commit of this many bytes. Walks the file's tree if there may be too little.
+/// Whether there is space for a commit of this many bytes. Walks the file's tree if there may be too little.
 pub(crate) fn fits(
     storage: &Storage,
     writer: &mut Writer,
@@ -83,7 +83,7 @@ pub(crate) fn fits(
     if fits_without_walk(storage, writer, spends, margin, durability)? {
         return Ok(true);
     }
-    let taken = room(storage, writer)?.taken;
+    let taken = space(storage, writer)?.taken;
     writer.free_bytes = taken.saturating_sub(writer.file.allocated_bytes()?);
     fits_without_walk(storage, writer, spends, margin, durability)
 }
@@ -107,18 +107,18 @@ pub(crate) fn spare_bytes(
     margin: Margin,
     durability: Durability,
 ) -> Result<Option<u64>> {
-    let room = room(storage, writer)?;
-    let need = margin.bytes(&room)
+    let space = space(storage, writer)?;
+    let need = margin.bytes(&space)
         // The data of earlier commits that is still in redb's buffer. That is at most half of its memory.
         + writer.buffered_bytes.min(storage.options.cache_bytes as u64 / 2)
         + written_later(storage, writer)
         // The allocator state that a checkpoint writes: some bits for every page.
-        + if durability == Durability::Checkpoint { room.taken / 4096 } else { 0 };
-    Ok(room.available.saturating_add(writer.free_bytes).checked_sub(need))
+        + if durability == Durability::Checkpoint { space.taken / 4096 } else { 0 };
+    Ok(space.available.saturating_add(writer.free_bytes).checked_sub(need))
 }
 
-fn room(storage: &Storage, writer: &Writer) -> Result<DiskSpace> {
-    storage.medium.room().map_err(|error| writer.file.guard.io("stat", error))
+fn space(storage: &Storage, writer: &Writer) -> Result<DiskSpace> {
+    storage.medium.space().map_err(|error| writer.file.guard.io("stat", error))
 }
 
 /// Bytes that redb has written, but that are not in the file yet because of [`Options::write_behind`].
@@ -129,8 +129,8 @@ fn written_later(storage: &Storage, writer: &Writer) -> u64 {
 }
 
 /// Space that a copy of the file leaves free. If the disk got full, even for a moment, writes would fail.
-pub(crate) fn free_after_copy(room: &DiskSpace) -> u64 {
-    FREE_AFTER_COPY_BYTES.min(room.total / FREE_AFTER_COPY_PART)
+pub(crate) fn free_after_copy(space: &DiskSpace) -> u64 {
+    FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_PART)
 }
 
 /// The most bytes that a record of this length can need in the file. The [`parts`] of a large record have their own
