@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Snapshot ──parts──> BaseWriter ──┐                      ┌──> Backup ──> what there is, which revision was when
-//! Watch ────events──> Writer ──────┼──> Place (objects) ──┤        ├────> changes between two revisions
+//! Watch ────events──> Writer ──────┼──> Repository ───────┤        ├────> changes between two revisions
 //! other requests ───> State ───────┘                      └────────┴────> View: all keys at one revision
 //! ```
 //! A backup has timelines. A timeline contains revisions of one cluster that follow each other. If the cluster itself

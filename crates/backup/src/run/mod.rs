@@ -1,7 +1,7 @@
 //! Keeps a backup of a running cluster up to date.
 //!
 //! ```text
-//! watch ───────────────events──> Writing ──a piece each second──> Place
+//! watch ───────────────events──> Writing ──a piece each second──> Repository
 //! snapshot ────────────base────────────────────────────────────────^
 //! members, alarms, users ──state when it has changed───────────────'
 //! ```

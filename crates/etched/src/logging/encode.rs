@@ -99,7 +99,7 @@ fn logger<'a>(metadata: &Metadata<'a>) -> Option<&'a str> {
     (metadata.module_path() != Some(metadata.target())).then(|| metadata.target())
 }
 
-/// `server/run.rs:12` for line 12 of `crates/server/src/run.rs`; folder and file as zap has them.
+/// `server/listen.rs:12` for line 12 of `crates/server/src/listen.rs`; folder and file as zap has them.
 pub(super) fn caller(metadata: &Metadata<'_>) -> String {
     let (Some(file), Some(line)) = (metadata.file(), metadata.line()) else {
         return String::new();

@@ -8,7 +8,7 @@
 //! - its message is `msg`, its other fields follow in their order, with the names they have;
 //! - field `level` with "fatal" or "panic" raises an error event to etcd's levels above error;
 //! - a target that somebody wrote out (`target: "raft"`) becomes `logger`;
-//! - `caller` is the file below the crate (`server/run.rs:12`);
+//! - `caller` is the file below the crate (`server/listen.rs:12`);
 //! - a debug-formatted list of strings stays a JSON list;
 //! - field `fields` holds any number of fields as they stand in a JSON object: an event takes 32 by itself.
 //!
