@@ -7,6 +7,7 @@
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
+pub mod access;
 mod apply;
 pub mod background;
 pub mod bootstrap;

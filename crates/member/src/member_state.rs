@@ -64,62 +64,62 @@ pub struct MemberState {
     pub storage: Arc<Storage>,
     pub flush: FlushQueue,
     /// Whether the gRPC health service reports that this server serves.
-    pub serving: tokio::sync::watch::Sender<bool>,
+    pub(crate) serving: tokio::sync::watch::Sender<bool>,
     /// Limits the hashes that are computed at the same time for other members.
     pub(crate) peer_hash_turns: Arc<Semaphore>,
     pub inbox: Inbox<Event>,
     /// One for each network thread.
-    pub mailboxes: Vec<Arc<Mailbox>>,
+    pub(crate) mailboxes: Vec<Arc<Mailbox>>,
     /// The log, for checkpoints. The raft thread owns it.
     pub(crate) log: OnceLock<Weak<dyn CheckpointLog>>,
     pub(crate) renewals: Mutex<RenewalQueue>,
     /// For each network thread, the time up to which leases may expire, see [`crate::leases::pulse`].
     pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
-    pub wakes: StreamWakers,
-    pub raft_status: RaftStatus,
+    pub(crate) wakes: StreamWakers,
+    pub(crate) raft_status: RaftStatus,
     pub(crate) disk: DiskState,
     pub(crate) file_sizes: FileSizes,
-    pub own_alarm: OwnAlarm,
+    pub(crate) own_alarm: OwnAlarm,
     pub metrics: Metrics,
-    pub ids: IdGenerator,
+    pub(crate) ids: IdGenerator,
     /// None unless there is an audit log.
-    pub audit: OnceLock<etched_audit::Audit>,
+    pub(crate) audit: OnceLock<etched_audit::Audit>,
     /// None unless requests are traced.
-    pub tracer: OnceLock<spans::Tracer>,
+    pub(crate) tracer: OnceLock<spans::Tracer>,
     pub(crate) timings: Arc<spans::Timings>,
     /// Threads for single jobs.
     pub threads: crate::background::Threads,
     /// Sends requests to other members, except raft messages.
-    pub peer_client: PeerClient,
+    pub(crate) peer_client: PeerClient,
     /// The connections to other members. Not set in tests without sockets.
-    pub transport: OnceLock<Transport>,
+    pub(crate) transport: OnceLock<Transport>,
     /// The runtime of `transport`.
     pub(crate) peers_runtime: OnceLock<tokio::runtime::Handle>,
     /// Sends to other members. Not set in a test of a single member.
     pub network: OnceLock<Box<dyn Network>>,
     /// Limits the messages of other members that wait for the raft thread.
-    pub incoming: MessageBudget,
-    pub repair: crate::repair::state::RepairState,
+    pub(crate) incoming: MessageBudget,
+    pub(crate) repair: crate::repair::state::RepairState,
     /// Received snapshots that raft may install.
     pub received: ReceivedSnapshots,
     /// Whether the cluster knows this member's name and URLs. After that the server accepts clients.
-    pub published: tokio::sync::watch::Sender<bool>,
+    pub(crate) published: tokio::sync::watch::Sender<bool>,
     pub(crate) serves_early: std::sync::atomic::AtomicBool,
     /// Whether there has been no leader for several election timeouts.
-    pub leaderless: tokio::sync::watch::Sender<bool>,
+    pub(crate) leaderless: tokio::sync::watch::Sender<bool>,
     /// Set when raft has installed a snapshot of the leader. The member then restarts on it.
-    pub restart_on_snapshot: tokio::sync::watch::Sender<bool>,
+    pub(crate) restart_on_snapshot: tokio::sync::watch::Sender<bool>,
     /// Whether this member was removed from its cluster, for good.
-    pub removed: tokio::sync::watch::Sender<bool>,
+    pub(crate) removed: tokio::sync::watch::Sender<bool>,
     /// Woken when this member begins to lead: the first entry of its term is applied.
-    pub became_leader: Notify,
+    pub(crate) became_leader: Notify,
     /// Woken after each batch that revoked a lease.
-    pub revoked: Notify,
+    pub(crate) revoked: Notify,
     /// Woken when an entry that raises an alarm is applied.
     pub(crate) alarm_raised: Notify,
     /// Woken when the leader has changed, or when there is none any more.
     pub(crate) leader_changed: Notify,
-    pub started: Instant,
+    pub(crate) started: Instant,
     /// Entries up to this index are older than this start. Their changes are not logged again.
     pub(crate) replayed: u64,
 }

@@ -303,7 +303,7 @@ pub(crate) async fn serve(
                 let _ = probe(&stream);
                 let remote = stream.peer_addr().ok().map(tcp::canonical);
                 // Only spans use this address.
-                let local = shared.tracer.get().and_then(|_| stream.local_addr().ok());
+                let local = shared.tracer().and_then(|_| stream.local_addr().ok());
                 let info = info(local.map(tcp::canonical), remote);
                 accept_tls(shared, endpoint, stream, info).await
             }
@@ -527,7 +527,7 @@ where
 /// other members do not, and neither do requests to a member that restarts on a snapshot, because no client is served
 /// until the restart.
 fn drain_timeout(shared: &Api, is_peers: bool) -> Duration {
-    match is_peers || *shared.restart_on_snapshot.borrow() {
+    match is_peers || *shared.needs_restart().borrow() {
         true => SHORT_DRAIN_TIMEOUT,
         false => shared.config.request_timeout(),
     }

@@ -151,7 +151,7 @@ impl Member {
     }
 
     fn propose(&self, field: Field, message: &impl prost::Message) -> Receiver<Outcome> {
-        let id = self.shared().ids.next();
+        let id = self.shared().next_id();
         let data = raft_request::encode_message(id, field, message);
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: 0, sender });
@@ -161,7 +161,7 @@ impl Member {
 
     /// The leader and the term that this member knows.
     fn sees(&self) -> (u64, u64) {
-        let term = self.shared().raft_status.term.load(std::sync::atomic::Ordering::Acquire);
+        let term = self.shared().log_position().term;
         (self.shared().leader(), term)
     }
 }

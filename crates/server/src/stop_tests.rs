@@ -45,7 +45,7 @@ fn a_member_that_starts_anew_on_a_snapshot_does_not_wait_for_slow_clients() {
     let folder = tempfile::tempdir().expect("a folder");
     let (member, _client) = with_a_slow_client(&folder);
     let patience = member.shared.config.request_timeout();
-    member.shared.restart_on_snapshot.send_replace(true);
+    member.shared.request_restart();
     let began = Instant::now();
     member.stop();
     assert!(began.elapsed() < patience - Duration::from_secs(1), "{:?}", began.elapsed());

@@ -31,7 +31,7 @@ impl Limits {
     pub(super) fn of(shared: &Api) -> Self {
         Self {
             message: shared.config.message_limit(),
-            share: grpc::share(shared.mailboxes.len(), shared.config.message_limit()),
+            share: grpc::share(shared.network_threads(), shared.config.message_limit()),
         }
     }
 }

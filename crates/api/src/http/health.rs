@@ -101,7 +101,7 @@ pub(super) async fn check(shared: &Arc<Api>, path: &str, query: Option<&str>) ->
 
 /// The port for metrics is open before a new member accepts clients.
 async fn published(shared: &Api) -> Result<(), String> {
-    let mut published = shared.published.subscribe();
+    let mut published = shared.published();
     let waited = published.wait_for(|published| *published);
     let waited = tokio::time::timeout(shared.config.request_timeout(), waited).await;
     waited.map(drop).map_err(|_| "the member is not published yet".to_owned())

@@ -322,7 +322,7 @@ fn render_metrics(shared: &Api) -> Vec<u8> {
     process.render(&mut text);
     shared.methods.render(&mut text, shared.config.extensive_metrics);
     etched_metrics::peers::render_known(&mut text, shared.member_id, &shared.cluster.read());
-    if let Some(transport) = shared.transport.get() {
+    if let Some(transport) = shared.transport() {
         etched_metrics::peers::render(&mut text, shared.member_id, transport.metrics());
     }
     own_metrics::render(&mut text, shared);

@@ -7,9 +7,9 @@ use etched_exposition::Family;
 use crate::state::Api;
 
 pub(super) fn render(text: &mut String, shared: &Api) {
-    let repairs = shared.repair.history.get().map_or(&[][..], Vec::as_slice);
+    let repairs = shared.past_repairs();
     text.push_str(&etched_member::repair::state::metrics(repairs, false));
-    let others = shared.repair.others_under_repair(|id| shared.active_since(id)).into_iter();
+    let others = shared.others_under_repair().into_iter();
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
@@ -25,7 +25,7 @@ pub(super) fn render(text: &mut String, shared: &Api) {
         "When the certificate for clients or for other members expires, in seconds since 1970.";
     family(text, "certificate_expiry_timestamp_seconds", "gauge", help, expiries);
     clients(text, shared);
-    let counts = shared.audit.get().map(etched_audit::Audit::counts);
+    let counts = shared.audit().map(etched_audit::Audit::counts);
     let help = "The total number of lines that were written to the audit log.";
     family(
         text,

@@ -38,7 +38,7 @@ pub(super) async fn serve(
     request: Request<Incoming>,
 ) -> Response<Body> {
     match request.uri().path() {
-        path if Transport::serves(path) => match shared.transport.get() {
+        path if Transport::serves(path) => match shared.transport() {
             Some(transport) => {
                 let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
                 let answer = transport.serve(&remote, request).await;

@@ -269,7 +269,7 @@ impl Call {
 
     pub(super) fn reader(&self, request: Request<GrpcRequestBody>) -> MessageReader {
         let limit = self.shared.config.message_limit();
-        let threads = self.shared.mailboxes.len();
+        let threads = self.shared.network_threads();
         MessageReader::new(request.into_body(), self.encoding, limit, threads)
     }
 

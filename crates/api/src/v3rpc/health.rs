@@ -64,7 +64,7 @@ pub(super) async fn check(
     _: Bytes,
 ) -> Result<Framed, Status> {
     if request.service.is_empty() {
-        return reply(&CheckResponse { status: status_of(*shared.serving.borrow()) });
+        return reply(&CheckResponse { status: status_of(*shared.serving().borrow()) });
     }
     Err(Status::not_found("unknown service"))
 }
@@ -74,7 +74,7 @@ pub(super) async fn list(
     _: HealthListRequest,
     _: Bytes,
 ) -> Result<Framed, Status> {
-    let whole = CheckResponse { status: status_of(*shared.serving.borrow()) };
+    let whole = CheckResponse { status: status_of(*shared.serving().borrow()) };
     let statuses = vec![ListEntry { service: String::new(), status: Some(whole) }];
     reply(&ListResponse { statuses })
 }
@@ -88,7 +88,7 @@ pub(super) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Resp
     };
     let (said, states) = mpsc::channel(1);
     let Call { shared, connection, encoding, deadline, ending, .. } = call;
-    let serving = shared.serving.subscribe();
+    let serving = shared.serving();
     tokio::task::spawn_local(async move {
         tokio::select! {
             () = crate::v3rpc::call::stopped(connection) => {}

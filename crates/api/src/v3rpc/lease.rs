@@ -50,7 +50,7 @@ pub(super) async fn grant(
 /// already.
 fn free_id(shared: &Api) -> i64 {
     loop {
-        let id = shared.ids.next_lease();
+        let id = shared.next_lease_id();
         if !shared.lessor.lock().exists(id) {
             return id;
         }

@@ -49,9 +49,8 @@ pub(super) async fn status(
     _: Bytes,
     _: Credentials,
 ) -> Result<Framed, Status> {
-    use std::sync::atomic::Ordering::Acquire;
     let (db_size, db_size_in_use) = shared.sizes();
-    let (status, cluster) = (&shared.raft_status, shared.cluster.read().clone());
+    let (status, cluster) = (shared.log_position(), shared.cluster.read().clone());
     let mut errors = Vec::new();
     if shared.leader() == 0 {
         errors.push(Error::NoLeader.status().1.to_owned());
@@ -65,9 +64,9 @@ pub(super) async fn status(
         version: etched_cluster::version::ETCD_VERSION.to_owned(),
         db_size: db_size as i64,
         leader: shared.leader(),
-        raft_index: status.commit.load(Acquire),
-        raft_term: status.term.load(Acquire),
-        raft_applied_index: status.applied.load(Acquire),
+        raft_index: status.commit,
+        raft_term: status.term,
+        raft_applied_index: status.applied,
         errors,
         db_size_in_use: db_size_in_use as i64,
         is_learner: shared.is_learner(),

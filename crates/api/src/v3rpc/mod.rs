@@ -28,7 +28,6 @@ mod whole_answer;
 mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
@@ -67,8 +66,7 @@ pub fn serve(
         Err(status) => return at_once(grpc::error(&status)),
     };
     let traced = shared
-        .tracer
-        .get()
+        .tracer()
         .and_then(|tracer| tracer.begin(method.path(), request.headers(), connection.local));
     shared.methods.started(method);
     connection.requests.add();
@@ -155,7 +153,7 @@ fn begin(
     method: Method,
     head: &GrpcHeaders<'_>,
 ) -> Result<(Encoding, Option<Deadline>), Status> {
-    if shared.raft_status.is_learner.load(Ordering::Relaxed) && !method.is_for_learners() {
+    if shared.is_learner() && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner.into());
     }
     let timeout = head.timeout_of_call();

@@ -28,15 +28,13 @@ pub async fn watch_leader(shared: Arc<MemberState>, mut stop: watch::Receiver<bo
     {
         without = if shared.leader() == 0 { without + 1 } else { 0 };
         let leaderless = without >= PATIENCE;
-        shared
-            .leaderless
-            .send_if_modified(|before| std::mem::replace(before, leaderless) != leaderless);
+        shared.set_leaderless(leaderless);
     }
 }
 
 /// Makes an answer end when there has been no leader for too long.
 pub(super) fn bind(shared: &MemberState, response: Response<Body>) -> Response<Body> {
-    let mut leaderless = shared.leaderless.subscribe();
+    let mut leaderless = shared.leaderless();
     response.map(|body| match body {
         Body::Stream(source) => {
             let lost = Box::pin(async move {

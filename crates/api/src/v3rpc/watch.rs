@@ -114,7 +114,7 @@ async fn take_requests(
 /// time.
 async fn tick(shared: Arc<Api>, stream: Arc<Stream>) {
     let interval = shared.config.watch_progress_interval;
-    let jitter = interval / 10 * (shared.ids.next() % 11) as u32 / 10;
+    let jitter = interval / 10 * (shared.next_id() % 11) as u32 / 10;
     let mut ticker = tokio::time::interval(interval + jitter);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticker.tick().await;

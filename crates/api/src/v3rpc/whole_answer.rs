@@ -154,7 +154,7 @@ impl Spilled {
         if shared.disk_available_bytes() < FREE_BYTES_MIN + bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let path = shared.config.paths().member.join(format!("answer-{:x}", shared.ids.next()));
+        let path = shared.config.paths().member.join(format!("answer-{:x}", shared.next_id()));
         let mut file =
             File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         std::fs::remove_file(&path)?;

@@ -70,7 +70,7 @@ impl Write {
         let outcome = shared.writes.propose(credentials, field, &body, estimate.work).await?;
         let header = Some(shared.header(outcome.revision));
         let answer = shared.answer(outcome.result)?;
-        let summary = match shared.audit.get() {
+        let summary = match shared.audit() {
             Some(_) => summary(header, &answer)?.summary(),
             None => Bytes::new(),
         };

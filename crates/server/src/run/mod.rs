@@ -210,9 +210,8 @@ enum End<S> {
 /// Waits until the member ends, by `stop` or by itself. Calls `ready` when the member serves clients.
 async fn end_of<S>(handle: &Running, stop: impl Future<Output = S>, ready: impl Fn()) -> End<S> {
     let shared = &handle.shared;
-    let (mut failed, mut published) = (handle.failed.clone(), shared.published.subscribe());
-    let (mut removed, mut received) =
-        (shared.removed.subscribe(), shared.restart_on_snapshot.subscribe());
+    let (mut failed, mut published) = (handle.failed.clone(), shared.published());
+    let (mut removed, mut received) = (shared.removed(), shared.needs_restart());
     let mut stop = std::pin::pin!(stop);
     let mut is_ready = false;
     loop {
@@ -333,13 +332,8 @@ pub(crate) fn start_on<D: Disk>(
     let shared = Arc::clone(&booted.shared);
     let own = Caller { cluster_id: shared.cluster_id, member_id: shared.member_id };
     booted.raft_thread.check_log_reaches(survey.applied_by(own))?;
-    shared.repair.history.get_or_init(|| files.history());
-    audit.map(|audit| shared.audit.set(audit));
     let spans = shared.config.tracing.as_ref().and_then(SpanSender::start);
-    if let Some(spans) = &spans {
-        // The tracer is set only once.
-        let _ = shared.tracer.set(spans.tracer());
-    }
+    shared.attach(files.history(), audit, spans.as_ref().map(SpanSender::tracer));
     if initialized {
         first.block_on(corruption::initial_check(&shared))?;
     }
@@ -388,7 +382,7 @@ impl Running {
     /// Waits until the member serves clients.
     #[cfg(test)]
     pub(crate) async fn ready(&self) {
-        let mut published = self.shared.published.subscribe();
+        let mut published = self.shared.published();
         // An error means that the server has stopped.
         let _ = published.wait_for(|published| *published).await;
     }
@@ -408,14 +402,14 @@ impl Running {
         join(self.flusher);
         self.shared.inbox.push(Event::Stop);
         join(self.raft_thread);
-        if let Some(transport) = self.shared.transport.get() {
+        if let Some(transport) = self.shared.transport() {
             transport.stop();
         }
         // If a snapshot is being received, it ends with its connection.
         let _ = self.stop_peers.send(true);
         join(self.peers);
         self.shared.threads.join();
-        self.shared.audit.get().inspect(|audit| audit.flush());
+        self.shared.audit().inspect(|audit| audit.flush());
         if let Some(spans) = self.spans {
             spans.stop();
         }
@@ -437,7 +431,7 @@ impl Running {
         // A last checkpoint is not needed: the next start applies the log again.
         self.shared.inbox.push(Event::Stop);
         self.shared.flush.stop();
-        if let Some(transport) = self.shared.transport.get() {
+        if let Some(transport) = self.shared.transport() {
             transport.stop();
         }
         let _ = self.stop_peers.send(true);
@@ -446,7 +440,7 @@ impl Running {
     /// If this member leads and there is another voter, hands over the leadership.
     fn hand_over(&self) {
         let shared = &self.shared;
-        if !shared.is_leader() || *shared.removed.borrow() || *shared.restart_on_snapshot.borrow() {
+        if !shared.is_leader() || *shared.removed().borrow() || *shared.needs_restart().borrow() {
             return;
         }
         let Some(to) = etched_member::peers::longest_connected(shared) else { return };
@@ -601,7 +595,7 @@ fn spawn_peers(
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
         let (sender, receiver) = mpsc::unbounded_channel();
         spawn_accept(&local, bound, &[sender], &stopped);
-        if !*shared.published.borrow() {
+        if !*shared.published().borrow() {
             local.spawn_local(publish::run(Arc::clone(shared), stopped.clone()));
         }
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
@@ -684,7 +678,7 @@ async fn accept_clients(
     let ((metrics, clients), local) = (bound.into_iter().partition(is_metrics), LocalSet::new());
     spawn_accept(&local, metrics, senders, &stopped);
     let open = async {
-        let mut published = shared.published.subscribe();
+        let mut published = shared.published();
         let is_published = tokio::select! {
             _ = published.wait_for(|published| *published) => true,
             () = tokio::time::sleep(QUORUM_WAIT), if is_restart && publish::may_serve_alone(shared) => false,

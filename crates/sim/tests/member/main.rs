@@ -148,7 +148,7 @@ async fn write_concurrently(
 /// Adds a learner, who need not come, or removes it.
 async fn change_member(shared: &MemberState, kind: ConfChangeKind, node_id: u64) {
     let member = Member { id: node_id, is_learner: true, ..Member::default() };
-    let change = ConfChange { id: shared.ids.next(), kind, node_id, context: member.json() };
+    let change = ConfChange { id: shared.next_id(), kind, node_id, context: member.json() };
     let (sender, answer) = oneshot::channel();
     shared.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
     answer.await.expect("a working disk").result.expect("a change that can be");

@@ -1,7 +1,6 @@
 //! Single requests of clients. Each one is a task on the network thread of its member, and ends with that member.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
@@ -31,7 +30,7 @@ impl Running {
         self.tasks.spawn_local(async move {
             let waited = tokio::time::timeout(shared.config.request_timeout(), outcome).await;
             if let Ok(Ok(outcome)) = waited {
-                let index = shared.raft_status.applied.load(Ordering::Acquire);
+                let index = shared.log_position().applied;
                 observer.checks.borrow_mut().answered(index, outcome.revision);
             }
         });

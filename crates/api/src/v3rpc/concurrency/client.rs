@@ -55,7 +55,7 @@ pub(super) async fn lease_of(shared: &Client, named: i64) -> Result<i64, Status>
     }
     shared.admit(quota::LEASE_COST)?;
     shared.require(&shared.credentials, Action::SignedIn)?;
-    let id = shared.ids.next_lease();
+    let id = shared.next_lease_id();
     let request = pb::LeaseGrantRequest { ttl: SESSION_TTL, id };
     let outcome = shared
         .writes

@@ -16,9 +16,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
-use etched_apply::raft_request::{self, Field};
-use etched_member::raft::event::{Event, Waiter};
-use etched_member::{network_thread, spans};
+use etched_apply::raft_request::Field;
+use etched_member::spans;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use prost::Message as _;
@@ -191,17 +190,7 @@ impl Drop for Claim {
 
 /// Proposes a deletion in the name of the server, because the caller may have lost the permission.
 fn attempt(shared: &Client, deletion: &pb::TxnRequest) -> Attempt {
-    let id = shared.ids.next();
-    let data = raft_request::encode_for(
-        id,
-        &shared.auth.own_caller(),
-        Field::Txn,
-        &deletion.encode_to_vec(),
-    );
-    let (sender, outcome) = oneshot::channel();
-    let waiter = Some(Waiter { thread: network_thread::current(), sender });
-    shared.inbox.push(Event::Propose { id, data, waiter });
-    outcome
+    shared.propose_as_server(Field::Txn, &deletion.encode_to_vec())
 }
 
 /// Repeats a deletion until it is applied or the server stops.

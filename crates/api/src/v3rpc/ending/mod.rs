@@ -55,7 +55,7 @@ impl Ending {
         sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
     ) -> Self {
         let (shared, began, client) = (Arc::clone(shared), shared.stopwatch(), client.clone());
-        let audited = shared.audit.get().map(|_| {
+        let audited = shared.audit().map(|_| {
             let (credentials, address) = sender();
             RefCell::new(AuditedCall::new(method, credentials, address))
         });
@@ -70,7 +70,7 @@ impl Ending {
 
     /// Without a result, the client has cancelled the call. Only the first end is logged.
     fn audit(&self, result: Option<Result<&Bytes, &Status>>) {
-        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit.get()) {
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit()) {
             call.borrow_mut().end(&self.shared, audit, result);
         }
     }
@@ -79,7 +79,7 @@ impl Ending {
     pub(super) fn received(&self, request: &Bytes) {
         self.shared.received(self.method, request.len());
         self.client.add_received(request.len());
-        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit.get()) {
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit()) {
             call.borrow_mut().received(&self.shared, audit, request);
         }
     }
@@ -153,7 +153,7 @@ impl Watching {
         create: pb::WatchCreateRequest,
         error: Error,
     ) {
-        let Some(audit) = shared.audit.get() else { return };
+        let Some(audit) = shared.audit() else { return };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let request = pb::WatchRequest { request_union }.encode_to_vec().into();
         let origin = audited::origin(shared, credentials, self.address);

@@ -1,0 +1,137 @@
+//! What the services and the server may know of a member's threads, and may tell them. The channels stay in this crate.
+
+use std::sync::atomic::Ordering::Acquire;
+
+use etched_apply::answer::Outcome;
+use etched_apply::raft_request::{self, Field};
+use etched_audit::Audit;
+use etched_transport::Transport;
+use tokio::sync::oneshot;
+use tokio::sync::watch::Receiver;
+
+use crate::member_state::MemberState;
+use crate::network_thread;
+use crate::raft::event::{Event, Waiter};
+use crate::repair::files::PastRepair;
+use crate::spans::Tracer;
+
+/// How far the log of a member is.
+#[derive(Debug, Clone, Copy)]
+pub struct LogPosition {
+    pub term: u64,
+    pub commit: u64,
+    pub applied: u64,
+}
+
+impl MemberState {
+    pub fn log_position(&self) -> LogPosition {
+        let status = &self.raft_status;
+        let [commit, term, applied] =
+            [&status.commit, &status.term, &status.applied].map(|at| at.load(Acquire));
+        LogPosition { term, commit, applied }
+    }
+
+    /// The number of threads that serve connections, with the one for other members.
+    pub fn network_threads(&self) -> usize {
+        self.mailboxes.len()
+    }
+
+    /// An id for a request, which no other member gives.
+    pub fn next_id(&self) -> u64 {
+        self.ids.next()
+    }
+
+    /// An id for a lease whose client has chosen none.
+    pub fn next_lease_id(&self) -> i64 {
+        self.ids.next_lease()
+    }
+
+    /// Proposes a request in the name of the server, at once and without a timeout.
+    pub fn propose_as_server(&self, field: Field, body: &[u8]) -> oneshot::Receiver<Outcome> {
+        let id = self.next_id();
+        let data = raft_request::encode_for(id, &self.auth.own_caller(), field, body);
+        let (sender, outcome) = oneshot::channel();
+        let waiter = Some(Waiter { thread: network_thread::current(), sender });
+        self.inbox.push(Event::Propose { id, data, waiter });
+        outcome
+    }
+
+    /// Makes the flusher write all that is applied to the store's file. The answer comes when it has.
+    pub fn commit_now(&self) -> oneshot::Receiver<()> {
+        self.flush.commit_now()
+    }
+
+    /// Whether the gRPC health service reports that this server serves.
+    pub fn serving(&self) -> Receiver<bool> {
+        self.serving.subscribe()
+    }
+
+    /// Whether the cluster knows this member's name and URLs.
+    pub fn published(&self) -> Receiver<bool> {
+        self.published.subscribe()
+    }
+
+    /// Whether this member was removed from its cluster, for good.
+    pub fn removed(&self) -> Receiver<bool> {
+        self.removed.subscribe()
+    }
+
+    /// Whether raft has installed a snapshot of the leader, on which the member has to restart.
+    pub fn needs_restart(&self) -> Receiver<bool> {
+        self.restart_on_snapshot.subscribe()
+    }
+
+    /// Acts as if raft had installed a snapshot.
+    #[cfg(feature = "testing")]
+    pub fn request_restart(&self) {
+        self.restart_on_snapshot.send_replace(true);
+    }
+
+    /// Whether there has been no leader for several election timeouts.
+    pub fn leaderless(&self) -> Receiver<bool> {
+        self.leaderless.subscribe()
+    }
+
+    /// Wakes the receivers of [`Self::leaderless`] only for a change.
+    pub fn set_leaderless(&self, leaderless: bool) {
+        self.leaderless
+            .send_if_modified(|before| std::mem::replace(before, leaderless) != leaderless);
+    }
+
+    /// None unless there is an audit log.
+    pub fn audit(&self) -> Option<&Audit> {
+        self.audit.get()
+    }
+
+    /// None unless requests are traced.
+    pub fn tracer(&self) -> Option<&Tracer> {
+        self.tracer.get()
+    }
+
+    /// The connections to other members. None in tests without sockets.
+    pub fn transport(&self) -> Option<&Transport> {
+        self.transport.get()
+    }
+
+    /// The repairs in the history of the data directory.
+    pub fn past_repairs(&self) -> &[PastRepair] {
+        self.repair.history.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// The other members that have asked this one for help with their repair.
+    pub fn others_under_repair(&self) -> Vec<u64> {
+        self.repair.others_under_repair(|id| self.active_since(id))
+    }
+
+    /// Called once, before the threads start.
+    pub fn attach(
+        &self,
+        past_repairs: Vec<PastRepair>,
+        audit: Option<Audit>,
+        tracer: Option<Tracer>,
+    ) {
+        self.repair.history.get_or_init(|| past_repairs);
+        audit.map(|audit| self.audit.set(audit));
+        tracer.map(|tracer| self.tracer.set(tracer));
+    }
+}
