@@ -44,7 +44,7 @@ pub fn start(mut settings: Settings) -> ExitCode {
     match audit.into_iter().fold(Builder::new(config(settings)), Builder::audit).run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            error!(level = "fatal", error = reason, "the server cannot go on");
+            error!(level = "fatal", error = reason.to_string(), "the server cannot go on");
             ExitCode::FAILURE
         }
     }

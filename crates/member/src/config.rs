@@ -95,7 +95,7 @@ pub struct Feature {
 }
 
 /// The gates and their defaults: first etcd's, of which CompactHashCheck is on here, and then those that only etched has.
-const FEATURES: &[Feature] = &[
+pub const FEATURES: &[Feature] = &[
     Feature { name: "AllAlpha", beta: false, enabled: false },
     Feature { name: "AllBeta", beta: true, enabled: false },
     Feature { name: "CompactHashCheck", beta: false, enabled: true },

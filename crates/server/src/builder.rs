@@ -1,26 +1,39 @@
-//! Settings of a member that [`Config`] does not have.
+//! Starts a member with checked settings, also those that [`Config`] does not have.
 
 use std::fmt;
+use std::fs::{File, TryLockError};
 use std::io::Write;
+use std::time::Duration;
 
 use etched_audit::Audit;
 use etched_datadir::error::StartError;
-use etched_member::config::Config;
+use etched_member::config::{Config, Feature};
 
+use crate::error::{Error, ErrorKind};
+use crate::gate::Gate;
 use crate::run::{self, Handle};
 
-/// Starts a member with more than a [`Config`].
+/// The longest election timeout, as in etcd.
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
+
+/// Starts a member. Unlike [`start`](crate::start), it checks the settings first, and does not wait for a directory that
+/// another server uses.
 ///
 /// ```
-/// use etched_server::{AuditLog, Builder, Config};
+/// use etched_server::{AuditLog, Builder, Config, Gate};
 ///
-/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let dir = tempfile::tempdir()?;
-/// let file = std::fs::File::create(dir.path().join("audit.log"))?;
-/// let audit = AuditLog::new(file).exclude("/registry/leases/");
-/// let member = Builder::new(Config::in_directory(dir.path().join("data"))).audit(audit).start()?;
-/// # Ok(())
-/// # }
+/// #[tokio::main(flavor = "current_thread")]
+/// async fn main() -> Result<(), Box<dyn std::error::Error>> {
+///     let dir = tempfile::tempdir()?;
+///     let file = std::fs::File::create(dir.path().join("audit.log"))?;
+///     let member = Builder::new(Config::in_directory(dir.path().join("data")))
+///         .gate(Gate::AutoDefrag, false)
+///         .audit(AuditLog::new(file).exclude("/registry/leases/"))
+///         .start()?;
+///     member.ready().await?;
+///     member.shutdown().await;
+///     Ok(())
+/// }
 /// ```
 #[must_use]
 pub struct Builder {
@@ -65,30 +78,71 @@ impl Builder {
         Self { audit: Some(audit), ..self }
     }
 
-    /// Serves until SIGTERM or SIGINT, as [`run`](crate::run()) does.
+    /// Switches a feature gate on or off.
+    pub fn gate(mut self, gate: Gate, enabled: bool) -> Self {
+        self.config.features.push(Feature { enabled, ..gate.feature() });
+        self
+    }
+
+    /// Serves until SIGTERM or SIGINT, as [`run`](crate::run()) does. It waits for a directory that is in use, as etcd does.
     ///
     /// # Errors
-    /// Why the server could not start or had to stop, in one line.
-    pub fn run(self) -> Result<(), String> {
-        let (config, audit) = self.open().map_err(|error| error.to_string())?;
+    /// [`ErrorKind::Settings`], or [`ErrorKind::Other`] for a server that could not start or had to stop.
+    pub fn run(self) -> Result<(), Error> {
+        let (config, audit) = self.open()?;
         let end = run::run_with(config, audit.clone());
         audit.inspect(Audit::flush);
-        end
+        end.map_err(|reason| Error::new(ErrorKind::Other, reason))
     }
 
-    /// Starts the member in this process, as [`start`](crate::start) does.
+    /// Starts the member in this process. [`Handle::ready`] waits until it serves.
     ///
     /// # Errors
-    /// [`StartError`]: one line that says why the member cannot start.
-    pub fn start(self) -> Result<Handle, StartError> {
+    /// Why the member cannot start.
+    pub fn start(self) -> Result<Handle, Error> {
+        refuse_used_directory(&self.config)?;
         let (config, audit) = self.open()?;
-        run::start_with(config, audit)
+        Ok(run::start_with(config, audit)?)
     }
 
-    fn open(self) -> Result<(Config, Option<Audit>), StartError> {
+    fn open(self) -> Result<(Config, Option<Audit>), Error> {
+        check(&self.config).map_err(|reason| Error::new(ErrorKind::Settings, reason))?;
         let start = |log: AuditLog| Audit::start(&self.config.name, log.excluded, log.output);
         let action = "start the audit log".to_owned();
         let audit = self.audit.map(start).transpose();
         Ok((self.config, audit.map_err(|source| StartError::Io { action, source })?))
     }
+}
+
+/// The checks of the command that concern a [`Config`].
+fn check(config: &Config) -> Result<(), &'static str> {
+    let is_on = |gate: Gate| config.is_on(gate.feature().name);
+    if config.heartbeat_interval < Duration::from_millis(1) {
+        Err("heartbeat_interval must be at least 1 ms")
+    } else if config.election_timeout < config.heartbeat_interval.saturating_mul(5) {
+        Err("election_timeout must be at least 5 times heartbeat_interval")
+    } else if config.election_timeout > ELECTION_TIMEOUT_MAX {
+        Err("election_timeout must be at most 50 s")
+    } else if config.compact_hash_check_time.is_zero() {
+        Err("compact_hash_check_time must not be zero")
+    } else if config.tracing.as_ref().is_some_and(|tracing| tracing.samples_per_million > 1_000_000)
+    {
+        Err("samples_per_million must be at most a million")
+    } else if is_on(Gate::LeaseCheckpointPersist) && !is_on(Gate::LeaseCheckpoint) {
+        Err("the gate LeaseCheckpointPersist needs the gate LeaseCheckpoint")
+    } else {
+        Ok(())
+    }
+}
+
+/// A running server, etched or etcd, has locked the store's file.
+fn refuse_used_directory(config: &Config) -> Result<(), Error> {
+    // The start itself reports a file that cannot be opened.
+    let Ok(file) = File::open(config.paths().store) else { return Ok(()) };
+    if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+        let reason =
+            format!("another server uses the data directory {}", config.data_dir.display());
+        return Err(Error::new(ErrorKind::DirectoryInUse, reason));
+    }
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! The public library: starts, serves and stops a member in this process.
 //!
 //! ```text
-//! client ──> listen ──> tls_accept ──> etched_api (requests) ──> etched_member (raft, store)
+//! client ──> listen ──> etched_net ──> etched_api (requests) ──> etched_member (raft, store)
 //! ```
 //! The command calls [`run()`], which serves until SIGTERM or SIGINT. It raises the limit of open files for the process.
 //!
@@ -21,19 +21,20 @@
 //!     Ok(())
 //! }
 //! ```
-//! [`start_cluster`] starts several members that form a cluster.
+//! [`Builder`] has typed errors and feature gates, and the audit log. [`start_cluster`] starts several members that form a cluster.
 
 mod bind;
 mod builder;
 mod chosen_ports;
 mod embed_cluster;
+mod error;
 mod former_names;
 #[cfg(all(test, debug_assertions))]
 mod fuzz_tests;
+mod gate;
 mod join_cluster;
 mod limits;
 mod listen;
-mod member_error;
 mod memory_limit;
 #[cfg(target_os = "linux")]
 mod memory_lock;
@@ -54,29 +55,38 @@ mod tls_settings;
 mod work_tests;
 
 pub use etched_authentication::{AuthConfig, JwtOptions, TokenKind};
-pub use etched_client::discovery::dns::{DnsDiscovery, find_members};
 pub use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
 pub use etched_cluster::version::ETCD_VERSION;
-pub use etched_datadir::error::{RestoreError, StartError};
-pub use etched_datadir::export::{Export, ExportError, Exported, export};
-pub use etched_datadir::import::ImportError;
-pub use etched_datadir::offline::{Offline, free_beside, store_file};
-pub use etched_datadir::progress::Progress;
-pub use etched_datadir::restore::{Restore, restore};
-pub use etched_datadir::takeover::error::{Ids, TakeOverError};
-pub use etched_datadir::takeover::{EtcdDirectory, check as check_take_over};
+pub use etched_datadir::error::StartError;
 pub use etched_member::config::{
     AutoCompaction, Config, Feature, Listen, ListenAddress, RootPassword, Tls, TracingConfig,
 };
-pub use etched_migrate::copy;
-pub use etched_migrate::plan::{Copied, CopyError, CopyPlan};
-pub use etched_mvcc::KvHash;
-pub use etched_tls::{TlsInfo, Version as TlsVersion, check_cipher_suites, self_signed};
+pub use etched_tls::{TlsInfo, Version as TlsVersion};
+
+// These serve the two commands. They stay public, but a program that starts a member needs none of them.
+#[doc(hidden)]
+pub use {
+    etched_client::discovery::dns::{DnsDiscovery, find_members},
+    etched_datadir::error::RestoreError,
+    etched_datadir::export::{Export, ExportError, Exported, export},
+    etched_datadir::import::ImportError,
+    etched_datadir::offline::{Offline, free_beside, store_file},
+    etched_datadir::progress::Progress,
+    etched_datadir::restore::{Restore, restore},
+    etched_datadir::takeover::error::{Ids, TakeOverError},
+    etched_datadir::takeover::{EtcdDirectory, check as check_take_over},
+    etched_migrate::copy,
+    etched_migrate::plan::{Copied, CopyError, CopyPlan},
+    etched_mvcc::KvHash,
+    etched_tls::{check_cipher_suites, self_signed},
+    run::report_damage_on_panic,
+    terminal::has_window,
+};
 
 pub use builder::{AuditLog, Builder};
 pub use embed_cluster::start_cluster;
+pub use error::{Error, ErrorKind, MemberError};
 #[doc(hidden)]
 pub use former_names::*;
-pub use member_error::MemberError;
-pub use run::{Handle, report_damage_on_panic, run, start};
-pub use terminal::has_window;
+pub use gate::Gate;
+pub use run::{Handle, run, start};

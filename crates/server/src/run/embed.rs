@@ -20,8 +20,8 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::chosen_ports;
+use crate::error::MemberError;
 use crate::listen::Ports;
-use crate::member_error::MemberError;
 use crate::repair::Repairs;
 use crate::run::{self, End, Restart, Running};
 
@@ -131,6 +131,13 @@ impl Handle {
     /// the end.
     pub fn stop(self) {
         drop(self);
+    }
+
+    /// As [`Self::stop`], but it blocks no thread while it waits. It works in every async runtime.
+    pub async fn shutdown(mut self) {
+        let _ = self.stop.send(true);
+        // The channel closes as the last act of the member's thread.
+        while self.end.changed().await.is_ok() {}
     }
 }
 

@@ -89,7 +89,7 @@ pub(super) fn after_failed_replay<D: Disk>(
 ) -> StartError {
     let MemberParts { shared, raft_thread, .. } = booted;
     drop(raft_thread);
-    shared.transport.get().inspect(|transport| transport.stop());
+    shared.transport().inspect(|transport| transport.stop());
     shared.flush.stop();
     join(flusher);
     shared.threads.join();

@@ -1,0 +1,71 @@
+//! The errors of the library.
+
+use etched_datadir::error::StartError;
+
+/// Why [`Builder`](crate::Builder) could not start or run a member. Its text is one line that names the cause.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+    source: Option<Box<dyn std::error::Error + Send + Sync>>,
+}
+
+/// The kind of an [`Error`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A setting is invalid, also a certificate or the key of tokens.
+    Settings,
+    /// Another server uses the data directory.
+    DirectoryInUse,
+    /// Another socket has an address of the member.
+    AddressInUse,
+    /// The data directory cannot be used as it is.
+    Data,
+    /// The member does not fit into its cluster, cannot find it, or was removed from it.
+    Cluster,
+    /// Any other cause, such as an error of the operating system.
+    Other,
+}
+
+impl Error {
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into(), source: None }
+    }
+
+    /// The kind of this error.
+    pub const fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+}
+
+impl From<StartError> for Error {
+    fn from(error: StartError) -> Self {
+        use StartError as E;
+        let kind = match &error {
+            E::Tls(_) | E::NoCertificate { .. } | E::AuthToken(_) => ErrorKind::Settings,
+            E::Io { source, .. } if source.kind() == std::io::ErrorKind::AddrInUse => {
+                ErrorKind::AddressInUse
+            }
+            E::Io { .. } | E::MemoryLock { .. } => ErrorKind::Other,
+            E::Removed
+            | E::Bootstrap(_)
+            | E::Discovery { .. }
+            | E::ClusterIsNewer { .. }
+            | E::Inconsistent { .. } => ErrorKind::Cluster,
+            _ => ErrorKind::Data,
+        };
+        let message = error.to_string();
+        let source = match error {
+            E::Io { source, .. } | E::TakenOver { source, .. } => Some(source.into()),
+            _ => None,
+        };
+        Self { kind, message, source }
+    }
+}
+
+/// Why a member ended: one line.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MemberError(pub(crate) String);

@@ -1,0 +1,68 @@
+//! A member that another program starts with the builder.
+
+use std::io::{Read as _, Write as _};
+
+use etched_server::{AuditLog, Builder, Config, ErrorKind, Gate};
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_member_that_has_stopped_has_written_its_audit_log()
+-> Result<(), Box<dyn std::error::Error>> {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("audit.log");
+    let audit = AuditLog::new(std::fs::File::create(&path)?).exclude("b");
+    let member =
+        Builder::new(Config::in_directory(dir.path().join("data"))).audit(audit).start()?;
+    member.ready().await?;
+    // The keys "a" and "b".
+    for body in [r#"{"key":"YQ=="}"#, r#"{"key":"Yg=="}"#] {
+        let mut socket = std::net::TcpStream::connect(&member.addresses()[0])?;
+        let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+        write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+        socket.read_to_end(&mut Vec::new())?;
+    }
+    member.stop();
+    let log = std::fs::read_to_string(path)?;
+    let end = r#""call":"Put","keys":[{"op":"put","key":"a"}],"revision":2,"result":"ok"}"#;
+    assert!(log.lines().count() == 1 && log.trim_end().ends_with(end), "{log}");
+    Ok(())
+}
+
+fn refusal(builder: Builder) -> etched_server::Error {
+    builder.start().err().expect("the start is refused")
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn the_directory_and_the_addresses_of_a_member_are_refused_until_its_shutdown()
+-> Result<(), Box<dyn std::error::Error>> {
+    let (dir, other) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let member = Builder::new(Config::in_directory(dir.path())).start()?;
+    member.ready().await?;
+    let config = member.config().clone();
+    assert_eq!(
+        refusal(Builder::new(Config::in_directory(dir.path()))).kind(),
+        ErrorKind::DirectoryInUse
+    );
+    let taken = refusal(Builder::new(Config { data_dir: other.path().into(), ..config.clone() }));
+    assert_eq!(taken.kind(), ErrorKind::AddressInUse, "{taken}");
+    assert!(std::error::Error::source(&taken).is_some_and(|source| source.is::<std::io::Error>()));
+    member.shutdown().await;
+    Ok(Builder::new(Config::in_directory(dir.path())).start()?.ready().await?)
+}
+
+#[test]
+fn settings_that_the_command_refuses_are_refused_before_anything_is_written() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let config = || Config::in_directory(dir.path().join("data"));
+    let short = Config { election_timeout: config().heartbeat_interval, ..config() };
+    for (builder, cause) in [
+        (Builder::new(short), "election_timeout"),
+        (Builder::new(config()).gate(Gate::LeaseCheckpointPersist, true), "needs the gate"),
+    ] {
+        let error = refusal(builder);
+        assert!(
+            error.kind() == ErrorKind::Settings && error.to_string().contains(cause),
+            "{error}"
+        );
+    }
+    assert!(!dir.path().join("data").exists());
+}
