@@ -7,7 +7,8 @@
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
 //! bench page [--short]             all that docs/PERFORMANCE.md shows, and fills its tables
 //! bench headline [--short]         the load of Kubernetes alone, and fills its table
-//! bench --from FILE [page|headline]  shows what an earlier run wrote to its JSON file, or fills the tables with it
+//! bench --write SCENARIO...        these loads, and fills their rows of the tables
+//! bench --from FILE [--write]      shows what an earlier run wrote to its JSON file, or fills the tables with it
 //!
 //! build etcd, benchmark and load (Go module), etched and the floor (`xtask/floor`)
 //!   └─> each round, each group, etcd then etched (the next round etched then etcd):
@@ -76,7 +77,7 @@ fn again(file: &Path, options: &Options) -> Result<(), String> {
     let text = std::fs::read_to_string(file).map_err(|error| failed(&error))?;
     let table = Table::saved(&serde_json::from_str(&text).map_err(|error| failed(&error))?);
     println!("{}", table.text());
-    if options.page || options.headline { write_page(&table, options) } else { Ok(()) }
+    if options.write { write_page(&table) } else { Ok(()) }
 }
 
 /// A whole run.
@@ -211,8 +212,8 @@ impl Bench {
         println!("{:?}", self.options.scale);
         println!("{}", self.table.text());
         println!("each round's figures: {}", self.options.json.display());
-        if self.options.page || self.options.headline {
-            return write_page(&self.table, &self.options);
+        if self.options.write {
+            return write_page(&self.table);
         }
         match (self.table.failures().len(), wide::missed(&self.table)) {
             (0, 0) => Ok(()),
@@ -225,14 +226,13 @@ impl Bench {
 }
 
 /// Fills the tables of the page. A run of smaller loads only shows how it would look, in the target folder.
-fn write_page(table: &Table, options: &Options) -> Result<(), String> {
+fn write_page(table: &Table) -> Result<(), String> {
     let from = crate::root().join(page::DOCUMENT);
     let text =
         std::fs::read_to_string(&from).map_err(|error| format!("{}: {error}", from.display()))?;
     let to = if table.full { from } else { tools::target().join("PERFORMANCE.md") };
     println!("tables: {}", to.display());
-    let fill = if options.page { page::fill } else { page::fill_headline };
-    write(&to, &fill(&text, table)?)?;
+    write(&to, &page::fill(&text, table)?)?;
     match table.failures().len() {
         0 => Ok(()),
         failures => Err(format!("{failures} scenarios failed, so the tables have gaps")),

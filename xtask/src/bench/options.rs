@@ -12,6 +12,8 @@ const MANY_CLIENTS: &str = "clients";
 const PAGE: &str = "page";
 /// Asks for the first table of the page alone.
 const HEADLINE: &str = "headline";
+/// Writes the figures of the named loads to the page.
+const WRITE: &str = "--write";
 
 /// What the command line chooses.
 pub(super) struct Options {
@@ -19,10 +21,10 @@ pub(super) struct Options {
     pub(super) json: PathBuf,
     /// Figures of an earlier run, to be shown again instead of a new run.
     pub(super) from: Option<PathBuf>,
-    /// Whether the tables of the documents are to be filled.
-    pub(super) page: bool,
-    /// Whether the first of them is to be filled.
-    pub(super) headline: bool,
+    /// Whether the loads of the page are to run.
+    page: bool,
+    /// Whether the figures are to be written to the page.
+    pub(super) write: bool,
     /// A program that runs before each server's turn at a group.
     pub(super) before: Option<PathBuf>,
     /// Names of scenarios and groups; all but the floods and the loads of many clients when there is none.
@@ -35,13 +37,14 @@ impl Options {
     pub(super) fn parse(arguments: &[String]) -> Result<Self, String> {
         let said = |word: &str| arguments.iter().any(|argument| argument == word);
         let page = said(PAGE);
-        let scale = if page { Scale::PAGE } else { Scale::FULL };
+        let write = page || said(HEADLINE) || said(WRITE);
+        let scale = if write { Scale::PAGE } else { Scale::FULL };
         let mut options = Self {
             scale: if said("--short") { Scale::SHORT } else { scale },
             json: tools::target().join("bench.json"),
             from: None,
             page,
-            headline: said(HEADLINE),
+            write,
             before: None,
             names: Vec::new(),
             only: String::new(),
@@ -54,7 +57,7 @@ impl Options {
                 number.ok_or_else(|| format!("{word} wants a number above 0"))
             };
             match word.as_str() {
-                "--short" | PAGE => {}
+                "--short" | PAGE | WRITE => {}
                 HEADLINE => options.names.push(page::HEADLINE.to_owned()),
                 "--rounds" => options.scale.rounds = number()?,
                 "--requests" => options.scale.requests = number()?,

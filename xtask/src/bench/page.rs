@@ -8,7 +8,7 @@
 use std::process::Command;
 
 use super::peers::PEERS;
-use super::scenarios::{Scale, Scenario};
+use super::scenarios::{FLOODS, Scale, Scenario};
 use super::store::Programs;
 use super::table::{SERVERS, Table, markdown, shown};
 
@@ -122,7 +122,6 @@ const LISTS: [(&str, &[Line]); 4] = [
     (
         "failures",
         &[
-            line("leader killed", "longest wait, s", "failover", "longest wait of a kill"),
             line("a member returns", "until it has all keys, s", "catch-up", "start to all keys"),
             line(
                 "the leader's disk hangs",
@@ -170,7 +169,46 @@ const CLIENTS: &[(&str, &str)] = &[
 ];
 
 /// Tables with a line for each load.
-const GRIDS: [Grid; 8] = [
+const GRIDS: [Grid; 10] = [
+    Grid {
+        name: "failover",
+        columns: &[
+            ("killed: errors", "errors of a kill"),
+            ("longest wait, s", "longest wait of a kill"),
+            ("frozen: errors", "errors of a freeze"),
+            ("longest wait, s", "longest wait of a freeze"),
+            ("SIGTERM: errors", "errors of a stop"),
+            ("longest wait, s", "longest wait of a stop"),
+        ],
+        rows: &[
+            ("three members, election timeout 1 s", "failover"),
+            ("three members, 5 s", "failover-slow"),
+            ("five members, 1 s", "failover-5"),
+            ("five members, 5 s", "failover-5-slow"),
+        ],
+    },
+    Grid {
+        name: "floods",
+        columns: &[
+            ("p99 of the quiet client, ms", "quiet p99"),
+            ("requests of the flood per second", "rate of the flood"),
+            ("failed requests", "lost"),
+        ],
+        rows: &[
+            ("one member: 2,000 small Puts under way", "flood-small"),
+            ("one member: 200 Puts of 256 KB", "flood-large"),
+            ("one member: 20 lists of 40 MB", "flood-lists"),
+            ("one member: 200 transactions that compare 40 MB", "flood-compares"),
+            ("leader of three: small Puts", "leader-flood-small"),
+            ("leader of three: large Puts", "leader-flood-large"),
+            ("leader of three: lists", "leader-flood-lists"),
+            ("leader of three: transactions", "leader-flood-compares"),
+            ("follower: small Puts", "follower-flood-small"),
+            ("follower: large Puts", "follower-flood-large"),
+            ("follower: lists", "follower-flood-lists"),
+            ("follower: transactions", "follower-flood-compares"),
+        ],
+    },
     Grid {
         name: "rates",
         columns: &[
@@ -299,7 +337,8 @@ const PEERS_COLUMNS: [(&str, &str); 6] = [
 
 /// Whether the page shows something of this scenario, and the scenario is to run in this round.
 pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
-    let runs = round == 0 || (REPEATED.contains(&group) && round < scenario.rounds);
+    let runs =
+        round == 0 && group != FLOODS.name || REPEATED.contains(&group) && round < scenario.rounds;
     let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(_, name)| *name);
     let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| line.scenario);
     runs && grids.chain(lists).chain([PEERS_SCENARIO, HEADLINE]).any(|name| name == scenario.name)
@@ -316,9 +355,9 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
     });
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     Ok(format!(
-        "These figures come from one build and one run, with {} and {} on {cores} processor cores.\n\
-         The run sent {} requests for each small load, compacted {} revisions, and let {} leases expire\n\
-         in the same second. The loads of many clients had {} clients.",
+        "The tables have {} and {} on {cores} processor cores. Both figures of a cell come from the same run.\n\
+         A run sends {} requests for each small load, compacts {} revisions, and lets {} leases expire\n\
+         in the same second. The loads of many clients have {} clients.",
         etched?,
         etcd?,
         grouped(scale.requests),
@@ -328,21 +367,33 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
     ))
 }
 
-/// The page with the tables of this run.
+/// The page with the figures of this run. A row for which it has none stays as it is.
 pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
-    let lists = LISTS.iter().map(|(name, lines)| (*name, list(table, lines)));
-    let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));
-    let others = [("run", format!("{}\n", table.about)), ("peers", peers(table))];
-    let mut text = fill_headline(page, table)?;
-    for (name, table) in lists.chain(grids).chain(others) {
-        text = crate::compat::replaced(&text, name, &table)
+    let mut text = page.to_owned();
+    for ((name, new), (_, blank)) in tables(table).zip(tables(&Table::new(true, String::new()))) {
+        let old = page.split_once(&format!("<!-- table {name} -->\n")).map_or("", |(_, rest)| rest);
+        let mut old = old.lines().take_while(|line| !line.starts_with("<!--"));
+        let mut blank = blank.lines();
+        let lines = new.lines().map(|line| match (old.next(), blank.next()) {
+            (Some(old), Some(blank)) if line == blank => format!("{old}\n"),
+            _ => format!("{line}\n"),
+        });
+        text = crate::compat::replaced(&text, name, &lines.collect::<String>())
             .map_err(|error| format!("{DOCUMENT}: {error}"))?;
     }
     Ok(text)
 }
 
-/// The page with the first table of this run, and the first line of what ran.
-pub(super) fn fill_headline(page: &str, table: &Table) -> Result<String, String> {
+/// The name and the text of each table.
+fn tables(table: &Table) -> impl Iterator<Item = (&'static str, String)> {
+    let lists = LISTS.iter().map(|(name, lines)| (*name, list(table, lines)));
+    let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));
+    let others =
+        [(HEADLINE, headline(table)), ("run", table.about.clone()), ("peers", peers(table))];
+    lists.chain(grids).chain(others)
+}
+
+fn headline(table: &Table) -> String {
     let rows = HEADLINE_RATES.iter().map(|rate| {
         let of_rate = |(_, figure): &(&str, &str)| {
             cell(numbers(table, HEADLINE, &format!("{figure} at {rate}/s")))
@@ -355,9 +406,7 @@ pub(super) fn fill_headline(page: &str, table: &Table) -> Result<String, String>
     let both = format!("{ours} / {theirs} = ratio");
     let head: Vec<&str> =
         std::iter::once(&*both).chain(HEADLINE_FIGURES.map(|(title, _)| title)).collect();
-    let text =
-        format!("{}\n{}\n", markdown(&head, rows), table.about.lines().next().unwrap_or_default());
-    crate::compat::replaced(page, HEADLINE, &text).map_err(|error| format!("{DOCUMENT}: {error}"))
+    markdown(&head, rows)
 }
 
 fn list(table: &Table, lines: &[Line]) -> String {
@@ -405,6 +454,10 @@ fn peers(table: &Table) -> String {
 fn cell([ours, theirs, ratio]: [f64; 3]) -> String {
     match (ours.is_nan(), ratio.is_finite()) {
         (true, _) => String::new(),
+        // A count of failures needs no ratio.
+        (false, _) if ours == 0.0 && theirs.fract() == 0.0 => {
+            format!("0 / {}", grouped(theirs as u64))
+        }
         (false, true) => {
             format!("{} / {} = {}", readable(ours), readable(theirs), readable(ratio))
         }
@@ -477,11 +530,11 @@ mod tests {
     }
 
     #[test]
-    fn the_headline_alone_leaves_the_other_tables_as_they_are() {
+    fn a_run_changes_only_the_rows_that_it_has_measured() {
         let table = measured(HEADLINE, "CPU per write at 2,000/s", [300.0, 1000.0]);
-        let (page, end) = (page(), "<!-- end of table -->");
-        let filled = fill_headline(&page, &table).unwrap();
-        assert!(filled.contains("| 2,000 writes a second | 300 / 1,000 = 0.30 |"), "{filled}");
-        assert_eq!(filled.split_once(end).unwrap().1, page.split_once(end).unwrap().1);
+        let (page, filled) = (page(), fill(&page(), &table).unwrap());
+        let new: Vec<_> =
+            filled.lines().filter(|line| !page.lines().any(|old| old == *line)).collect();
+        assert_eq!(new, ["| 2,000 writes a second | 300 / 1,000 = 0.30 |  |  |", "words"]);
     }
 }

@@ -73,6 +73,11 @@ const fn once(
     Scenario { rounds: 1, ..scenario(name, what, targets, run) }
 }
 
+/// How long one flood lasts: enough for the p99 of the quiet client.
+fn seconds(run: &Run) -> u64 {
+    (run.scale.flood_seconds / 50).max(2)
+}
+
 fn command(kind: &str, members: &str, seconds: u64, watchers: u64) -> String {
     format!(
         "quiet -losses -conns=1 -flood={kind} {members} -seconds={seconds} -watchers={watchers} \
@@ -84,7 +89,7 @@ fn command(kind: &str, members: &str, seconds: u64, watchers: u64) -> String {
 /// How long the quiet client waits during one flood.
 fn wait(run: &mut Run, (members, at): Place, kind: &str) -> Result<(), String> {
     run.store.start_anew(&[], members)?;
-    let report = run.load(&command(kind, at, 2 * run.scale.seconds, 0))?;
+    let report = run.load(&command(kind, at, seconds(run), 0))?;
     let (quiet, flood) = (report.part("quiet")?, report.part(kind)?);
     run.add("quiet p99 alone", "ms", report.part("alone")?.p99_milliseconds);
     run.add("quiet p99", "ms", quiet.p99_milliseconds);
@@ -102,7 +107,7 @@ fn memory(run: &mut Run, limit: &str) -> Result<(), String> {
     let wrapper = ["env".to_owned(), format!("GOMEMLIMIT={limit}")];
     for kind in KINDS {
         run.store.start_anew(&wrapper, LEADER.0)?;
-        let report = run.load(&command(kind, LEADER.1, 2 * run.scale.seconds, 10_000))?;
+        let report = run.load(&command(kind, LEADER.1, seconds(run), 10_000))?;
         let peak = report.value("peak bytes of a member")? / MEBIBYTE;
         run.add(format!("peak memory of {kind}"), "MiB", peak);
         run.add(
