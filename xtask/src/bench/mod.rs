@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! bench [--short] [--rounds N] [--requests N] [--keys N] [--seconds N]
-//!       [--json FILE] [--before COMMAND] [--strace]
+//!       [--json FILE] [--before COMMAND] [--strace] [--without-etcd]
 //!       [SCENARIO or GROUP...]
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
 //! bench page [--short]             all that docs/PERFORMANCE.md shows, and fills its tables
@@ -104,6 +104,9 @@ impl Bench {
                 for (turn, server) in
                     chosen.chunks(together).flat_map(|turn| order.map(|server| (turn, server)))
                 {
+                    if server == ETCD && self.options.without_etcd {
+                        continue;
+                    }
                     self.wait()?;
                     let store = self.turn(group, turn, server, round, stores[server].take());
                     stores[server] = store.filter(|_| group.many_clients);

@@ -14,6 +14,8 @@ const PAGE: &str = "page";
 const HEADLINE: &str = "headline";
 /// Writes the figures of the named loads to the page.
 const WRITE: &str = "--write";
+/// Measures etched alone, for figures that need no ratio.
+const WITHOUT_ETCD: &str = "--without-etcd";
 
 /// What the command line chooses.
 pub(super) struct Options {
@@ -25,6 +27,8 @@ pub(super) struct Options {
     page: bool,
     /// Whether the figures are to be written to the page.
     pub(super) write: bool,
+    /// Whether etcd is left out.
+    pub(super) without_etcd: bool,
     /// A program that runs before each server's turn at a group.
     pub(super) before: Option<PathBuf>,
     /// Names of scenarios and groups; all but the floods and the loads of many clients when there is none.
@@ -45,6 +49,7 @@ impl Options {
             from: None,
             page,
             write,
+            without_etcd: said(WITHOUT_ETCD),
             before: None,
             names: Vec::new(),
             only: String::new(),
@@ -57,7 +62,7 @@ impl Options {
                 number.ok_or_else(|| format!("{word} wants a number above 0"))
             };
             match word.as_str() {
-                "--short" | PAGE | WRITE => {}
+                "--short" | PAGE | WRITE | WITHOUT_ETCD => {}
                 HEADLINE => options.names.push(page::HEADLINE.to_owned()),
                 "--rounds" => options.scale.rounds = number()?,
                 "--requests" => options.scale.requests = number()?,
