@@ -116,6 +116,14 @@ mod tests {
     }
 
     #[test]
+    fn names_with_the_same_state_share_a_row_and_usual_metrics_have_none() {
+        let rows = "group | names | state | shown by\nG\ta\tyes\t\nG\tb\tno\t\nG\tc\tyes\t\n";
+        let shown = |name| table::parse(&format!("[{name}] {rows}")).unwrap()[0].markdown();
+        assert!(shown("flags").ends_with("--- |\n| G | a, c | yes |\n| G | b | no |\n"));
+        assert!(shown("metrics").ends_with("--- |\n| G | b | no |\n"));
+    }
+
+    #[test]
     fn a_yes_needs_a_test_that_is_there_and_says_the_name() {
         let go = |body: &str| {
             file(

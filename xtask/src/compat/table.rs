@@ -44,8 +44,29 @@ impl Table {
         let shown = &self.columns[..self.columns.len() - 1];
         let mut text = line(shown);
         text.push_str(&line(&vec!["---".to_owned(); shown.len()]));
-        text.extend(self.rows.iter().map(|row| line(&row.cells)));
+        text.extend(self.shown_rows().iter().map(|cells| line(cells)));
         text
+    }
+
+    /// Names of one group that have the same state share a row. Of etcd's many metrics, only those that differ are shown.
+    fn shown_rows(&self) -> Vec<Vec<String>> {
+        let has_groups = self.columns.len() == 4 && self.columns[0] != "name";
+        let mut shown: Vec<Vec<String>> = Vec::new();
+        for row in &self.rows {
+            let is_usual = matches!(self.state(row), "yes" | "as in etcd");
+            if self.name == "metrics" && is_usual && !row.cells[1].contains("etched_") {
+                continue;
+            }
+            let cells = &row.cells;
+            let same = |other: &&mut Vec<String>| {
+                has_groups && other[0] == cells[0] && other[2] == cells[2]
+            };
+            match shown.iter_mut().find(same) {
+                Some(other) => other[1] = format!("{}, {}", other[1], cells[1]),
+                None => shown.push(cells.clone()),
+            }
+        }
+        shown
     }
 }
 
