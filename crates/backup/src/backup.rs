@@ -13,7 +13,7 @@ use crate::repository::Repository;
 use crate::snapshot::{base_name, part_names};
 use crate::timeline::Timeline;
 
-/// A backup, as its place listed it when it was opened.
+/// A backup, as its repository listed it when it was opened.
 #[derive(Debug, Clone)]
 pub struct Backup {
     repository: Repository,
@@ -33,7 +33,7 @@ pub struct Moment {
 }
 
 impl Backup {
-    /// Lists a place. That reads no object.
+    /// Lists a repository. That reads no object.
     ///
     /// # Errors
     /// [`Error::Empty`], [`Error::Foreign`], [`Error::Storage`].
@@ -120,7 +120,7 @@ impl Backup {
     /// [`Error::BeforeBegin`], [`Error::AfterEnd`], [`Error::TwoTimelines`], and those of reading a piece.
     pub async fn at(&self, time: Millis) -> Result<Moment, Error> {
         match self.find(time).await {
-            // A running backup may have merged this piece with others after the place was listed.
+            // A running backup may have merged this piece with others after the repository was listed.
             Err(Error::Missing { .. }) => {
                 let mut timelines = Vec::new();
                 for timeline in &self.timelines {
@@ -208,7 +208,7 @@ impl Backup {
         Ok(Changes::new(self.repository.clone(), timeline.name, pieces, revisions, keys))
     }
 
-    /// Fails if the newest base of a timeline is encrypted, and the keys of the place do not fit.
+    /// Fails if the newest base of a timeline is encrypted, and the keys of the repository do not fit.
     ///
     /// # Errors
     /// [`Error::NoIdentity`], [`Error::WrongIdentity`], [`Error::Storage`].

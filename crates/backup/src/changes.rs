@@ -98,7 +98,7 @@ pub struct Changes {
     repository: Repository,
     timeline: TimelineName,
     pieces: VecDeque<Piece>,
-    /// The place of the next change.
+    /// The position of the next change.
     next: Revision,
     /// The last revision that is read.
     last: i64,
@@ -128,7 +128,7 @@ impl Changes {
         let Some(mut piece) = self.pieces.pop_front() else { return Ok(None) };
         let mut content = read(&self.repository, self.timeline, piece).await;
         if matches!(content, Err(Error::Missing { .. })) {
-            // A running backup may have merged this piece with others after the place was listed.
+            // A running backup may have merged this piece with others after the repository was listed.
             let timeline = Timeline::list(&self.repository, self.timeline).await?;
             let chain = timeline.chain(self.next);
             if chain.last().is_some_and(|piece| piece.end.main > self.last) {
@@ -162,7 +162,7 @@ pub(crate) async fn read(
     Ok(Part { changes, leases, floors })
 }
 
-/// Gives each event of a piece its place.
+/// Gives each event of a piece its position.
 ///
 /// # Errors
 /// The reason why the events do not fit the name of the piece.
@@ -183,7 +183,7 @@ pub(crate) fn numbered(piece: Piece, batches: Vec<Batch>) -> Result<Vec<Change>,
     Ok(changes)
 }
 
-/// The place of a change in revision `main`, if it can be the next one after the changes before `next`. A revision that
+/// The position of a change in revision `main`, if it can be the next one after the changes before `next`. A revision that
 /// has changes may be complete, or have more of them.
 pub(crate) fn follow(next: Revision, main: i64) -> Option<Revision> {
     if main == next.main {

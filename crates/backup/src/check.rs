@@ -76,7 +76,7 @@ pub(crate) async fn check_state(
 pub(crate) struct Written {
     /// The revision of its last base. Older bases do not count.
     pub(crate) base: i64,
-    /// The place after its last stored change.
+    /// The repository after its last stored change.
     pub(crate) end: Revision,
 }
 

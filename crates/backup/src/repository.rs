@@ -1,4 +1,4 @@
-//! The place of a backup: a folder, or a bucket of an object store. Packs and encrypts what it stores.
+//! The repository of a backup: a folder, or a bucket of an object store. Packs and encrypts what it stores.
 
 use std::collections::HashMap;
 use std::fs::DirBuilder;
@@ -23,7 +23,7 @@ use crate::names::{Millis, checksum_in, with_checksum};
 /// An object, as a list shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Object {
-    /// Its path in the place.
+    /// Its path in the repository.
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) stored: Millis,
@@ -88,7 +88,7 @@ impl Repository {
         Self { name: name.to_owned(), store, hint: "", encryption, whole }
     }
 
-    /// The same place with these keys.
+    /// The same repository with these keys.
     #[must_use]
     pub fn with(self, encryption: Encryption) -> Self {
         Self { encryption: Arc::new(encryption), ..self }

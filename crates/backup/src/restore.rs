@@ -284,7 +284,7 @@ async fn auth_at(
     Ok(of_base.filter(is_later).or(state.auth))
 }
 
-/// The place of the first base with these users and roles. Passwords are only in snapshots, so the next base after a
+/// The position of the first base with these users and roles. Passwords are only in snapshots, so the next base after a
 /// revision or an older one may be better than the newest one.
 async fn base_with(
     backup: &Backup,

@@ -168,7 +168,7 @@ impl Timeline {
         pauses
     }
 
-    /// The place after the last change that can be restored. A writer continues here. None if there is no base.
+    /// The position after the last change that can be restored. A writer continues here. None if there is no base.
     pub fn end(&self) -> Option<Revision> {
         let start = Revision::start_of(self.bases.last()?.revision + 1);
         Some(self.chain(start).last().map_or(start, |piece| piece.end))

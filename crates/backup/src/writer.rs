@@ -29,11 +29,11 @@ const DELAY_MAX: Millis = 2000;
 pub struct Writer {
     repository: Repository,
     timeline: TimelineName,
-    /// The place of the first change that is not stored.
+    /// The position of the first change that is not stored.
     start: Revision,
-    /// The place after the last collected change.
+    /// The position after the last collected change.
     end: Revision,
-    /// The place of the next event of the watch. It is before `end` if the watch began again within a revision.
+    /// The position of the next event of the watch. It is before `end` if the watch began again within a revision.
     arriving: Revision,
     since: Millis,
     until: Millis,
@@ -184,7 +184,7 @@ impl Writer {
         }
     }
 
-    /// The place of the first change that is not stored.
+    /// The position of the first change that is not stored.
     pub(crate) fn start(&self) -> Revision {
         self.start
     }
@@ -220,7 +220,7 @@ impl Writer {
         self.content.leases.push(Lease { id, ttl, remaining_ttl: 0 });
     }
 
-    /// The place after the last collected change.
+    /// The position after the last collected change.
     pub fn end(&self) -> Revision {
         self.end
     }

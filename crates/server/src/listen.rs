@@ -228,15 +228,11 @@ pub(crate) async fn accept(
             ListenSocket::Tcp(listener) => {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 loop {
-                    let slots = permit(&slots).await?;
+                    let slot = permit(&slots).await?;
                     match listener.accept().await {
                         Ok((stream, _)) => {
                             if let Ok(stream) = stream.into_std() {
-                                hand_over(
-                                    Arc::clone(&endpoint),
-                                    AcceptedStream::Tcp(stream),
-                                    slots,
-                                );
+                                hand_over(Arc::clone(&endpoint), AcceptedStream::Tcp(stream), slot);
                             }
                         }
                         Err(error) => pause_after(&error).await,
@@ -246,14 +242,14 @@ pub(crate) async fn accept(
             ListenSocket::Unix(listener) => {
                 let listener = tokio::net::UnixListener::from_std(listener)?;
                 loop {
-                    let slots = permit(&slots).await?;
+                    let slot = permit(&slots).await?;
                     match listener.accept().await {
                         Ok((stream, _)) => {
                             if let Ok(stream) = stream.into_std() {
                                 hand_over(
                                     Arc::clone(&endpoint),
                                     AcceptedStream::Unix(stream),
-                                    slots,
+                                    slot,
                                 );
                             }
                         }
@@ -678,7 +674,7 @@ mod tests {
         let bound = Listener { endpoint, socket: ListenSocket::Tcp(listener), slots };
         let (_stop, stopped) = watch::channel(false);
         let (sender, mut taken) = mpsc::unbounded_channel();
-        let hand_over = |_, stream, slots| sender.send((stream, slots)).expect("the test listens");
+        let hand_over = |_, stream, slot| sender.send((stream, slot)).expect("the test listens");
         let clients = async {
             let _both = [TcpStream::connect(address), TcpStream::connect(address)];
             let first = taken.recv().await;

@@ -116,14 +116,14 @@ pub(crate) fn split_of(revision: Revision, row: &[u8]) -> Option<(u16, &[u8])> {
 }
 
 /// Reads a stored record. Returns whether it is a tombstone, and its bytes. If the record was packed, these are in
-/// `space`.
+/// `buffer`.
 ///
 /// # Errors
 /// What is wrong with the record.
 pub(crate) fn record_of<'a>(
     revision: Revision,
     stored: &'a [u8],
-    space: &'a mut Vec<u8>,
+    buffer: &'a mut Vec<u8>,
 ) -> Result<(bool, &'a [u8]), String> {
     let bad = |what: &str| format!("{what} of record {}.{}", revision.main, revision.sub);
     let Some((crc, rest)) = stored.split_first_chunk::<4>() else {
@@ -140,7 +140,7 @@ pub(crate) fn record_of<'a>(
     if flags & FLAG_PACKED == 0 {
         return Ok((tombstone, bytes));
     }
-    let bytes = packed::unpack(bytes, space).ok_or_else(|| bad("damaged block"))?;
+    let bytes = packed::unpack(bytes, buffer).ok_or_else(|| bad("damaged block"))?;
     Ok((tombstone, bytes))
 }
 
@@ -253,12 +253,12 @@ mod tests {
         let (here, there) = (Revision { main: 7, sub: 0 }, Revision { main: 7, sub: 1 });
         let mut stored = Vec::new();
         put_record(&mut stored, here, true, b"abc");
-        let space = &mut Vec::new();
-        assert_eq!(record_of(here, &stored, space), Ok((true, &b"abc"[..])));
-        assert!(record_of(there, &stored, space).is_err());
+        let buffer = &mut Vec::new();
+        assert_eq!(record_of(here, &stored, buffer), Ok((true, &b"abc"[..])));
+        assert!(record_of(there, &stored, buffer).is_err());
         stored[4] = 0;
-        assert!(record_of(here, &stored, space).is_err());
-        assert!(record_of(here, &[], space).is_err());
+        assert!(record_of(here, &stored, buffer).is_err());
+        assert!(record_of(here, &[], buffer).is_err());
     }
 
     #[test]

@@ -28,18 +28,18 @@ pub(crate) fn pack(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
     worth.is_some()
 }
 
-/// Unpacks a record into `space`.
-pub(crate) fn unpack<'a>(packed: &[u8], space: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+/// Unpacks a record into `buffer`.
+pub(crate) fn unpack<'a>(packed: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let (length, block) = packed.split_first_chunk::<HEAD>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
     if length > block.len().saturating_mul(GROWTH_MAX) {
         return None;
     }
-    if space.len() < length {
-        space.resize(length, 0);
+    if buffer.len() < length {
+        buffer.resize(length, 0);
     }
-    let found = decompress_into(block, &mut space[..length]).ok()?;
-    (found == length).then(|| &space[..length])
+    let found = decompress_into(block, &mut buffer[..length]).ok()?;
+    (found == length).then(|| &buffer[..length])
 }
 
 #[cfg(test)]
@@ -61,8 +61,8 @@ mod tests {
         let text = b"{\"name\":\"SETTING\",\"value\":\"v\"},".repeat(100);
         let packed = packed(&text).expect("it repeats");
         assert!(packed.len() < text.len() / 4);
-        let mut space = vec![7; 10_000];
-        assert_eq!(unpack(&packed, &mut space), Some(&text[..]));
+        let mut buffer = vec![7; 10_000];
+        assert_eq!(unpack(&packed, &mut buffer), Some(&text[..]));
         assert_eq!(unpack(&packed, &mut Vec::new()), Some(&text[..]));
     }
 
@@ -78,8 +78,8 @@ mod tests {
     #[test]
     fn a_block_that_claims_more_than_it_can_hold_takes_no_memory() {
         let claims = [&u32::MAX.to_le_bytes()[..], &[0; 100]].concat();
-        let mut space = Vec::new();
-        assert_eq!(unpack(&claims, &mut space), None);
-        assert_eq!(space.capacity(), 0);
+        let mut buffer = Vec::new();
+        assert_eq!(unpack(&claims, &mut buffer), None);
+        assert_eq!(buffer.capacity(), 0);
     }
 }

@@ -5,7 +5,7 @@
 //!       [--json FILE] [--before COMMAND] [--strace] [--without-etcd]
 //!       [SCENARIO or GROUP...]
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
-//! bench page [--short]             all that docs/PERFORMANCE.md shows, and fills its tables
+//! bench page [--short]             all that docs/PERFORMANCE.md shows except the floods, and fills its tables
 //! bench headline [--short]         the load of Kubernetes alone, and fills its table
 //! bench --write SCENARIO...        these loads, and fills their rows of the tables
 //! bench --from FILE [--write]      shows what an earlier run wrote to its JSON file, or fills the tables with it
@@ -230,16 +230,15 @@ impl Bench {
 
 /// Fills the tables of the page. A run of smaller loads only shows how it would look, in the target folder.
 fn write_page(table: &Table) -> Result<(), String> {
+    if let failures @ 1.. = table.failures().len() {
+        return Err(format!("{failures} scenarios failed, so the page was not changed"));
+    }
     let from = crate::root().join(page::DOCUMENT);
     let text =
         std::fs::read_to_string(&from).map_err(|error| format!("{}: {error}", from.display()))?;
     let to = if table.full { from } else { tools::target().join("PERFORMANCE.md") };
     println!("tables: {}", to.display());
-    write(&to, &page::fill(&text, table)?)?;
-    match table.failures().len() {
-        0 => Ok(()),
-        failures => Err(format!("{failures} scenarios failed, so the tables have gaps")),
-    }
+    write(&to, &page::fill(&text, table)?)
 }
 
 fn said(figure: &scenarios::Figure) -> String {

@@ -84,6 +84,9 @@ impl Options {
                 _ => return Err(format!("{word:?} is no option, and no scenario of\n{}", list())),
             }
         }
+        if options.write && options.without_etcd {
+            return Err(format!("the page shows ratios, so {WITHOUT_ETCD} cannot write it"));
+        }
         Ok(options)
     }
 

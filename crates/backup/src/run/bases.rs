@@ -31,7 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(super) struct StoredBase {
     pub(super) base: Base,
-    /// Bytes in the place.
+    /// Bytes in the repository.
     pub(super) bytes: u64,
     auth: Option<Auth>,
 }
@@ -133,7 +133,7 @@ impl Bases {
     }
 }
 
-/// Stores a snapshot of the cluster as a base of this timeline. It has a connection of its own, so that a slow place does
+/// Stores a snapshot of the cluster as a base of this timeline. It has a connection of its own, so that a slow repository does
 /// not delay the watch. The member that names the revision also sends the snapshot. `last_change` and `fingerprint` are
 /// those of the timeline.
 ///

@@ -6,7 +6,7 @@
 //! members, alarms, users ──state when it has changed───────────────'
 //! ```
 //! The loop here owns the watch. Bases, states and merges of small pieces are other tasks, so that they never delay a
-//! change. A lost connection is replaced, and the next watch begins after the last collected change. While the place
+//! change. A lost connection is replaced, and the next watch begins after the last collected change. While the repository
 //! cannot store anything, the writer fills up, and then the watch is no longer read.
 //!
 //! If the cluster has compacted changes before they were read, there is a gap: a new base follows, and the gap is reported.
@@ -143,7 +143,7 @@ struct Running<'t> {
     seen: Option<Instant>,
     /// Why the cluster does not answer; empty while it does.
     lost: String,
-    /// Why the place did not store the last piece; empty if it did.
+    /// Why the repository did not store the last piece; empty if it did.
     refusal: String,
 }
 
@@ -279,7 +279,7 @@ impl<'t> Running<'t> {
             let due = if let Event::Tick(due) = &event { Some(*due) } else { None };
             self.handle(event, &mut following).await?;
             if due.is_some_and(|due| due.elapsed() > TICK / 2) {
-                // However slow the place is, the watch is read between two pieces.
+                // However slow the repository is, the watch is read between two pieces.
                 tick.reset_after(TICK / 2);
             }
             let writing = self.writing.as_ref().expect("it has begun");
@@ -450,7 +450,7 @@ impl<'t> Running<'t> {
         }
     }
 
-    /// Counts that the place has not stored a piece, and says so once for each reason.
+    /// Counts that the repository has not stored a piece, and says so once for each reason.
     fn note_refusal(&mut self, error: &Error) {
         self.figures.errors.add(1);
         let reason = error.to_string();

@@ -23,7 +23,7 @@ use crate::writer::Writer;
 
 /// What the backup knows of the end of a timeline.
 pub(super) struct End<'e> {
-    /// The place after the last change.
+    /// The position after the last change.
     pub(super) revision: Revision,
     pub(super) raft_term: u64,
     pub(super) last_change: Option<&'e LastChange>,

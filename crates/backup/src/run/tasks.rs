@@ -25,7 +25,7 @@ use crate::repository::Repository;
 use crate::snapshot::parts_folder;
 use crate::timeline::Timeline;
 
-/// Time between two checks that the place has what a restore needs.
+/// Time between two checks that the repository has what a restore needs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between two removals of old data.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);

@@ -63,12 +63,12 @@ impl Writing {
         }
     }
 
-    /// The place after the last change that is collected or in a base.
+    /// The position after the last change that is collected or in a base.
     pub(super) fn end(&self) -> Revision {
         self.writer.end().max(Revision::start_of(self.bases.revision().unwrap_or_default() + 1))
     }
 
-    /// What the place must have. None while a base is missing anyway.
+    /// What the repository must have. None while a base is missing anyway.
     pub(super) fn written(&self) -> Option<Written> {
         Some(Written { base: self.bases.revision()?, end: self.writer.start() })
     }

@@ -154,7 +154,7 @@ fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
     });
 }
 
-/// Writes until the store stops. Returns the place after the last change that was surely stored.
+/// Writes until the store stops. Returns the position after the last change that was surely stored.
 async fn write_until_killed(
     repository: &Repository,
     cluster: &Cluster,

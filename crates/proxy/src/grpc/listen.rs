@@ -70,7 +70,7 @@ impl Listener {
         };
         let mut secured = None;
         if let Some(info) = &settings.client_tls {
-            tracing::info!("tls-info" = %info, "gRPC proxy server TLS");
+            tracing::info!("tls-info" = %info, "cipher-suites" = info.cipher_suites.join(","), "gRPC proxy server TLS");
             secured = acceptor(info).map_err(StartError::line)?;
         }
         let address = &settings.listen_addr;

@@ -133,9 +133,11 @@ impl Handle {
         drop(self);
     }
 
-    /// As [`Self::stop`], but it blocks no thread while it waits. It works in every async runtime.
+    /// As [`Self::stop`], but it blocks no thread while it waits. It works in every async runtime. If the future
+    /// is dropped while it waits, the member goes on ending in the background.
     pub async fn shutdown(mut self) {
         let _ = self.stop.send(true);
+        self.thread = None;
         // The channel closes as the last act of the member's thread.
         while self.end.changed().await.is_ok() {}
     }

@@ -136,7 +136,7 @@ struct Reading {
     /// Finds the watchers of a key.
     index: Index<usize>,
     /// For each stream, the bytes that may still be added.
-    rooms: Vec<usize>,
+    capacities: Vec<usize>,
     from: i64,
     /// The hub's revision when the round began.
     current: i64,
@@ -152,7 +152,7 @@ struct RoundWatcher {
     id: Id,
     cursor: Cursor,
     wants: Wants,
-    capacity: usize,
+    stream_index: usize,
     /// The revision whose records it gets now.
     taking: i64,
     /// Its stream was full at this revision, so it gets neither this one nor later ones.
@@ -170,12 +170,12 @@ impl Inner {
         let near = self.ready.within(from..until).filter(|id| *id != first);
         let ids: Vec<Id> =
             std::iter::once(first).chain(near).take(budget.watchers.max(1)).collect();
-        let mut rooms = Vec::new();
-        let mut capacity_of = FxHashMap::default();
+        let mut capacities = Vec::new();
+        let mut index_of = FxHashMap::default();
         let mut reading = Reading {
             watchers: Vec::with_capacity(ids.len()),
             index: Index::new(),
-            rooms: Vec::new(),
+            capacities: Vec::new(),
             from,
             current: self.current,
             until: self.current + 1,
@@ -186,15 +186,15 @@ impl Inner {
             let State::Ready(cursor) = watcher.state else { unreachable!("it stands in line") };
             self.ready.remove(id, cursor);
             watcher.state = State::Reading(cursor);
-            let capacity = *capacity_of.entry(watcher.stream).or_insert_with(|| {
-                rooms.push(watcher.outbox.capacity().max(1));
-                rooms.len() - 1
+            let stream_index = *index_of.entry(watcher.stream).or_insert_with(|| {
+                capacities.push(watcher.outbox.capacity().max(1));
+                capacities.len() - 1
             });
             reading.index.insert(&watcher.span, reading.watchers.len());
-            reading.watchers.push(RoundWatcher::new(id, cursor, watcher.wants, capacity));
+            reading.watchers.push(RoundWatcher::new(id, cursor, watcher.wants, stream_index));
         }
-        let share = (budget.sent / rooms.len()).max(SHARE_MIN);
-        reading.rooms = rooms.into_iter().map(|capacity| capacity.min(share)).collect();
+        let share = (budget.sent / capacities.len()).max(SHARE_MIN);
+        reading.capacities = capacities.into_iter().map(|capacity| capacity.min(share)).collect();
         self.new_records = Some(NewRecords::default());
         Some(reading)
     }
@@ -300,12 +300,12 @@ impl Inner {
 
 impl Reading {
     fn read(&mut self, history: &dyn History, budget: &Budget) -> Result<(), RecordsError> {
-        let mut rooms = self.rooms.clone();
+        let mut capacities = self.capacities.clone();
         self.scan(history, budget)?;
         let mut events: Vec<Event<'_>> =
             self.records.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
         for watcher in &mut self.watchers {
-            watcher.make_answers(&mut events, &mut rooms[watcher.capacity], history)?;
+            watcher.make_answers(&mut events, &mut capacities[watcher.stream_index], history)?;
         }
         Ok(())
     }
@@ -342,11 +342,11 @@ impl Reading {
         if record.bytes.is_empty() {
             return false;
         }
-        let Self { index, watchers, rooms, records, .. } = self;
+        let Self { index, watchers, capacities, records, .. } = self;
         let mut wanted = false;
         index.visit(event::key_of(&record.bytes), &mut |place: usize| {
             let watcher = &mut watchers[place];
-            if watcher.takes(revision.main, record, &mut rooms[watcher.capacity], moving) {
+            if watcher.takes(revision.main, record, &mut capacities[watcher.stream_index], moving) {
                 watcher.taken.push(records.len());
                 wanted = true;
             }
@@ -356,12 +356,12 @@ impl Reading {
 }
 
 impl RoundWatcher {
-    const fn new(id: Id, cursor: Cursor, wants: Wants, capacity: usize) -> Self {
+    const fn new(id: Id, cursor: Cursor, wants: Wants, stream_index: usize) -> Self {
         Self {
             id,
             cursor,
             wants,
-            capacity,
+            stream_index,
             taking: 0,
             stopped: None,
             taken: Vec::new(),
