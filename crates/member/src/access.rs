@@ -1,8 +1,10 @@
 //! What the services and the server may know of a member's threads, and may tell them. The channels stay in this crate.
 
 use std::sync::atomic::Ordering::Acquire;
+use std::time::Duration;
 
 use etched_apply::answer::Outcome;
+use etched_apply::error::Error;
 use etched_apply::raft_request::{self, Field};
 use etched_audit::Audit;
 use etched_transport::Transport;
@@ -56,9 +58,17 @@ impl MemberState {
         outcome
     }
 
-    /// Makes the flusher write all that is applied to the store's file. The answer comes when it has.
-    pub fn commit_now(&self) -> oneshot::Receiver<()> {
-        self.flush.commit_now()
+    /// Waits until the store's file has all changes that a client may have seen.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn commit_now(&self) -> Result<(), Error> {
+        // Reads and watches show a change before its batch ends. The flusher gets it only then, usually within a millisecond.
+        let visible = self.raft_status.visible.load(Acquire);
+        while self.raft_status.handed_to_flusher.load(Acquire) < visible {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        self.flush.commit_now().await.map_err(|_| Error::Stopped)
     }
 
     /// Whether the gRPC health service reports that this server serves.

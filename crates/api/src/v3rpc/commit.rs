@@ -17,8 +17,7 @@ const PLENTY_BYTES: u64 = 256 << 20;
 /// [`Error::Timeout`] on a disk that may be full; [`Error::Stopped`].
 pub(super) async fn commit(shared: &Api) -> Result<(), Error> {
     let may_be_full = || shared.disk_available_bytes() < PLENTY_BYTES;
-    let committed = unless_full(shared.commit_now(), shared.config.request_timeout(), may_be_full);
-    committed.await?.map_err(|_| Error::Stopped)
+    unless_full(shared.commit_now(), shared.config.request_timeout(), may_be_full).await?
 }
 
 async fn unless_full<T>(

@@ -173,6 +173,7 @@ impl Apply {
         assert_eq!(entry.index, self.applied.index + 1, "each entry is applied once, in order");
         assert!(entry.term >= self.applied.term, "entry {} has an older term", entry.index);
         self.applied = Applied { index: entry.index, term: entry.term };
+        self.shared.raft_status.visible.store(entry.index, Ordering::Release);
         self.batch_bytes += entry.data.len();
         match entry.index <= self.shared.replayed {
             true => report::without_logging(|| work(self)),
@@ -209,6 +210,7 @@ impl Apply {
             log_bytes,
             self.compactions.take_swept(),
         );
+        status.handed_to_flusher.store(self.applied.index, Ordering::Release);
         self.waiters.count(status);
         self.answers.deliver();
         self.waiters.release_reads(self.applied.index);

@@ -178,3 +178,17 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
     while shared.disk.commit_refused() != FileState::UsedUp {}
     assert_eq!(admit(&some), Err(Error::NoSpace));
 }
+
+#[tokio::test(flavor = "current_thread", start_paused = true)]
+async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() {
+    let mut member = start(&SimDisk::new());
+    member.propose(Field::DeleteRange, &all()).expect("a working disk");
+    let (shared, minute) = (&member.shared, Duration::from_secs(60));
+    let status = &shared.raft_status;
+    // A flusher that has stopped answers at once.
+    shared.flush.stop();
+    assert_eq!(shared.commit_now().await, Err(Error::Stopped));
+    let in_batch = status.visible.fetch_add(1, Ordering::AcqRel) + 1;
+    assert_eq!(in_batch, status.applied.load(Ordering::Acquire) + 1);
+    assert!(tokio::time::timeout(minute, shared.commit_now()).await.is_err());
+}

@@ -18,6 +18,10 @@ pub struct RaftStatus {
     pub(crate) leading_term: AtomicU64,
     /// Invariant: `stored <= applied <= commit`, and none of them goes back.
     pub applied: AtomicU64,
+    /// Readers may see the changes of entries up to this index, although their batch is not finished.
+    pub(crate) visible: AtomicU64,
+    /// The flusher has got the changes of all entries up to this index.
+    pub(crate) handed_to_flusher: AtomicU64,
     /// The store's file has all entries up to this index.
     pub(crate) stored: AtomicU64,
     /// Bytes of the committed entries that are not applied yet.
