@@ -22,6 +22,8 @@ SUITE = "go.etcd.io/etcd/tests/v3/robustness"
 BUILT = os.path.join(run.ROOT, "target", "compat")
 # The log of the suite is here, and the data and histories of scenarios that have failed.
 RESULTS = os.path.join(BUILT, "robustness")
+# The suite needs it to find the leader.
+ETCDCTL = os.path.join(BUILT, "etcd", "etcdctl")
 MINUTES_OF_A_ROUND_MAX = 30
 
 
@@ -35,6 +37,7 @@ def build_server() -> str:
 def build_suite() -> str:
     suite = os.path.join(BUILT, "robustness.test")
     subprocess.run(["go", "test", "-c", "-o", suite, SUITE], cwd=run.HERE, check=True)
+    subprocess.run(["go", "build", "-o", ETCDCTL, "go.etcd.io/etcd/etcdctl/v3"], cwd=os.path.dirname(run.HERE), check=True)
     return suite
 
 
@@ -45,6 +48,7 @@ def run_round(suite: str, server: str, only: str, log_path: str) -> int:
         os.makedirs(programs)
         os.makedirs(folder)
         os.symlink(server, os.path.join(programs, "etcd"))
+        os.symlink(ETCDCTL, os.path.join(programs, "etcdctl"))
         os.symlink(os.path.join(run.suite_folder(), "fixtures"), os.path.join(scratch, "tests", "fixtures"))
         arguments = ["-bin-dir", programs, "-test.run", only, "-test.v=test2json"]
         command = run.isolated(scratch, [suite, *arguments, f"-test.timeout={MINUTES_OF_A_ROUND_MAX}m"])
