@@ -278,12 +278,15 @@ func (s *Server) begin() error {
 		return err
 	}
 	s.done = make(chan struct{})
-	go s.log.read(reader)
-	go func(cmd *exec.Cmd, done chan struct{}) {
+	go func(log *lineLog, done chan struct{}) {
+		// The server counts as ended only when its last line is in the log.
+		log.read(reader)
+		close(done)
+	}(s.log, s.done)
+	go func(cmd *exec.Cmd) {
 		_ = cmd.Wait()
 		writer.Close()
-		close(done)
-	}(s.cmd, s.done)
+	}(s.cmd)
 	return nil
 }
 
