@@ -124,6 +124,11 @@ impl Transport {
     async fn take_message(&self, remote: &str, request: Request<Incoming>) -> Answer {
         self.check(&request, Method::POST)?;
         self.remember(request.headers());
+        // A new member asks for no stream before it has got its snapshot.
+        let sender = wire::parse_id(wire::text(request.headers(), &wire::SERVER_FROM));
+        if let Some(peer) = sender.and_then(|id| self.peer(id)) {
+            note_format(&peer, request.headers());
+        }
         let bad = |reason| {
             self.metrics().count_bad_request(remote);
             self.of_cluster(text(StatusCode::BAD_REQUEST, reason))
@@ -277,8 +282,7 @@ impl Transport {
         if to != Hex(self.local.config.id).to_string() {
             return refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch", to);
         }
-        let takes_rows = wire::text(request.headers(), &wire::ACCEPTS) == wire::ROWS;
-        peer.link.takes_rows.store(takes_rows, Ordering::Relaxed);
+        note_format(&peer, request.headers());
         Ok((peer, kind))
     }
 
@@ -318,6 +322,12 @@ impl Transport {
         answer.headers_mut().insert(wire::CLUSTER_ID, id);
         answer
     }
+}
+
+/// Notes whether a request of `peer` says that it accepts snapshots as rows.
+fn note_format(peer: &Peer, headers: &HeaderMap) {
+    let takes_rows = wire::text(headers, &wire::ACCEPTS) == wire::ROWS;
+    peer.link.takes_rows.store(takes_rows, Ordering::Relaxed);
 }
 
 fn done() -> Response<Body> {

@@ -19,7 +19,7 @@ pub(crate) struct Link {
     pub(crate) metrics: Arc<PeerMetrics>,
     /// Whether a snapshot is being sent.
     pub(crate) sends_snapshot: AtomicBool,
-    /// Whether the peer accepts snapshots as rows, by its last request for a stream.
+    /// Whether the peer accepts snapshots as rows, by its last message or request for a stream.
     pub(crate) takes_rows: AtomicBool,
     /// Open streams, in both directions.
     streams: AtomicUsize,

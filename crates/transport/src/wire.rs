@@ -118,6 +118,7 @@ pub(crate) fn post(
 ) -> Request<RequestBody> {
     let mut request = request(local, url, Method::POST, path, body);
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    request.headers_mut().insert(ACCEPTS, HeaderValue::from_static(ROWS));
     request
 }
 

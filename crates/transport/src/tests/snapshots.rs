@@ -82,6 +82,17 @@ async fn rows_go_to_who_says_that_it_takes_them_and_come_without_a_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_member_says_that_it_takes_rows_before_it_has_streams() {
+    let (mut leader, new) = (Member::start(1).await, Member::start(2).await);
+    leader.add(&new);
+    new.transport.add_remote(1, &[leader.url()]).unwrap();
+    let answer = message(MessageType::MsgHeartbeatResp, 2, 1);
+    new.transport.send([answer.clone()]);
+    leader.wait_for(&Event::Message(Box::new(answer))).await;
+    assert!(leader.transport.takes_rows(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_receiver_does_not_take_is_not_made() {
     let mut one = Member::start(1).await;
     let deaf = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
