@@ -31,13 +31,18 @@ func takesWrites(t *testing.T, kv pb.KVClient) bool {
 func TestAfterADeletionAndACompactionWritesWorkAndTheFileShrinksWithoutACommand(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	for name, start := range map[string]func(*testing.T) *Server{
-		"quota": func(t *testing.T) *Server { return Start(t, Etched, "--quota-backend-bytes=40000000") },
-		"volume": func(t *testing.T) *Server {
+	onVolume := func(megabytes int) func(*testing.T) *Server {
+		return func(t *testing.T) *Server {
 			needsRoot(t)
 			dir := t.TempDir()
-			return StartBy(t, Etched, mount(dir, 64), "--data-dir="+dir+"/data")
-		},
+			return StartBy(t, Etched, mount(dir, megabytes), "--data-dir="+dir+"/data")
+		}
+	}
+	for name, start := range map[string]func(*testing.T) *Server{
+		"quota":  func(t *testing.T) *Server { return Start(t, Etched, "--quota-backend-bytes=40000000") },
+		"volume": onVolume(64),
+		// A large copy would leave more free here than a full volume has.
+		"large volume": onVolume(800),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -48,7 +53,7 @@ func TestAfterADeletionAndACompactionWritesWorkAndTheFileShrinksWithoutACommand(
 				require.NoError(t, err)
 				return status.DbSize
 			}
-			require.Less(t, fillUp(t.Context(), t, kv, 640), 640)
+			require.Less(t, fillUp(t.Context(), t, kv, 9000), 9000)
 			require.Greater(t, size(), int64(20<<20))
 			deleteAndCompact(t, kv)
 			Within(t, time.Minute, "a write", func() bool { return takesWrites(t, kv) })
@@ -80,14 +85,18 @@ func TestWithoutItsGateAnAlarmStays(t *testing.T) {
 	require.False(t, takesWrites(t, kv))
 }
 
-func TestTheStoreIsCheckedAfterAStart(t *testing.T) {
+func TestTheStoreIsCheckedAfterAStartAndAReadOfLaterDamageEndsTheServer(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	server := Start(t, Etched)
-	require.Equal(t, 30, fillUp(t.Context(), t, pb.NewKVClient(server.Dial(t)), 30))
+	kv, mark := pb.NewKVClient(server.Dial(t)), []byte("a value to find")
+	_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("key"), Value: mark})
+	require.NoError(t, err)
+	// More than the cache holds.
+	require.Equal(t, 700, fillUp(t.Context(), t, kv, 700))
 	server.Stop(t)
 	server.Restart(t)
-	Eventually(t, "the end of the check", func() bool {
+	Within(t, time.Minute, "the end of the check", func() bool {
 		answer, err := http.Get(server.URL() + "/metrics")
 		require.NoError(t, err)
 		defer answer.Body.Close()
@@ -96,6 +105,13 @@ func TestTheStoreIsCheckedAfterAStart(t *testing.T) {
 		return strings.Contains(string(body), "\netched_store_check_progress_ratio 1\n") &&
 			!strings.Contains(string(body), "\netched_store_check_completed_timestamp_seconds 0\n")
 	})
+	damageFile(t, server, mark)
+	maintenance := pb.NewMaintenanceClient(server.Dial(t))
+	Within(t, time.Minute, "the end", func() bool {
+		_, _ = maintenance.HashKV(t.Context(), &pb.HashKVRequest{})
+		return !server.Alive()
+	})
+	require.Contains(t, server.Log(), "is damaged")
 }
 
 func TestAStoreThatNobodyCompactsWarnsBeforeItIsFull(t *testing.T) {

@@ -1,7 +1,11 @@
 package clusters
 
 import (
+	"cmp"
 	"crypto/rand"
+	"os"
+	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -51,11 +55,14 @@ func TestAMemberThatMissedManyWritesGetsThemAndNoSnapshot(t *testing.T) {
 	put(t, client(t, members[2]), "before", "v")
 	members[2].Stop(t)
 	writer := client(t, members[0])
+	writes, err := strconv.Atoi(cmp.Or(os.Getenv("ETCHED_MISSED_WRITES"), "7000"))
+	require.NoError(t, err)
+	key, value := strings.Repeat("k", 32), strings.Repeat("v", 256)
 	var writers sync.WaitGroup
-	for range 70 {
+	for range 100 {
 		writers.Go(func() {
-			for range 100 {
-				if _, err := writer.Put(soon(t), "key", "v"); err != nil {
+			for range writes / 100 {
+				if _, err := writer.Put(t.Context(), key, value); err != nil {
 					t.Error(err)
 				}
 			}

@@ -26,6 +26,8 @@ var written = []struct {
 	{"etched-0.1.tar.gz", 8, 1507828204},
 	{"etched-0.1-format-2.tar.gz", 8, 1957767642},
 	{"etched-format-3.tar.gz", 8, 2560683661},
+	// Its index was saved before a compaction and two more writes, by a build that saves it for any store.
+	{"etched-saved-index.tar.gz", 8, 1981708723},
 }
 
 func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {
@@ -45,6 +47,7 @@ func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {
 				t.Fatalf("%v\n%s", err, output)
 			}
 			served := harness.Start(t, harness.Etched, "--data-dir", filepath.Join(dir, "fix"))
+			require.Equal(t, strings.Contains(release.file, "index"), len(served.Lines("read the saved key index")) > 0)
 			conn := served.Dial(t)
 			hash, err := pb.NewMaintenanceClient(conn).HashKV(t.Context(), &pb.HashKVRequest{Revision: release.revision})
 			if err != nil || hash.Hash != release.hash {
@@ -53,7 +56,11 @@ func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {
 			answer, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 			require.NoError(t, err)
 			var keys []string
+			var leased [][]byte
 			for _, key := range answer.Kvs {
+				if key.Lease != 0 {
+					leased = append(leased, key.Key)
+				}
 				keys = append(keys, fmt.Sprintf("%s=%s", key.Key, key.Value))
 			}
 			if found := strings.Join(keys, " "); found != "a=3 c=4 d=5 e=6 f=7" {
@@ -61,8 +68,12 @@ func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {
 			}
 			leases, err := pb.NewLeaseClient(conn).LeaseLeases(t.Context(), &pb.LeaseLeasesRequest{})
 			if err != nil || len(leases.Leases) != 1 {
-				t.Errorf("leases: %v, %v", leases, err)
+				t.Fatalf("leases: %v, %v", leases, err)
 			}
+			lease, err := pb.NewLeaseClient(conn).LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: leases.Leases[0].ID, Keys: true})
+			require.NoError(t, err)
+			require.NotEmpty(t, leased)
+			require.Equal(t, leased, lease.Keys)
 			users, err := pb.NewAuthClient(conn).UserList(t.Context(), &pb.AuthUserListRequest{})
 			if err != nil || strings.Join(users.Users, " ") != "alice root" {
 				t.Errorf("users: %v, %v", users, err)

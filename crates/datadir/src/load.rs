@@ -1,4 +1,4 @@
-//! Reads the whole store at a start.
+//! Reads a store at a start.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -52,6 +52,30 @@ impl LoadedStore {
         })
     }
 
+    /// As [`Self::read`], but uses the saved key index if there is one. Damage in older records is then found when they
+    /// are read.
+    ///
+    /// # Errors
+    /// No member can start from this file.
+    pub fn read_for_member(
+        leases: etched_lease::Options,
+        storage: &Arc<Storage>,
+        indexing: Option<IndexLoader>,
+    ) -> Result<Self, StartError> {
+        let Some(saved) = storage.saved_index()?.filter(|_| indexing.is_none()) else {
+            return Self::read(leases, storage, indexing);
+        };
+        Self::read_with(leases, &|table| Ok(storage.rows(table)?), |compact| {
+            let records = || Arc::clone(storage) as _;
+            if let Some(opened) = Store::open_saved(records(), compact, &saved)? {
+                tracing::info!("read the saved key index");
+                return Ok(opened);
+            }
+            tracing::info!("the saved key index is incomplete; reading all records");
+            Store::open(records(), compact)
+        })
+    }
+
     /// The same for a store whose records and rows come from elsewhere, such as a database of etcd.
     ///
     /// # Errors
@@ -62,12 +86,20 @@ impl LoadedStore {
         indexing: Option<IndexLoader>,
         rows: &dyn Fn(Table) -> Result<Vec<(Bytes, Bytes)>, StartError>,
     ) -> Result<Self, StartError> {
-        let compact = compact_rows(&rows(Table::Meta)?)?;
-        let unswept = compact.scheduled.filter(|floor| Some(*floor) != compact.finished);
-        let (store, attachments) = match indexing {
+        Self::read_with(leases, rows, |compact| match indexing {
             Some(indexing) => Store::open_indexed(records, compact, [indexing]),
             None => Store::open(records, compact),
-        }?;
+        })
+    }
+
+    fn read_with(
+        leases: etched_lease::Options,
+        rows: &dyn Fn(Table) -> Result<Vec<(Bytes, Bytes)>, StartError>,
+        open: impl FnOnce(CompactState) -> Result<(Store, Vec<Attachment>), etched_mvcc::Error>,
+    ) -> Result<Self, StartError> {
+        let compact = compact_rows(&rows(Table::Meta)?)?;
+        let unswept = compact.scheduled.filter(|floor| Some(*floor) != compact.finished);
+        let (store, attachments) = open(compact)?;
         let cluster = Cluster::restore(rows)?;
         let (auth, names, roles) =
             (rows(Table::Auth)?, rows(Table::AuthUsers)?, rows(Table::AuthRoles)?);

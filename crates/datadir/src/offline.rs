@@ -25,8 +25,6 @@ pub struct Offline {
     pub lock_timeout: Option<Duration>,
 }
 
-/// Bytes of a step of a defragmentation.
-const STEP_BYTES: usize = 8 << 20;
 /// Time between two attempts to open a file in use.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -72,7 +70,7 @@ impl Offline {
         let records = storage.view().counts().records;
         progress.set(0, records);
         let mut copy = storage.begin_defragment()?;
-        while copy.step(STEP_BYTES)? {
+        while copy.step_quickly()? {
             progress.set(copy.records(), records);
         }
         progress.set(records, records);

@@ -27,6 +27,11 @@ impl Paths {
         Self { member, wal, store }
     }
 
+    /// An empty file that exists after the member has ended for damage. A start then ignores the saved key index.
+    pub fn read_all_records(&self) -> PathBuf {
+        self.member.join("read-all-records")
+    }
+
     /// An empty file that exists while the member has an alarm NOSPACE that it raised itself.
     pub fn own_alarm(&self) -> PathBuf {
         self.member.join("own-alarm")

@@ -109,6 +109,12 @@ impl Pace {
         if busy { (took * REST_PARTS).min(REST_MAX) } else { Duration::ZERO }
     }
 
+    /// Called between two slices of work, by a thread that may sleep.
+    pub(crate) fn pause(&mut self, status: &RaftStatus) {
+        std::thread::sleep(self.rest(status));
+        self.begin_slice();
+    }
+
     /// Called when the next slice begins.
     pub(crate) fn begin_slice(&mut self) {
         self.begun = clock::now();

@@ -8,6 +8,7 @@
 //! Only apply changes the replicated state. Each field is immutable, an atomic copy of the raft thread's state, or
 //! behind a lock that is held for one look-up only.
 
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -58,16 +59,16 @@ pub struct MemberState {
     pub cluster_id: u64,
     pub reader: Reader,
     pub hub: Arc<etched_watch::Hub>,
-    pub lessor: Arc<Mutex<Lessor>>,
+    pub(crate) lessor: Arc<Mutex<Lessor>>,
     pub auth: Auth,
-    pub cluster: Arc<RwLock<Cluster>>,
-    pub storage: Arc<Storage>,
-    pub flush: FlushQueue,
+    pub(crate) cluster: Arc<RwLock<Cluster>>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) flush: FlushQueue,
     /// Whether the gRPC health service reports that this server serves.
     pub(crate) serving: tokio::sync::watch::Sender<bool>,
     /// Limits the hashes that are computed at the same time for other members.
     pub(crate) peer_hash_turns: Arc<Semaphore>,
-    pub inbox: Inbox<Event>,
+    pub(crate) inbox: Inbox<Event>,
     /// One for each network thread.
     pub(crate) mailboxes: Vec<Arc<Mailbox>>,
     /// The log, for checkpoints. The raft thread owns it.
@@ -88,7 +89,7 @@ pub struct MemberState {
     pub(crate) tracer: OnceLock<spans::Tracer>,
     pub(crate) timings: Arc<spans::Timings>,
     /// Threads for single jobs.
-    pub threads: crate::background::Threads,
+    pub(crate) threads: crate::background::Threads,
     /// Sends requests to other members, except raft messages.
     pub(crate) peer_client: PeerClient,
     /// The connections to other members. Not set in tests without sockets.
@@ -96,12 +97,12 @@ pub struct MemberState {
     /// The runtime of `transport`.
     pub(crate) peers_runtime: OnceLock<tokio::runtime::Handle>,
     /// Sends to other members. Not set in a test of a single member.
-    pub network: OnceLock<Box<dyn Network>>,
+    pub(crate) network: OnceLock<Box<dyn Network>>,
     /// Limits the messages of other members that wait for the raft thread.
     pub(crate) incoming: MessageBudget,
     pub(crate) repair: crate::repair::state::RepairState,
     /// Received snapshots that raft may install.
-    pub received: ReceivedSnapshots,
+    pub(crate) received: ReceivedSnapshots,
     /// Whether the cluster knows this member's name and URLs. After that the server accepts clients.
     pub(crate) published: tokio::sync::watch::Sender<bool>,
     pub(crate) serves_early: std::sync::atomic::AtomicBool,
@@ -125,6 +126,51 @@ pub struct MemberState {
 }
 
 impl MemberState {
+    /// The members, versions and alarms. Apply waits while the result exists.
+    pub fn cluster(&self) -> impl Deref<Target = Cluster> {
+        self.cluster.read()
+    }
+
+    /// The leases. Apply waits while the result exists.
+    pub fn lessor(&self) -> impl Deref<Target = Lessor> {
+        self.lessor.lock()
+    }
+
+    /// The store's file at its last commit.
+    pub fn store_view(&self) -> Arc<etched_storage::View> {
+        self.storage.view()
+    }
+
+    /// The first damage that was found in the store's file.
+    pub fn store_damage(&self) -> Option<String> {
+        self.storage.damage()
+    }
+
+    /// Whether the store's file is damaged, and that may concern only its saved key index. A start finds out.
+    pub fn may_have_damaged_index(&self) -> bool {
+        self.storage.damage().is_some() && self.storage.index_status().bytes > 0
+    }
+
+    /// Tells the flusher to make a last checkpoint and to end, and other background work to end.
+    pub fn stop_flusher(&self) {
+        self.flush.stop();
+    }
+
+    /// Sends an event to the raft thread.
+    pub fn tell_raft(&self, event: Event) {
+        self.inbox.push(event);
+    }
+
+    /// Waits for the end of all background work, after [`Self::stop_flusher`].
+    pub fn join_threads(&self) {
+        self.threads.join();
+    }
+
+    /// Takes out the snapshots that the member has received.
+    pub fn take_received(&self) -> ReceivedSnapshots {
+        self.received.take()
+    }
+
     /// The damage that has ended this member with `failure`, if that was the cause.
     pub fn damage(
         &self,

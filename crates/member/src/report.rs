@@ -11,7 +11,8 @@ use tracing::dispatcher::{self, Dispatch};
 
 use crate::member_state::MemberState;
 
-const MEMBER_IS_FULL: &str = "delete keys and compact old revisions (etcdctl compact), or raise --quota-backend-bytes; \
+const MEMBER_IS_FULL: &str = "delete keys and compact old revisions (etcdctl compact), or raise --quota-backend-bytes, \
+                              or make space on a full disk; \
                               etcdctl defrag and etcdctl alarm disarm are needed only if the alarm then stays";
 const MEMBER_IS_CORRUPT: &str = "compare the members (etcdctl endpoint hashkv), replace the one that differs, then etcdctl alarm disarm";
 

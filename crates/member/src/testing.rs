@@ -133,3 +133,21 @@ pub async fn propose(shared: &MemberState, field: Field, message: &impl Message)
     assert!(!matches!(answer, Answer::Txn(_) | Answer::LeaseGranted { .. } | Answer::Alarms(_)));
     Some(outcome.revision)
 }
+
+/// The parts of a member that only its own crate and tests may change.
+pub struct Internals<'m> {
+    pub lessor: &'m parking_lot::Mutex<etched_lease::Lessor>,
+    pub storage: &'m Arc<etched_storage::Storage>,
+    pub flush: &'m crate::flush::queue::FlushQueue,
+    pub inbox: &'m crate::raft::inbox::Inbox<Event>,
+    pub network: &'m std::sync::OnceLock<Box<dyn crate::peers::network::Network>>,
+    pub received: &'m ReceivedSnapshots,
+}
+
+impl MemberState {
+    /// See [`Internals`].
+    pub fn internals(&self) -> Internals<'_> {
+        let Self { lessor, storage, flush, inbox, network, received, .. } = self;
+        Internals { lessor, storage, flush, inbox, network, received }
+    }
+}

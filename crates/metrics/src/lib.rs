@@ -590,7 +590,7 @@ impl Metrics {
     /// An alarm was raised (+1) or cleared (-1).
     pub fn count_alarm(&self, member_id: u64, kind: i32, change: f64) {
         let kind = AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
-        self.alarms.with_label_values(&[&format!("{member_id:x}"), kind]).add(change);
+        self.alarms.with_label_values(&[format!("{member_id:x}").as_str(), kind]).add(change);
     }
 
     /// Tells of a feature gate.

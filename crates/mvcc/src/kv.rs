@@ -121,18 +121,23 @@ impl<'r> RawRecord<'r> {
     }
 }
 
-/// Bytes of the value and the lease in a record. The index keeps this number for each put.
+/// Added to the tail of a record that has a lease.
+pub(crate) const LEASED: u32 = 1 << 31;
+
+/// Bytes of the value and the lease in a record, with [`LEASED`]. The index keeps this number for each put.
 pub(crate) fn tail_len(value: &[u8], lease: i64) -> u32 {
-    narrow(bytes_len(value) + number_len(lease))
+    tail(bytes_len(value) + number_len(lease), lease)
 }
 
 /// The same for an encoded record.
 pub(crate) fn tail_of(record_len: usize, kv: &Kv<'_>) -> u32 {
-    narrow(record_len.saturating_sub(Kv { value: &[], lease: 0, ..*kv }.encoded_len()))
+    let head = Kv { value: &[], lease: 0, ..*kv }.encoded_len();
+    tail(record_len.saturating_sub(head), kv.lease)
 }
 
-fn narrow(len: usize) -> u32 {
-    u32::try_from(len).expect("a record is far below 4 GiB")
+fn tail(len: usize, lease: i64) -> u32 {
+    let len = u32::try_from(len).ok().filter(|len| *len < LEASED);
+    len.expect("a record is far below 2 GiB") + if lease == 0 { 0 } else { LEASED }
 }
 
 /// The record of a deletion: only the key.

@@ -18,6 +18,7 @@ mod compare;
 mod error;
 mod hash;
 mod index;
+mod index_encoder;
 mod intervals;
 mod kv;
 mod large;
@@ -38,6 +39,8 @@ mod write;
 
 pub use error::Error;
 pub use hash::{HashJob, KvHash};
+pub use index::SavedIndex;
+pub use index_encoder::IndexEncoder;
 pub use large::{LargeRange, RangeAnswer, Window};
 pub use leases::Leases;
 pub use memory::Flushed;

@@ -12,6 +12,7 @@ use rustc_hash::FxHashSet;
 use crate::error::Error;
 use crate::hash::KvHash;
 use crate::index::{KeyRange, Tree};
+use crate::index_encoder::IndexEncoder;
 use crate::kv::Kv;
 use crate::large::{LargeRange, RangeAnswer};
 use crate::pins::RevisionPin;
@@ -33,6 +34,11 @@ pub struct Reader {
 impl Reader {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         Self { core }
+    }
+
+    /// Begins to encode the changes up to `through`, all of which must be in storage.
+    pub fn encode_index(&self, through: Revision) -> IndexEncoder {
+        IndexEncoder::new(Arc::clone(&self.core), through)
     }
 
     /// Answers a range. Also returns the current revision, for the header that the server makes.

@@ -24,7 +24,7 @@ use crate::compact::Compaction;
 use crate::compaction_hashes::Hashes;
 use crate::error::Error;
 use crate::hash::HashJob;
-use crate::index::{Builder, Built, Entry, KeyRange, Tree};
+use crate::index::{Builder, Built, Entry, KeyRange, SavedIndex, Tree};
 use crate::kv::tail_of;
 use crate::leases::Leases;
 use crate::limit;
@@ -98,8 +98,23 @@ impl Store {
         records: Arc<dyn Records>,
         compact: CompactState,
     ) -> Result<(Self, Vec<Attachment>), Error> {
-        let parts = scan(&*records)?;
+        let parts = scan(|parts| records.scan_all(parts))?;
         Self::open_indexed(records, compact, parts)
+    }
+
+    /// As [`Self::open`], but reads only the records that are newer than `saved`. None if `saved` lacks some of the
+    /// older ones.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_saved(
+        records: Arc<dyn Records>,
+        compact: CompactState,
+        saved: &dyn SavedIndex,
+    ) -> Result<Option<(Self, Vec<Attachment>)>, Error> {
+        let parts = scan(|parts| saved.scan_newer(parts))?;
+        let built = Builder::finish_saved(parts.map(|part| part.builder), saved)?;
+        (built.changes == saved.records()).then(|| Self::on(records, compact, built)).transpose()
     }
 
     /// As [`Self::open`], but without reading storage: `parts` already have every record.
@@ -111,6 +126,14 @@ impl Store {
         compact: CompactState,
         parts: impl IntoIterator<Item = IndexLoader>,
     ) -> Result<(Self, Vec<Attachment>), Error> {
+        Self::on(records, compact, Builder::finish(parts.into_iter().map(|part| part.builder)))
+    }
+
+    fn on(
+        records: Arc<dyn Records>,
+        compact: CompactState,
+        Built { tree, leases, last, .. }: Built,
+    ) -> Result<(Self, Vec<Attachment>), Error> {
         if compact.compact_revision() > Revision::MAIN_MAX {
             let what = format!(
                 "revision {}, to which it is compacted, is too high",
@@ -119,12 +142,7 @@ impl Store {
             return Err(RecordsError(what).into());
         }
         let compact_revision = compact.compact_revision();
-        let mut current = compact_revision.max(1);
-        let builders = parts.into_iter().map(|part| {
-            current = current.max(part.last);
-            part.builder
-        });
-        let Built { tree, leases } = Builder::finish(builders);
+        let current = compact_revision.max(last).max(1);
         let shared = Shared { tree, memory: MemoryTable::default(), current, compact_revision };
         let core = Arc::new(Core {
             shared: RwLock::new(shared),
@@ -375,8 +393,6 @@ impl Core {
 #[derive(Debug, Default)]
 pub struct IndexLoader {
     builder: Builder,
-    /// The highest main revision.
-    last: i64,
     records: u64,
     /// Approximate bytes of memory.
     bytes: usize,
@@ -398,7 +414,6 @@ impl IndexLoader {
     /// # Errors
     /// [`RecordsError`] if the bytes are not a record of this revision.
     pub fn add(&mut self, revision: Revision, record: RawRecord<'_>) -> Result<(), RecordsError> {
-        self.last = self.last.max(revision.main);
         self.records += 1;
         let kv = record.checked(revision)?;
         self.bytes += kv.key.len() + size_of::<Entry>() + size_of::<u32>();
@@ -416,8 +431,10 @@ impl IndexLoader {
     }
 }
 
-/// Reads all records, with a thread for each part of the index.
-fn scan(records: &dyn Records) -> Result<[IndexLoader; SCAN_THREADS], Error> {
+/// Collects the records that `read` finds, with a thread for each part of the index.
+fn scan(
+    read: impl FnOnce(&mut [&mut VisitPart<'_>]) -> Result<(), RecordsError>,
+) -> Result<[IndexLoader; SCAN_THREADS], Error> {
     let mut parts: [(IndexLoader, Result<(), RecordsError>); SCAN_THREADS] =
         std::array::from_fn(|_| (IndexLoader::default(), Ok(())));
     let mut visits = parts.each_mut().map(|(part, added)| {
@@ -426,7 +443,7 @@ fn scan(records: &dyn Records) -> Result<[IndexLoader; SCAN_THREADS], Error> {
             if added.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         }
     });
-    records.scan_all(&mut visits.each_mut().map(|visit| visit as &mut VisitPart<'_>))?;
+    read(&mut visits.each_mut().map(|visit| visit as &mut VisitPart<'_>))?;
     for (_, added) in &mut parts {
         std::mem::replace(added, Ok(()))?;
     }

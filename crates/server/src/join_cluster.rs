@@ -54,7 +54,7 @@ pub(crate) async fn refuse_running_cluster(
 /// Warns if the flags have other peer URLs than the cluster. A member with data ignores these flags.
 pub(crate) fn warn_of_other_peer_urls(shared: &MemberState) {
     let (id, given) = (shared.member_id, &shared.config.advertise_peer_urls);
-    let cluster = shared.cluster.read();
+    let cluster = shared.cluster();
     let Some(stored) = cluster.members.get(&id).map(|own| &own.peer_urls) else { return };
     let is_same = given.len() == stored.len() && given.iter().all(|url| stored.contains(url));
     if is_same || *given == Config::default().advertise_peer_urls {

@@ -155,7 +155,7 @@ impl Member {
         let data = raft_request::encode_message(id, field, message);
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: 0, sender });
-        self.shared().inbox.push(Event::Propose { id, data, waiter });
+        self.shared().tell_raft(Event::Propose { id, data, waiter });
         receiver
     }
 
@@ -293,11 +293,11 @@ fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer(
     let mut last = cluster.leader().put("last");
     assert!(cluster.is_done(&mut last, PATIENCE));
     let shared = cluster.leader().shared();
-    let renewed = shared.lessor.lock().renew(7, shared.now());
+    let renewed = shared.internals().lessor.lock().renew(7, shared.now());
     assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "it has not run out, nor been revoked");
     // Nothing renews the lease any more, and the other members still commit before the leader's disk answers.
     let began = Instant::now();
-    while shared.lessor.lock().time_to_live(7, shared.now(), false).is_some() {
+    while shared.lessor().time_to_live(7, shared.now(), false).is_some() {
         assert!(began.elapsed() < PATIENCE, "it lives for ever");
         for follower in cluster.followers() {
             assert!(cluster.is_done(&mut follower.put("key"), PATIENCE));
@@ -319,7 +319,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
     // The remaining seconds, as the leader knows them.
     let left = |member: &Member| {
         let shared = member.shared();
-        let lease = shared.lessor.lock().time_to_live(7, shared.now(), false);
+        let lease = shared.lessor().time_to_live(7, shared.now(), false);
         lease.and_then(|lease| lease.remaining)
     };
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
@@ -331,7 +331,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
         assert!(cluster.is_done(&mut cluster.leader().put("key"), PATIENCE));
     }
     let next = cluster.followers().next().expect("three members");
-    cluster.leader().shared().inbox.push(Event::Transfer(next.shared().member_id));
+    cluster.leader().shared().tell_raft(Event::Transfer(next.shared().member_id));
     let began = Instant::now();
     while left(next).is_none() {
         assert!(began.elapsed() < PATIENCE, "it does not lead");

@@ -11,6 +11,7 @@ use etched_proto::raftpb::ConfState;
 use prost::Message;
 use redb::{Key, TypeName, Value};
 
+use crate::index_state::IndexState;
 use crate::packed;
 use crate::types::{Applied, Counts, Table};
 
@@ -25,12 +26,14 @@ const FLAG_SPLIT: u8 = 4;
 /// Checksum, flags and number of parts before the rest of a split record.
 pub(crate) const SPLIT_HEAD: usize = 7;
 
-/// The table of etched's own two rows. The other tables have the names of etcd's buckets.
+/// The table of etched's own rows. The other tables have the names of etcd's buckets.
 pub(crate) const OWN_TABLE: &str = "etched";
 /// Key of the format version in [`OWN_TABLE`].
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
 /// Key of [`State`] in [`OWN_TABLE`].
 pub(crate) const STATE_KEY: &[u8] = b"state";
+/// Key of [`IndexState`] in [`OWN_TABLE`].
+pub(crate) const INDEX_KEY: &[u8] = b"index";
 
 /// redb's view of a [`Revision`] as a key. Revisions are never negative.
 #[derive(Debug)]
@@ -180,6 +183,8 @@ pub(crate) struct State {
     pub(crate) record_bytes: u64,
     /// The same for all other tables together.
     pub(crate) row_bytes: u64,
+    /// This has a row of its own.
+    pub(crate) index: IndexState,
 }
 
 impl State {
@@ -220,7 +225,7 @@ impl State {
             (1, rest) => Some(ConfState::decode(rest).ok()?),
             _ => return None,
         };
-        Some(Self { applied, conf_state, counts, record_bytes, row_bytes })
+        Some(Self { applied, conf_state, counts, record_bytes, row_bytes, ..Self::default() })
     }
 }
 

@@ -16,11 +16,12 @@ use redb::{
 };
 
 use crate::{
-    codec::{self, FORMAT_KEY, OWN_TABLE, RevisionKey, STATE_KEY, State},
+    codec::{self, FORMAT_KEY, INDEX_KEY, OWN_TABLE, RevisionKey, STATE_KEY, State},
     error::{Error, Result},
     guard::Guard,
+    index_state::IndexState,
     medium::Medium,
-    pages::{CheckedPages, PageChecker, as_writer},
+    pages::{CheckedPages, PageChecker, UnchangedPages, as_writer},
     parts::{self, PARTS},
     trees,
     types::{Durability, FORMAT_VERSION, Options, Table},
@@ -72,10 +73,10 @@ impl OpenFile {
             let file = recognise(guard, backend.as_ref())
                 .and_then(|()| match options.sums {
                     // This process has just written the file.
-                    Some(_) => Ok(()),
+                    Some(_) => Ok(UnchangedPages::default()),
                     None => verify(guard, backend.as_ref(), !medium.is_read_only()),
                 })
-                .and_then(|()| Self::on(backend, guard, options));
+                .and_then(|pages| Self::on(backend, guard, options, pages));
             if !medium
                 .is_main()
                 .map_err(|error| guard.io("look whether it is there still", error))?
@@ -101,7 +102,7 @@ impl OpenFile {
             _ => guard.io("create it", error),
         })?;
         guard.run(|| {
-            let file = Self::on(backend, guard, options)?;
+            let file = Self::on(backend, guard, options, UnchangedPages::default())?;
             file.write(Durability::Checkpoint, |writing| {
                 writing.open_table(RECORDS)?;
                 for table in Table::ALL {
@@ -114,9 +115,14 @@ impl OpenFile {
         })
     }
 
-    fn on(backend: Box<dyn StorageBackend>, guard: &Arc<Guard>, options: &Options) -> Result<Self> {
+    fn on(
+        backend: Box<dyn StorageBackend>,
+        guard: &Arc<Guard>,
+        options: &Options,
+        unchanged: UnchangedPages,
+    ) -> Result<Self> {
         let writes_stopped = Arc::<AtomicBool>::default();
-        let backend = CheckedPages::new(backend, Arc::clone(&writes_stopped), options);
+        let backend = CheckedPages::new(backend, Arc::clone(&writes_stopped), options, unchanged);
         let pages = backend.checker();
         let db = Database::builder()
             .set_cache_size(options.cache_bytes)
@@ -184,7 +190,7 @@ impl OpenFile {
         Arc::downgrade(&self.writes_stopped)
     }
 
-    /// Reads the two rows of etched's own table. The format comes first, because the other row depends on it.
+    /// Reads the rows of etched's own table. The format comes first, because the other rows depend on it.
     fn read_own(&self) -> Result<(u32, State)> {
         let guard = &self.guard;
         let failed = |error: redb::Error| guard.redb("read", error);
@@ -197,12 +203,15 @@ impl OpenFile {
             }
             Err(error) => return Err(failed(error.into())),
         };
-        let row = |key: &'static [u8]| -> Result<Vec<u8>> {
-            let stored = own.get(key).map_err(|error| failed(error.into()))?;
-            let stored = stored.ok_or_else(|| guard.damaged("a row of table etched is missing"))?;
+        let optional = |key: &'static [u8]| -> Result<Option<Vec<u8>>> {
+            let Some(stored) = own.get(key).map_err(|error| failed(error.into()))? else {
+                return Ok(None);
+            };
             let value = codec::row_of(OWN_TABLE, key, stored.value());
-            value.map(<[u8]>::to_vec).map_err(|what| guard.damaged(what))
+            Ok(Some(value.map_err(|what| guard.damaged(what))?.to_vec()))
         };
+        let row =
+            |key| optional(key)?.ok_or_else(|| guard.damaged("a row of table etched is missing"));
         let format = <[u8; 4]>::try_from(row(FORMAT_KEY)?)
             .map(u32::from_le_bytes)
             .map_err(|_| guard.damaged("the format version is not four bytes"))?;
@@ -211,7 +220,12 @@ impl OpenFile {
             return Err(Error::TooNew { file, found: format, known: FORMAT_VERSION });
         }
         let state = State::decode(&row(STATE_KEY)?);
-        Ok((format, state.ok_or_else(|| guard.damaged("the state row does not parse"))?))
+        let mut state = state.ok_or_else(|| guard.damaged("the state row does not parse"))?;
+        if let Some(row) = optional(INDEX_KEY)? {
+            let index = IndexState::decode(&row);
+            state.index = index.ok_or_else(|| guard.damaged("the row index does not parse"))?;
+        }
+        Ok((format, state))
     }
 }
 
@@ -248,18 +262,31 @@ fn recognise(guard: &Guard, backend: &dyn StorageBackend) -> Result<()> {
 
 /// Verifies the [`trees`] before redb relies on them. redb has not locked the file yet, and a file that another process
 /// writes may only seem damaged.
-fn verify(guard: &Guard, backend: &dyn StorageBackend, allocator: bool) -> Result<()> {
+///
+/// Returns no pages unless the file is opened `for_writing`. A tool that only reads can then still get the whole records
+/// of a damaged page.
+fn verify(
+    guard: &Guard,
+    backend: &dyn StorageBackend,
+    for_writing: bool,
+) -> Result<UnchangedPages> {
     let in_use = || Err(Error::InUse { file: guard.file() });
     if matches!(backend.query_lock_range(Unbounded, Unbounded), Ok(true)) {
         return in_use();
     }
-    if trees::verify(backend, allocator).is_ok() {
-        return Ok(());
+    let mut pages = UnchangedPages::default();
+    let mut found = |block, sum| {
+        if for_writing {
+            pages.add(block, sum);
+        }
+    };
+    if trees::verify(backend, for_writing, &mut found).is_ok() {
+        return Ok(pages);
     }
     if matches!(backend.try_lock_range(Unbounded, Unbounded), Ok(false)) {
         return in_use();
     }
-    let locked = trees::verify(backend, allocator);
+    let locked = trees::verify(backend, for_writing, &mut |_, _| {});
     // This releases the lock. Dropping the file would do so too.
     let _ = backend.close();
     locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|_| in_use())
@@ -272,13 +299,18 @@ pub(crate) fn put_format(writing: &WriteTransaction) -> std::result::Result<(), 
     Ok(())
 }
 
-/// Writes the state row.
+/// Writes the state row, and that of the saved index if there has ever been one.
 pub(crate) fn put_state(
     writing: &WriteTransaction,
     state: &State,
 ) -> std::result::Result<(), redb::Error> {
     let value = codec::row_value(OWN_TABLE, STATE_KEY, &state.encode());
-    writing.open_table(OWN)?.insert(STATE_KEY, value.as_slice())?;
+    let mut own = writing.open_table(OWN)?;
+    own.insert(STATE_KEY, value.as_slice())?;
+    if state.index != IndexState::default() {
+        let value = codec::row_value(OWN_TABLE, INDEX_KEY, &state.index.encode());
+        own.insert(INDEX_KEY, value.as_slice())?;
+    }
     Ok(())
 }
 

@@ -31,9 +31,11 @@
 //! | `parts` | records that are larger than a page |
 //! | `storage/space` | is there space for a commit |
 //! | `storage/defragment` | a new file for the live rows |
+//! | `saved_index`, `index_state`, `index_view`, `storage/save_index` | the key index in the file, for a fast start |
 //! | `retired` | the file that was replaced, given back in steps |
 //! | `medium` | where the file lies |
 //! | `pages` | a checksum of every page in memory, so that nothing vanishes unseen |
+//! | `pages/unchanged` | redb's checksums of the pages that were there at the open |
 //! | `pages/write_behind` | writes a new file in large pieces, on a thread of its own |
 //! | `trees` | redb's checksums of branches and of its lists of free pages, verified at an open |
 //! | `read_only` | opens a file without changing it |
@@ -45,6 +47,8 @@ mod file;
 #[cfg(test)]
 mod fuzz_tests;
 mod guard;
+mod index_state;
+mod index_view;
 mod medium;
 #[cfg(target_os = "linux")]
 mod only_handle;
@@ -53,6 +57,7 @@ mod pages;
 mod parts;
 mod read_only;
 mod retired;
+mod saved_index;
 mod scan;
 mod storage;
 mod trees;
@@ -65,7 +70,7 @@ pub use medium::{DiskSpace, Medium, ReplacedFile};
 /// An open file of a [`Medium`]. This is redb's own trait.
 pub use redb::StorageBackend;
 pub use retired::Retired;
-pub use storage::{COMMIT_BYTES, Defragmentation, Storage, record_bytes};
+pub use storage::{COMMIT_BYTES, Defragmentation, IndexStatus, IndexWriter, Storage, record_bytes};
 pub use types::{
     Applied, BlockChecksums, CheckedPart, Commit, Counts, Durability, FORMAT_VERSION, Margin,
     OpenedState, Options, Sizes, Table,

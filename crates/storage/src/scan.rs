@@ -107,16 +107,26 @@ impl View {
     /// # Panics
     /// If `parts` is empty.
     pub fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<()> {
+        let count = self.scan_from(Revision::default(), parts)?;
+        count.map_or(Ok(()), |count| self.check_records(count))
+    }
+
+    /// As [`scan_all`](Self::scan_all), for the records from `start` on. Returns their number, unless a part broke.
+    pub(crate) fn scan_from(
+        &self,
+        start: Revision,
+        parts: &mut [&mut VisitPart<'_>],
+    ) -> Result<Option<u64>> {
         let (first, last) = self.ends()?;
-        let all = Range { claimed: first.main, until: last.main.saturating_add(1) };
+        let all = Range { claimed: first.main.max(start.main), until: last.main.saturating_add(1) };
         let plan = &Plan::new(parts.len(), all);
         let read = thread::scope(|scope| {
             let (first, others) = parts.split_first_mut().expect("a scan has a part");
             let others = others.iter_mut().zip(1..);
-            let others =
-                others.map(|(part, thread)| scope.spawn(move || self.read(plan, thread, *part)));
+            let others = others
+                .map(|(part, thread)| scope.spawn(move || self.read(plan, start, thread, *part)));
             let others: Vec<_> = others.collect();
-            let mut read = vec![self.read(plan, 0, *first)];
+            let mut read = vec![self.read(plan, start, 0, *first)];
             read.extend(others.into_iter().map(|it| it.join().expect("reading does not panic")));
             read
         });
@@ -126,14 +136,20 @@ impl View {
             count += records;
             whole &= ended;
         }
-        if whole { self.check_records(count) } else { Ok(()) }
+        Ok(whole.then_some(count))
     }
 
     /// Runs one thread. Returns the number of its records, and whether its part has not stopped the scan.
-    fn read(&self, plan: &Plan, thread: usize, part: &mut VisitPart<'_>) -> Result<(u64, bool)> {
+    fn read(
+        &self,
+        plan: &Plan,
+        start: Revision,
+        thread: usize,
+        part: &mut VisitPart<'_>,
+    ) -> Result<(u64, bool)> {
         let (mut count, mut wanted) = (0, true);
         while let Some(Range { claimed: from, until }) = plan.next(thread) {
-            let (from, until) = (Revision::start_of(from), Revision::start_of(until));
+            let (from, until) = (Revision::start_of(from).max(start), Revision::start_of(until));
             let mut claimed = from.main;
             let read = self.scan_with(Misses::Counted, from, until, &mut |revision,
                                                                           record: RawRecord<

@@ -1,7 +1,7 @@
 //! Verifies, when a file is opened, the pages that no other check covers.
 //!
 //! ```text
-//! header ──> tree of our tables ──> each table: branches only        (leaves have our checksums and counts)
+//! header ──> tree of our tables ──> each table: branches only        (a leaf is verified when it is read)
 //!        └─> tree of redb's tables ──> each table: all pages         (free pages, pages to be freed)
 //! ```
 //! redb stores the checksum of each page in its parent, but compares them only in a repair, which reads the whole file
@@ -11,13 +11,14 @@
 //!
 //! Invariant: a page is followed only after its checksum has matched. So the walk ends, whatever the file contains.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
 
 use redb::StorageBackend;
 use twox_hash::XxHash3_128;
 
-use crate::pages::BLOCK;
+/// Bytes of the smallest page.
+pub(crate) const BLOCK: usize = 4096;
 
 /// Places in the header: its flags, the two numbers that give the size of a region, and the two commits.
 const FLAGS: usize = 9;
@@ -40,11 +41,16 @@ const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
 /// Verifies the trees of the last commit. `allocator` adds redb's own tables, which matter only for writing.
-/// Returns the bytes of the pages of these trees, or 0 if the last commit is no checkpoint.
+/// Returns the bytes of the pages of these trees, or 0 if the last commit is no checkpoint. Passes the first block and
+/// the checksum of each page to `found`.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for a damaged page; the errors of `file`.
-pub(crate) fn verify(file: &dyn StorageBackend, allocator: bool) -> io::Result<u64> {
+pub(crate) fn verify(
+    file: &dyn StorageBackend,
+    allocator: bool,
+    found: &mut dyn FnMut(u64, PageSum),
+) -> io::Result<u64> {
     let (mut header, length) = ([0; BLOCK], file.len()?);
     if length >= BLOCK as u64 {
         file.read(0, &mut header)?;
@@ -53,9 +59,16 @@ pub(crate) fn verify(file: &dyn StorageBackend, allocator: bool) -> io::Result<u
         // redb refuses such a file, or verifies all of it and makes new lists of free pages.
         return Ok(0);
     }
-    let pages = |at| number::<4>(&header, at).expect("it is in the header") as u64;
-    let (head_pages, data_pages) = (pages(REGION_HEAD_PAGES), pages(REGION_DATA_PAGES));
-    let trees = Trees { file, length, head_pages, data_pages, bytes: Cell::new(0) };
+    let count = |at| number::<4>(&header, at).expect("it is in the header") as u64;
+    let (head_pages, data_pages) = (count(REGION_HEAD_PAGES), count(REGION_DATA_PAGES));
+    let trees = Trees {
+        file,
+        length,
+        head_pages,
+        data_pages,
+        bytes: Cell::new(0),
+        found: RefCell::new(found),
+    };
     let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
     trees.tables(root(commit, OUR_TABLES), Leaves::First(None))?;
     if allocator {
@@ -71,11 +84,61 @@ struct Child {
     checksum: u128,
 }
 
+impl Child {
+    const fn order(self) -> u8 {
+        (self.page >> 59) as u8
+    }
+}
+
 /// The widths of the keys and values of a table, if they are fixed.
 #[derive(Clone, Copy, Default)]
 struct Widths {
     key: Option<usize>,
     value: Option<usize>,
+}
+
+/// What is needed to verify a page later.
+#[derive(Clone, Copy)]
+pub(crate) struct PageSum {
+    /// The lowest bits of redb's checksum.
+    checksum: u32,
+    /// The page has two to the power of this many blocks.
+    order: u8,
+    widths: Widths,
+}
+
+impl PageSum {
+    /// A byte for a width that is not fixed.
+    const VARIES: u8 = u8::MAX;
+
+    /// None if a width does not fit into a byte. That is so in no table of ours.
+    fn of(child: Child, widths: Widths) -> Option<Self> {
+        let fits = widths.key.max(widths.value) < Some(Self::VARIES.into());
+        fits.then_some(Self { checksum: child.checksum as u32, order: child.order(), widths })
+    }
+
+    pub(crate) const fn bytes(self) -> usize {
+        BLOCK << self.order
+    }
+
+    pub(crate) fn matches(self, page: &[u8]) -> bool {
+        checksum(page, self.widths).is_some_and(|found| found as u32 == self.checksum)
+    }
+
+    /// The same as one number, whose highest bit is set.
+    pub(crate) fn pack(self) -> u64 {
+        let byte = |width: Option<usize>| width.map_or(Self::VARIES, |width| width as u8);
+        let (key, value) = (byte(self.widths.key), byte(self.widths.value));
+        let head = u32::from_be_bytes([0x80, self.order, key, value]);
+        u64::from(head) << 32 | u64::from(self.checksum)
+    }
+
+    pub(crate) fn unpack(packed: u64) -> Option<Self> {
+        let [0x80, order, key, value, ..] = packed.to_be_bytes() else { return None };
+        let width = |byte: u8| (byte != Self::VARIES).then_some(byte.into());
+        let widths = Widths { key: width(key), value: width(value) };
+        Some(Self { checksum: packed as u32, order, widths })
+    }
 }
 
 /// Which leaves of a tree are read.
@@ -94,6 +157,7 @@ struct Trees<'f> {
     data_pages: u64,
     /// Bytes of the pages so far, with the leaves that were not read.
     bytes: Cell<u64>,
+    found: RefCell<&'f mut dyn FnMut(u64, PageSum)>,
 }
 
 impl Trees<'_> {
@@ -101,11 +165,15 @@ impl Trees<'_> {
     fn tables(&self, tree: Option<Child>, leaves: Leaves) -> io::Result<()> {
         let Some(tree) = tree else { return Ok(()) };
         self.walk(tree, 0, Widths::default(), &mut Leaves::All, &mut |leaf| {
-            for table in values(leaf) {
+            for (name, table) in rows(leaf) {
                 let Some(root) = root(table, TABLE_ROOT) else { continue };
                 let width = |at| flagged(table, at).then(|| number::<4>(table, at + 1)).flatten();
                 let widths = Widths { key: width(KEY_WIDTH), value: width(VALUE_WIDTH) };
-                self.walk(root, 0, widths, &mut { leaves }, &mut |_| Ok(()))?;
+                let walked = self.walk(root, 0, widths, &mut { leaves }, &mut |_| Ok(()));
+                // The store is whole without its saved index. `found` has the damaged page, so a read of it fails.
+                if name != crate::saved_index::TABLE.as_bytes() {
+                    walked?;
+                }
             }
             Ok(())
         })
@@ -119,11 +187,19 @@ impl Trees<'_> {
         leaves: &mut Leaves,
         visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.bytes.set(self.bytes.get().saturating_add((BLOCK as u64) << (child.page >> 59)));
+        let (offset, bytes) = self.locate(child)?;
+        self.bytes.set(self.bytes.get().saturating_add(bytes));
+        if let Some(sum) = PageSum::of(child, widths) {
+            self.found.borrow_mut()(offset / BLOCK as u64, sum);
+        }
         if matches!(*leaves, Leaves::First(Some(known)) if known == depth) {
             return Ok(());
         }
-        let page = self.read(child, widths)?;
+        let mut page = vec![0; bytes as usize];
+        self.file.read(offset, &mut page)?;
+        if checksum(&page, widths) != Some(child.checksum) {
+            return Err(damaged(offset));
+        }
         if page[0] == BRANCH {
             return children(&page)
                 .try_for_each(|child| self.walk(child, depth + 1, widths, leaves, visit));
@@ -134,28 +210,29 @@ impl Trees<'_> {
         visit(&page)
     }
 
-    /// Reads a page and compares its checksum.
-    fn read(&self, child: Child, widths: Widths) -> io::Result<Vec<u8>> {
+    /// The offset and the length of a page.
+    fn locate(&self, child: Child) -> io::Result<(u64, u64)> {
         const MASK: u64 = (1 << 20) - 1;
-        let (order, region) = (child.page >> 59, child.page >> 20 & MASK);
+        let (order, region) = (child.order(), child.page >> 20 & MASK);
         let first = region * (self.head_pages + self.data_pages) + self.head_pages;
         let block = 1 + first + ((child.page & MASK >> order) << order);
         let (offset, bytes) = (block.saturating_mul(BLOCK as u64), (BLOCK as u64) << order);
-        let damaged = || {
-            let what = format!("the page at offset {offset} does not match redb's checksum");
-            io::Error::new(io::ErrorKind::InvalidData, what)
-        };
         if offset.saturating_add(bytes) > self.length {
-            return Err(damaged());
-        }
-        let mut page = vec![0; bytes as usize];
-        self.file.read(offset, &mut page)?;
-        let used = used_bytes(&page, widths).and_then(|end| page.get(..end));
-        match used.map(XxHash3_128::oneshot) == Some(child.checksum) {
-            true => Ok(page),
-            false => Err(damaged()),
+            Err(damaged(offset))
+        } else {
+            Ok((offset, bytes))
         }
     }
+}
+
+fn damaged(offset: u64) -> io::Error {
+    let what = format!("the page at offset {offset} does not match redb's checksum");
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+/// redb's checksum of a page. None if it is no valid page.
+fn checksum(page: &[u8], widths: Widths) -> Option<u128> {
+    page.get(..used_bytes(page, widths)?).map(XxHash3_128::oneshot)
 }
 
 /// A little-endian number of at most four bytes.
@@ -190,11 +267,15 @@ fn children(branch: &[u8]) -> impl Iterator<Item = Child> {
     (0..count).filter_map(move |nth| child(branch, 8 + 16 * count + 8 * nth, 8 + 16 * nth))
 }
 
-/// The values of a leaf without fixed widths. It has 4 bytes of head, the ends of its keys, and the ends of its values.
-fn values(leaf: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// The keys and values of a leaf without fixed widths. It has 4 bytes of head, the ends of its keys, and the ends of its
+/// values.
+fn rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let count = keys(leaf);
-    (count..2 * count)
-        .filter_map(|nth| leaf.get(number::<4>(leaf, 4 * nth)?..number::<4>(leaf, 4 + 4 * nth)?))
+    let field = move |nth: usize| {
+        let start = if nth == 0 { 4 + 8 * count } else { number::<4>(leaf, 4 * nth)? };
+        leaf.get(start..number::<4>(leaf, 4 + 4 * nth)?)
+    };
+    (0..count).filter_map(move |nth| field(nth).zip(field(count + nth)))
 }
 
 /// The bytes of a page that its checksum covers: up to the last key of a branch, or the last value of a leaf. The ends of

@@ -201,7 +201,7 @@ pub struct Options {
     /// Write and sync these bytes on another thread, in long runs, and collect the next ones in memory at the same
     /// time. For filling a file that nobody uses yet. Default false.
     pub write_behind: bool,
-    /// The known checksums of this file. Default none: the first read of each page counts as correct.
+    /// The known checksums of this file. Default none: the open reads redb's own.
     pub sums: Option<BlockChecksums>,
 }
 

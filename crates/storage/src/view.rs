@@ -20,6 +20,7 @@ use crate::{
     error::{Error, Result},
     file::{OpenFile, RECORDS, rows_of},
     guard::Guard,
+    index_state::IndexState,
     parts::{self, PARTS, PartKey},
     types::{Applied, Counts, Table},
 };
@@ -110,6 +111,10 @@ impl View {
 
     pub(crate) fn guard(&self) -> &Guard {
         &self.file.guard
+    }
+
+    pub(crate) const fn index_state(&self) -> &IndexState {
+        &self.state.index
     }
 
     /// The index of this view.
@@ -356,7 +361,7 @@ impl View {
             rows += counts.rows[place];
             place += 1;
         }
-        self.state.record_bytes + self.state.row_bytes + rows * 4
+        self.state.record_bytes + self.state.row_bytes + self.state.index.bytes + rows * 4
     }
 
     fn check_count(&self, table: &str, found: u64, expected: u64) -> Result<()> {

@@ -3,9 +3,12 @@
 
 mod common;
 
+use std::ops::ControlFlow;
+
 use common::{MemMedium, Model, Step, Workload, write_at};
 use etched_fuzz::Rng;
-use etched_storage::{Durability, Storage};
+use etched_mvcc::{RawRecord, Revision, SavedIndex};
+use etched_storage::{Durability, IndexStatus, Storage};
 
 /// A commit as the steps of the disk saw it.
 struct Written {
@@ -105,12 +108,15 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
         Written { from: 0, until: medium.steps(), durable: true, after: workload.model.clone() };
     written.push(created);
     for round in 0..8 {
-        let from = medium.steps();
         let durable = round % 3 == 2;
         if round == 5 {
             written.extend(defragment(&medium, &storage, &mut workload));
             continue;
         }
+        if round == 1 || round == 3 {
+            written.extend(save_index(&medium, &storage, &mut workload));
+        }
+        let from = medium.steps();
         let commit = workload.commit(12);
         let durability = if durable { Durability::Checkpoint } else { Durability::Buffered };
         storage.commit(&commit, durability).expect("there is room");
@@ -144,6 +150,80 @@ fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
     while old.shrink(30_000) {}
     assert!(medium.steps() > until + 2, "the old file is cut in steps");
     written
+}
+
+/// Saves an index whose blocks list the revisions, with commits between its steps.
+fn save_index(medium: &MemMedium, storage: &Storage, workload: &mut Workload) -> Vec<Written> {
+    let (mut written, mut writer) = (Vec::new(), storage.index_writer());
+    writer.begin();
+    let revisions: Vec<Revision> = workload.model.records.keys().copied().collect();
+    for (round, revisions) in revisions.chunks(revisions.len().div_ceil(2)).enumerate() {
+        let block = revisions.iter().flat_map(|at| [at.main as u8, at.sub as u8]).collect();
+        writer.add(&[block]).expect("there is room");
+        let (from, durable) = (medium.steps(), round == 0);
+        let durability = if durable { Durability::Checkpoint } else { Durability::Buffered };
+        storage.commit(&workload.commit(2), durability).expect("there is room");
+        written.push(Written {
+            from,
+            until: medium.steps(),
+            durable,
+            after: workload.model.clone(),
+        });
+    }
+    writer.finish().expect("there is room");
+    while writer.remove_stale().expect("there is room") {}
+    let from = medium.steps();
+    writer.checkpoint(|| true).expect("there is room");
+    written.push(Written {
+        from,
+        until: medium.steps(),
+        durable: true,
+        after: workload.model.clone(),
+    });
+    written
+}
+
+/// The revisions that a start would get from an index of [`save_index`].
+fn revisions_of(index: &dyn SavedIndex) -> Vec<Revision> {
+    let bytes: Vec<u8> =
+        (0..index.blocks()).flat_map(|nth| index.block(nth).expect("whole")).collect();
+    let listed = bytes.chunks(2).map(|pair| Revision { main: pair[0].into(), sub: pair[1].into() });
+    let removed = index.removed().expect("whole");
+    let mut revisions: Vec<Revision> = listed.filter(|at| !removed.contains(at)).collect();
+    let mut newer = |revision, _: RawRecord<'_>| {
+        revisions.push(revision);
+        ControlFlow::Continue(())
+    };
+    index.scan_newer(&mut [&mut newer]).expect("whole");
+    revisions
+}
+
+#[test]
+fn a_new_index_replaces_the_rows_of_the_old_one_and_a_discarded_one_leaves_none() {
+    let (medium, mut workload) = (MemMedium::default(), Workload::new(1));
+    let (storage, _) = medium.open().unwrap();
+    workload.fill(&storage, 3, 10);
+    for _ in 0..10 {
+        save_index(&medium, &storage, &mut workload);
+    }
+    let mut interrupted = storage.index_writer();
+    interrupted.begin();
+    interrupted.add(&[vec![0; 1000]]).unwrap();
+    drop(interrupted);
+    while storage.index_writer().remove_stale().unwrap() {}
+    storage.index_writer().checkpoint(|| true).unwrap();
+    drop(storage);
+    let (storage, _) = medium.open().unwrap();
+    let revisions: Vec<Revision> = workload.model.records.keys().copied().collect();
+    assert_eq!(revisions_of(&storage.saved_index().unwrap().unwrap()), revisions);
+    let before = storage.index_status();
+    assert!((1..300).contains(&before.bytes), "{before:?}");
+    workload.fill(&storage, 1, 10);
+    assert!(storage.index_status().changed_bytes > before.changed_bytes);
+    let mut writer = storage.index_writer();
+    writer.discard().unwrap();
+    while writer.remove_stale().unwrap() {}
+    assert_eq!(storage.index_status(), IndexStatus { changed_bytes: None, bytes: 0 });
 }
 
 /// etcd issue 13766: data and the index that it belongs to.
@@ -184,6 +264,10 @@ fn check(replayed: &Replayed, kept: Surviving, done: usize, written: &[Written])
         panic!("after step {done}, {kept:?} kept: {:?} is none of {allowed:?}", boot.applied)
     });
     found.after.expect(&storage);
+    if let Some(index) = storage.saved_index().expect("whole") {
+        let revisions: Vec<Revision> = found.after.records.keys().copied().collect();
+        assert_eq!(revisions_of(&index), revisions, "after step {done}, {kept:?} kept");
+    }
     true
 }
 

@@ -131,7 +131,9 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
     // Without the free pages, in which a flip changes nothing.
     medium.open().unwrap().0.defragment().unwrap();
     let (bytes, model) = (medium.main_bytes(), workload.model);
-    let (mut detected, tried) = (0, places(&bytes, 4001));
+    let (mut detected, mut tried) = (0, places(&bytes, 4001));
+    // A debug build of redb pads its pages, and its checksums leave that out.
+    tried.retain(|place| bytes[*place..*place + 4] != [0xff; 4]);
     let count = tried.len();
     for place in tried {
         let medium = MemMedium::with_main(bytes.clone());
@@ -185,6 +187,47 @@ fn a_check_finds_a_flipped_byte_in_any_page_of_records_also_behind_the_cache() {
         assert!(matches!(check(&storage), Err(Error::Damaged { .. })), "page at {page}");
         medium.disk().files[main][page + 100] ^= 1;
     }
+}
+
+/// A start with a saved index reads no old records. The checksum of a record would not show that it is hidden.
+#[test]
+fn a_leaf_that_lost_a_row_while_the_file_was_closed_is_refused_at_its_first_read_and_by_the_check()
+{
+    let (bytes, model) = with_branches();
+    let medium = MemMedium::with_main(bytes);
+    medium.open().unwrap().0.defragment().unwrap();
+    let bytes = medium.main_bytes();
+    let pages: Vec<_> =
+        pages_of(&bytes, 1).filter(|at| has_records(&bytes[*at..], &model)).collect();
+    assert!(pages.len() > 10);
+    for page in pages {
+        let medium = MemMedium::with_main(bytes.clone());
+        let (storage, _) = medium.open().unwrap();
+        medium.disk().files[0][page + 2] -= 1;
+        assert!(
+            matches!(storage.check_pages(0, bytes.len()), Err(Error::Damaged { .. })),
+            "{page}"
+        );
+        // A debug build of redb reads all pages at the open.
+        let read = MemMedium::with_main(medium.main_bytes()).open().and_then(|(storage, _)| {
+            model.records.keys().try_for_each(|revision| {
+                assert!(storage.view().get(*revision)?.is_some(), "{page} hides {revision:?}");
+                Ok(())
+            })
+        });
+        assert!(matches!(read, Err(Error::Damaged { .. })), "{page}");
+    }
+}
+
+#[test]
+fn the_check_finds_nothing_while_commits_use_the_pages_of_the_open_again() {
+    let (medium, mut workload) = filled();
+    let (storage, _) = medium.open().unwrap();
+    for _ in 0..20 {
+        workload.fill(&storage, 1, 20);
+        storage.check_pages(0, 1 << 30).unwrap();
+    }
+    workload.model.expect(&storage);
 }
 
 #[test]
@@ -304,12 +347,15 @@ fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() 
     let is_small = |page: &usize| bytes[page + 2] > 1 && has_records(&bytes[*page..], &model);
     let leaves: Vec<usize> = pages_of(&bytes, 1).filter(is_small).collect();
     let keys: Vec<Revision> = model.records.keys().copied().collect();
-    let mut failed = 0;
+    let (mut failed, folder) = (0, tempfile::tempdir().unwrap());
+    let path = folder.path().join("db");
     for (nth, page) in leaves.iter().enumerate().step_by(leaves.len() / 12) {
         let mut bytes = bytes.clone();
         let other = leaves[(nth + leaves.len() / 2) % leaves.len()];
         bytes.copy_within(other..other + 4096, *page);
-        let Ok((storage, _)) = MemMedium::with_main(bytes).open() else { continue };
+        // A file that is open for writing knows the checksum of the leaf.
+        std::fs::write(&path, bytes).unwrap();
+        let Ok((storage, _)) = Storage::open_read_only(&path, Default::default()) else { continue };
         for part in keys.chunks(7) {
             let (from, until) = (part[0], part[part.len() - 1]);
             match scan(&storage, from, until) {

@@ -33,7 +33,7 @@ pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
 }
 
 pub(super) fn version(shared: &Api) -> String {
-    let cluster = shared.cluster.read().version.clone();
+    let cluster = shared.cluster().version.clone();
     let (cluster, storage) = if cluster.is_empty() {
         ("not_decided".to_owned(), "unknown".to_owned())
     } else {

@@ -55,7 +55,7 @@ pub(super) async fn health(shared: &Arc<Api>, query: Option<&str>) -> Response<B
 
 async fn unhealthy(shared: &Arc<Api>, query: Option<&str>) -> Option<String> {
     let serializable = values(query, "serializable").any(|value| value == "true");
-    let alarms = shared.cluster.read().alarms_of(0);
+    let alarms = shared.cluster().alarms_of(0);
     for alarm in alarms {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         if !values(query, "exclude").any(|excluded| excluded == name) {
@@ -115,7 +115,7 @@ fn record(shared: &Api, endpoint: &str, name: &str, ok: bool) {
 
 async fn run(shared: &Arc<Api>, name: &str) -> Result<(), String> {
     match name {
-        "data_corruption" if shared.cluster.read().has_alarm(AlarmType::Corrupt) => {
+        "data_corruption" if shared.cluster().has_alarm(AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".to_owned())
         }
         "linearizable_read" => {

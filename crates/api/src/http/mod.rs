@@ -321,7 +321,7 @@ fn render_metrics(shared: &Api) -> Vec<u8> {
     let mut text = String::new();
     process.render(&mut text);
     shared.methods.render(&mut text, shared.config.extensive_metrics);
-    etched_metrics::peers::render_known(&mut text, shared.member_id, &shared.cluster.read());
+    etched_metrics::peers::render_known(&mut text, shared.member_id, &shared.cluster());
     if let Some(transport) = shared.transport() {
         etched_metrics::peers::render(&mut text, shared.member_id, transport.metrics());
     }

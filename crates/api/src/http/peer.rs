@@ -71,7 +71,7 @@ pub(super) async fn serve(
 }
 
 fn members(shared: &Api) -> Response<Body> {
-    let members: Vec<_> = shared.cluster.read().members.values().cloned().collect();
+    let members: Vec<_> = shared.cluster().members.values().cloned().collect();
     of_cluster(shared, json(listed(&members)))
 }
 
@@ -87,7 +87,7 @@ async fn downgrade_enabled(shared: &Api) -> Response<Body> {
         let body = format!("failed linearized read: {}\n", error.status().1);
         return of_cluster(shared, text(StatusCode::INTERNAL_SERVER_ERROR, body));
     }
-    let enabled = shared.cluster.read().downgrade.is_some();
+    let enabled = shared.cluster().downgrade.is_some();
     let mut response = Response::new(Body::text(enabled.to_string()));
     set_type(&mut response, "text/plain");
     of_cluster(shared, response)
@@ -164,7 +164,7 @@ async fn time_to_live(shared: &Arc<Api>, body: Bytes) -> Response<Body> {
 }
 
 fn time_here(shared: &Api, request: &pb::LeaseTimeToLiveRequest) -> Response<Body> {
-    let found = shared.lessor.lock().time_to_live(request.id, shared.now(), request.keys);
+    let found = shared.lessor().time_to_live(request.id, shared.now(), request.keys);
     let Some(lease) = found else { return text(StatusCode::NOT_FOUND, "lease not found\n") };
     let Some(ttl) = lease.remaining else {
         return text(StatusCode::INTERNAL_SERVER_ERROR, "not a primary lessor\n");

@@ -26,7 +26,7 @@ pub(super) async fn member_list(
     if request.linearizable {
         shared.wait_for_linearizable_read().await?;
     }
-    let members = shared.cluster.read().members.values().map(Member::to_proto).collect();
+    let members = shared.cluster().members.values().map(Member::to_proto).collect();
     // The answers of this service have no revision.
     reply(&pb::MemberListResponse { header: Some(shared.header(0)), members })
 }

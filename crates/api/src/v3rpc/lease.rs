@@ -51,7 +51,7 @@ pub(super) async fn grant(
 fn free_id(shared: &Api) -> i64 {
     loop {
         let id = shared.next_lease_id();
-        if !shared.lessor.lock().exists(id) {
+        if !shared.lessor().exists(id) {
             return id;
         }
     }
@@ -64,7 +64,7 @@ pub(super) async fn revoke(
     credentials: Credentials,
 ) -> Result<Framed, Status> {
     let _turn = shared.admit_revocation(request.id).await?;
-    let work = shared.lessor.lock().key_count(request.id) * DELETE_COST;
+    let work = shared.lessor().key_count(request.id) * DELETE_COST;
     let outcome = shared.writes.propose(&credentials, Field::LeaseRevoke, &body, work).await?;
     shared.answer(outcome.result)?;
     reply(&pb::LeaseRevokeResponse { header: Some(shared.header(outcome.revision)) })
@@ -106,7 +106,7 @@ fn keys_bytes(shared: &Api, request: &pb::LeaseTimeToLiveRequest) -> usize {
     if !request.keys {
         return 0;
     }
-    let lessor = shared.lessor.lock();
+    let lessor = shared.lessor();
     let mean = lessor.attached_bytes().checked_div(lessor.attached_count()).unwrap_or_default();
     lessor.key_count(request.id) * (mean + KEY_BYTES)
 }
@@ -117,7 +117,7 @@ async fn time_here(
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
     shared.wait_for_linearizable_read().await?;
-    let found = shared.lessor.lock().time_to_live(request.id, shared.now(), request.keys);
+    let found = shared.lessor().time_to_live(request.id, shared.now(), request.keys);
     let Some(lease) = found else { return Ok(None) };
     Ok(Some(pb::LeaseTimeToLiveResponse {
         header: None,
@@ -135,9 +135,9 @@ pub(super) async fn leases(
     _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    let count = shared.lessor.lock().lease_count();
+    let count = shared.lessor().lease_count();
     let share = whole_answer::share(&shared, count * LISTED_BYTES, 0).await?;
-    let listing = shared.lessor.lock().listing();
+    let listing = shared.lessor().listing();
     let header = Some(shared.header(shared.reader.current_revision()));
     let check = match shared.auth.is_enabled() {
         true => Checking::begin(&shared, &credentials)?,

@@ -50,7 +50,7 @@ pub(super) async fn status(
     _: Credentials,
 ) -> Result<Framed, Status> {
     let (db_size, db_size_in_use) = shared.sizes();
-    let (status, cluster) = (shared.log_position(), shared.cluster.read().clone());
+    let (status, cluster) = (shared.log_position(), shared.cluster().clone());
     let mut errors = Vec::new();
     if shared.leader() == 0 {
         errors.push(Error::NoLeader.status().1.to_owned());
@@ -103,7 +103,7 @@ pub(super) async fn hash(
     let work = move || {
         let started = Instant::now();
         let revision = shared.reader.current_revision();
-        let hash = etched_datadir::hash::whole_store(&shared.storage.view());
+        let hash = etched_datadir::hash::whole_store(&shared.store_view());
         let hash = hash.map_err(|error| Status::unknown(error.to_string()))?;
         shared.metrics.hash.observe(started.elapsed().as_secs_f64());
         reply(&pb::HashResponse { header: Some(shared.header(revision)), hash })
@@ -136,7 +136,7 @@ pub(super) async fn move_leader(
     if !shared.is_leader() {
         return Err(Error::NotLeader.into());
     }
-    let target = shared.cluster.read().members.get(&request.target_id).cloned();
+    let target = shared.cluster().members.get(&request.target_id).cloned();
     if target.is_none_or(|target| target.is_learner) {
         return Err(Error::BadLeaderTransferee.into());
     }

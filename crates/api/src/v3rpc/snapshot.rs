@@ -86,7 +86,7 @@ async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status>
     let turn = Arc::clone(&shared.snapshots).acquire_owned().await;
     let turn = turn.map_err(|_| Error::Stopped)?;
     super::commit::commit(shared).await?;
-    Ok((shared.storage.view(), turn))
+    Ok((shared.store_view(), turn))
 }
 
 /// Makes the messages, on a thread of its own.

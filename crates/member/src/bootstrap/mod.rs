@@ -95,9 +95,13 @@ pub fn boot<D: Disk>(
         min_ttl: etched_lease::min_ttl(config.heartbeat_interval, config.election_timeout),
         checkpoints: config.is_on("LeaseCheckpoint").then_some(config.lease_checkpoint_interval),
     };
+    // A server that has ended for damage must not serve again until it meets that page.
+    let was_damaged =
+        disk.open(&paths.read_all_records(), etched_wal::disk::OpenMode::Read).is_ok();
+    let read = if was_damaged { LoadedStore::read } else { LoadedStore::read_for_member };
     // Reads the log and the store at the same time, because neither needs the other.
     let (log, opened) = std::thread::scope(|scope| {
-        let opened = scope.spawn(|| LoadedStore::read(leases, &storage, indexing));
+        let opened = scope.spawn(|| read(leases, &storage, indexing));
         let log = open_log(&config, begins, disk.clone(), &paths, &found);
         (log, opened.join().expect("a damaged file is an error, not a panic"))
     });
@@ -105,6 +109,10 @@ pub fn boot<D: Disk>(
     let mut log = log?;
     let LoadedStore { store, attachments, unswept, cluster, version, mut lessor, mut users } =
         opened?;
+    if was_damaged {
+        // After an error, the next start is slow too.
+        let _ = disk.remove(&paths.read_all_records());
+    }
     lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
     if config.force_new_cluster {
         log.force_new(&config, cluster.clone())?;

@@ -74,8 +74,34 @@ pub fn open_storage<D: Disk>(
     if let Some(index) = receive_snapshot::install(disk, &paths, opened.1.applied)? {
         (opened, indexing) = open_with(received.take_prepared(index))?;
     }
+    if let Err(damage) = opened.0.check_index() {
+        drop(opened);
+        opened = drop_saved_index(&damage, &|| wait_for_storage(&paths, &options, open))?;
+    }
     let (storage, boot) = opened;
     Ok((OpenedStorage { storage, boot, indexing }, etcds))
+}
+
+/// Replaces a file whose saved index has this `damage` by a copy without it. The copy verifies all other rows.
+fn drop_saved_index(
+    damage: &etched_storage::Error,
+    open: &dyn Fn() -> Result<OpenedFile, etched_storage::Error>,
+) -> Result<OpenedFile, StartError> {
+    tracing::warn!(error = %damage, "cannot read the saved key index; defragmenting to remove it");
+    let (storage, _) = open()?;
+    // The file is at its last checkpoint, and the log has the commit index for it already.
+    match storage.defragment() {
+        Err(error) if error.is_no_space() => {
+            let megabytes = storage.bytes_for_copy()?.div_ceil(1_000_000);
+            return Err(StartError::Bootstrap(format!(
+                "{damage}. That is in its saved key index, which the server can make again. To remove it, the server needs \
+                 {megabytes} MB of free space for a copy of the file. Make space, and start again"
+            )));
+        }
+        copied => copied?,
+    }
+    drop(storage);
+    Ok(open()?)
 }
 
 /// Opens the store. If another server uses it, this logs a warning and waits, as etcd does.

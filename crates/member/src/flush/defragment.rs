@@ -4,7 +4,7 @@
 //! Defragment ──> thread: step, rest, step, rest ... ──> finish (commits of the flusher wait) ──> answer
 //!                                                                        └─> the old file shrinks in steps
 //! ```
-//! There is one copy at a time. As in etcd, other calls wait until the copy is in use. They do not wait until the old
+//! A copy that an operator has asked for does not rest. There is one copy at a time. As in etcd, other calls wait until the copy is in use. They do not wait until the old
 //! file is removed. The work goes on if the client disconnects. If the member stops, it is given up, and the next start
 //! removes the incomplete copy.
 
@@ -57,21 +57,20 @@ pub enum Error {
 /// # Errors
 /// [`Error`].
 pub async fn run(shared: Arc<MemberState>) -> Result<(), Error> {
-    let stops_serving = shared.config.is_on(STOP_SERVING);
-    defragment(shared, stops_serving).await
+    defragment(shared, true).await
 }
 
-/// As [`run`], when no operator has asked for it. Clients are not sent to other members then.
+/// As [`run`], when no operator has asked for it. The copy pauses for requests, and clients are not sent to other members.
 pub(crate) async fn run_unasked(shared: Arc<MemberState>) -> Result<(), Error> {
     defragment(shared, false).await
 }
 
-async fn defragment(shared: Arc<MemberState>, stops_serving: bool) -> Result<(), Error> {
+async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Error> {
     let turn = Arc::clone(shared.flush.defragmenting()).lock_owned().await;
     let (done, wait) = oneshot::channel();
     let member = Arc::clone(&shared);
     let work = move || {
-        let (result, old) = match copy(&member, stops_serving) {
+        let (result, old) = match copy(&member, is_asked) {
             Ok(old) => (Ok(()), Some(old)),
             Err(error) => (Err(error), None),
         };
@@ -87,7 +86,8 @@ async fn defragment(shared: Arc<MemberState>, stops_serving: bool) -> Result<(),
     wait.await.map_err(|_| Error::Stopped)?
 }
 
-fn copy(shared: &MemberState, stops_serving: bool) -> Result<Retired, Error> {
+fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
+    let stops_serving = is_asked && shared.config.is_on(STOP_SERVING);
     let started = Instant::now();
     tracing::info!("starting to defragment");
     shared.metrics.defrag_inflight.set(1.0);
@@ -100,7 +100,7 @@ fn copy(shared: &MemberState, stops_serving: bool) -> Result<Retired, Error> {
         );
         shared.serving.send_replace(false);
     }
-    let result = copy_in_steps(shared);
+    let result = copy_in_steps(shared, is_asked);
     if stops_serving {
         tracing::info!(service = "", status = "SERVING", "grpc service status changed");
         shared.serving.send_replace(true);
@@ -115,19 +115,23 @@ fn copy(shared: &MemberState, stops_serving: bool) -> Result<Retired, Error> {
     Ok(old)
 }
 
-fn copy_in_steps(shared: &MemberState) -> Result<Retired, Error> {
+fn copy_in_steps(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
     let mut copy = shared.storage.begin_defragment()?;
     hit(Failpoint::DefragBeforeCopy);
     let live_bytes = shared.storage.sizes()?.live_bytes;
     let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
     let mut pace = Pace::new(&shared.raft_status);
     let mut is_busy = false;
-    while if is_busy { copy.step_during_writes(STEP_BYTES)? } else { copy.step(STEP_BYTES)? } {
+    while match (is_asked, is_busy) {
+        (true, _) => copy.step_quickly()?,
+        (false, true) => copy.step_during_writes(STEP_BYTES)?,
+        (false, false) => copy.step(STEP_BYTES)?,
+    } {
         if shared.flush.is_stopping() {
             return Err(Error::Stopped);
         }
         let rest = pace.rest(&shared.raft_status);
-        is_busy = !rest.is_zero() && rested > 0;
+        is_busy = !is_asked && !rest.is_zero() && rested > 0;
         if is_busy {
             rested -= 1;
             std::thread::sleep(rest);

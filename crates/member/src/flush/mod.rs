@@ -134,7 +134,12 @@ impl Flusher {
                 self.pause.take_if(|pause| pause.is_over(&self.shared));
             }
         }
-        Ok(())
+        // A save of the key index may have made commits after the last checkpoint. The file would not be closed then.
+        let shared = &self.shared;
+        shared
+            .storage
+            .index_writer()
+            .checkpoint(|| shared.sync_commit(shared.storage.applied().index))
     }
 
     fn checkpoint_at(&self) -> Option<Instant> {

@@ -24,6 +24,7 @@ use crate::clock;
 use crate::flush::Flusher;
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
+use crate::upkeep::index;
 
 /// Why a step failed: the disk crashed, or something is wrong.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -200,6 +201,18 @@ impl<D: Disk> SteppedMember<D> {
     pub fn defragment(&mut self) -> Result<(), Error> {
         self.copy_store()?;
         self.settle()
+    }
+
+    /// Saves the key index in small blocks. Between its commits, a compaction and the flusher go on.
+    pub fn save_index(&mut self) -> Result<(), Error> {
+        const BLOCK_BYTES: usize = 40;
+        let (shared, mut others) = (Arc::clone(&self.shared), Ok(()));
+        let saved = index::work(&shared, index::Job::Save, BLOCK_BYTES, &mut || {
+            if others.is_ok() {
+                others = self.sweep().and_then(|()| self.flush());
+            }
+        });
+        others.and(saved.map(drop).map_err(Error::from))
     }
 
     /// Stops the member without a crash.

@@ -121,17 +121,14 @@ pub async fn run<D: Disk>(
     }
 }
 
-/// Ends the member if any reader has found damage that another member can repair. Saves the members after a change.
+/// Ends the member if any reader has found damage, because redb then refuses other reads too. Saves the members after a change.
 fn look_after_files<D: Disk>(
     shared: &MemberState,
     files: &RepairFiles<D>,
     saved: &mut Option<Peers>,
 ) {
     let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
-    if members.len() > 1
-        && shared.config.is_on(SELF_REPAIR)
-        && let Some(damage) = shared.storage.damage()
-    {
+    if let Some(damage) = shared.storage.damage() {
         shared.fail(Fatal::Unreadable(damage));
     }
     // A learner that replays the log passes through members of the past.

@@ -89,6 +89,11 @@ impl RepairState {
             return Some(Damage { kind: Kind::Member, reason: failure.to_owned() });
         }
         let of_store = storage.damage().map(|reason| Damage { kind: Kind::Store, reason });
+        if of_store.is_some() {
+            // After an error, the next start finds the damage by its check.
+            let _ =
+                disk.open(&config.paths().read_all_records(), etched_wal::disk::OpenMode::Create);
+        }
         of_store.or_else(|| self.divergence.get().cloned())
     }
 }

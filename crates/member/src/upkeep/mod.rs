@@ -5,6 +5,7 @@
 //! | `alarm` | disarms NOSPACE when there is space again, or when its member is removed |
 //! | `shrink` | defragments a file that is mostly unused |
 //! | `history` | warns of a store that nobody compacts, and with a gate compacts it near the quota |
+//! | `index` | saves the key index of a large store, for a fast start |
 //! | `check` | reads the whole file to find damage |
 //!
 //! Each job decides from times and sizes that it is given. It changes replicated state only by etcd's ordinary entries.
@@ -12,6 +13,7 @@
 mod alarm;
 mod check;
 mod history;
+pub(crate) mod index;
 mod shrink;
 
 use std::sync::Arc;
@@ -33,6 +35,7 @@ pub async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
             alarm::run(&shared),
             shrink::run(&shared),
             history::run(&shared),
+            index::run(&shared),
             check::run(&shared)
         );
     };

@@ -1,22 +1,26 @@
-//! Builds the index at the start, from all records. Several threads read them.
+//! Builds the index at the start, from the records that several threads have read, and from a saved index.
 //!
 //! ```text
 //! records ──push──> chunks of keys and changes ─┐
 //! records ──push──> chunks of keys and changes ─┴─sort by key, two threads──> leaves ──> inner nodes
+//! blocks of a saved index ──────────────────────────────────────────────────────┘
 //! ```
 //! Most of the time is spent on sorting. Keys are compared by words of eight bytes, which are loaded once for each
 //! level. To follow a reference to the bytes of a key for each comparison would miss the cache a million times.
 
-use std::ops::Range;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 use crate::limit;
+use crate::record::RecordsError;
 
 use super::Tree;
 use super::entry::Entry;
+use super::keys::common;
 use super::leaf::Leaf;
 use super::node::{Child, Inner, Node, separator};
+use super::saved::{Blocks, SavedIndex};
 
 /// Nodes get so many children or keys, so that the first writes do not split all of them.
 const FILL: usize = limit(56, 4);
@@ -59,6 +63,9 @@ pub(crate) struct Built {
     pub(crate) tree: Tree,
     /// Existing keys with a lease, and their leases, in key order.
     pub(crate) leases: Vec<(Bytes, i64)>,
+    /// Number of changes in the tree, and their highest main revision.
+    pub(crate) changes: u64,
+    pub(crate) last: i64,
 }
 
 /// A change to sort: the next bytes of its key, their number (9: more than eight), and its place, which is a chunk and
@@ -70,10 +77,49 @@ struct Item {
     place: u32,
 }
 
+/// The leaves for a range of keys, which are added in order.
 #[derive(Default)]
 struct Part {
-    leaves: Vec<Leaf>,
+    leaves: Vec<Child>,
+    /// The leaf that is being filled.
+    open: Leaf,
     leases: Vec<(Bytes, i64)>,
+    changes: u64,
+    last: i64,
+}
+
+impl Part {
+    /// Adds a key with all its changes, the oldest first, and the lease of the last one.
+    fn push(&mut self, key: &[u8], changes: &[Entry], lease: i64) {
+        self.open.push(key, changes);
+        self.changes += changes.len() as u64;
+        self.last = self.last.max(changes[changes.len() - 1].main());
+        if lease != 0 {
+            self.leases.push((Bytes::copy_from_slice(key), lease));
+        }
+        if self.open.len() == FILL || self.open.key_bytes() >= FILL_BYTES {
+            self.close_leaf();
+        }
+    }
+
+    fn close_leaf(&mut self) {
+        if self.open.len() > 0 {
+            self.leaves.push(Child::new(Node::Leaf(self.open.take())));
+        }
+    }
+}
+
+impl Built {
+    fn of(parts: [Part; 2]) -> Self {
+        let (mut leaves, mut leases, mut changes, mut last) = (Vec::new(), Vec::new(), 0, 0);
+        for mut part in parts {
+            part.close_leaf();
+            leaves.append(&mut part.leaves);
+            leases.append(&mut part.leases);
+            (changes, last) = (changes + part.changes, last.max(part.last));
+        }
+        Self { tree: Tree { root: stack(leaves) }, leases, changes, last }
+    }
 }
 
 impl Chunk {
@@ -110,6 +156,53 @@ impl Builder {
 
     /// Makes the tree from the changes of several builders. Each change must have been added once.
     pub(crate) fn finish(builders: impl IntoIterator<Item = Self>) -> Built {
+        let all = Self::joined(builders);
+        let (items, middle) = all.sorted();
+        let (low, high) = items.split_at(middle);
+        Built::of(both(middle > 0, [low, high], |items| {
+            let (mut part, mut changes) = (Part::default(), Vec::new());
+            all.groups(items).for_each(|group| all.add(&mut part, group, &mut changes));
+            part
+        }))
+    }
+
+    /// As [`Self::finish`], with the older changes of a saved index.
+    pub(crate) fn finish_saved(
+        builders: impl IntoIterator<Item = Self>,
+        saved: &dyn SavedIndex,
+    ) -> Result<Built, RecordsError> {
+        let (all, blocks) = (Self::joined(builders), Blocks::new(saved)?);
+        let (items, _) = all.sorted();
+        let (middle, pivot) = blocks.middle()?;
+        let (low, high) =
+            items.split_at(items.partition_point(|item| all.key(item.place) <= &*pivot));
+        // The changes of the pivot may begin before the middle block, so it belongs to the lower half.
+        let [low, high] =
+            both(true, [(low, 0, false), (high, middle, true)], |(items, first, is_high)| {
+                let (mut part, mut newer) = (Part::default(), Vec::new());
+                let mut groups = all.groups(items).peekable();
+                blocks.visit(first, &mut |key, changes, lease| {
+                    match (key > &*pivot, is_high) {
+                        (true, false) => return ControlFlow::Break(()),
+                        (false, true) => return ControlFlow::Continue(()),
+                        _ => {}
+                    }
+                    while let Some(group) = groups.next_if(|group| all.key(group[0].place) < key) {
+                        all.add(&mut part, group, &mut newer);
+                    }
+                    match groups.next_if(|group| all.key(group[0].place) == key) {
+                        Some(group) => all.add(&mut part, group, changes),
+                        None => part.push(key, changes, lease),
+                    }
+                    ControlFlow::Continue(())
+                })?;
+                groups.for_each(|group| all.add(&mut part, group, &mut newer));
+                Ok(part)
+            });
+        Ok(Built::of([low?, high?]))
+    }
+
+    fn joined(builders: impl IntoIterator<Item = Self>) -> Self {
         let mut all = Self::default();
         for builder in builders {
             all.prefix = match (all.prefix, builder.prefix) {
@@ -118,30 +211,21 @@ impl Builder {
             };
             all.chunks.extend(builder.chunks);
         }
-        all.built()
+        all
     }
 
-    fn built(&self) -> Built {
+    /// All changes in the order of their keys, and a place near the middle at which a key begins. That place is 0 if
+    /// the changes are too few for two threads.
+    fn sorted(&self) -> (Vec<Item>, usize) {
         let depth = self.prefix.as_ref().map_or(0, Vec::len);
         let mut items: Vec<Item> = Vec::with_capacity(self.chunks.len() * CHUNK);
         for (nth, chunk) in self.chunks.iter().enumerate() {
             let slots = 0..chunk.changes.len();
             items.extend(slots.map(|slot| item(&chunk.key(slot)[depth..], place_of(nth, slot))));
         }
-        let (low, high) = if items.len() < PARALLEL_MIN {
-            (self.part(&mut items, depth), Part::default())
-        } else {
-            let middle = partition(&mut items);
-            let (low, high) = items.split_at_mut(middle);
-            std::thread::scope(|scope| {
-                let low = scope.spawn(|| self.part(low, depth));
-                let high = self.part(high, depth);
-                (low.join().expect("sorting does not panic"), high)
-            })
-        };
-        let leaves = low.leaves.into_iter().chain(high.leaves).collect();
-        let leases = low.leases.into_iter().chain(high.leases).collect();
-        Built { tree: Tree { root: stack(leaves) }, leases }
+        let middle = if items.len() < PARALLEL_MIN { 0 } else { partition(&mut items) };
+        both(middle > 0, items.split_at_mut(middle).into(), |half| self.sort(half, depth, 0));
+        (items, middle)
     }
 
     fn chunk(&self, place: u32) -> (&Chunk, usize) {
@@ -192,54 +276,35 @@ impl Builder {
         }
     }
 
-    fn part(&self, items: &mut [Item], depth: usize) -> Part {
-        self.sort(items, depth, 0);
-        let mut part = Part::default();
-        let (mut groups, mut bytes): (Vec<Range<usize>>, usize) = (Vec::new(), 0);
-        let mut start = 0;
-        for group in items.chunk_by(|a, b| self.same_key(*a, *b)) {
-            groups.push(start..start + group.len());
-            start += group.len();
-            bytes += self.key(group[0].place).len();
-            if groups.len() == FILL || bytes >= FILL_BYTES {
-                part.leaves.push(self.leaf(items, &groups, bytes, &mut part.leases));
-                groups.clear();
-                bytes = 0;
-            }
-        }
-        if !groups.is_empty() {
-            part.leaves.push(self.leaf(items, &groups, bytes, &mut part.leases));
-        }
-        part
+    /// The sorted items of each key.
+    fn groups<'i>(&self, items: &'i [Item]) -> impl Iterator<Item = &'i [Item]> {
+        items.chunk_by(|a, b| self.same_key(*a, *b))
     }
 
-    fn leaf(
-        &self,
-        items: &[Item],
-        groups: &[Range<usize>],
-        bytes: usize,
-        leases: &mut Vec<(Bytes, i64)>,
-    ) -> Leaf {
-        let mut leaf = Leaf::with_capacity(groups.len(), bytes);
-        let (mut places, mut changes) = (Vec::new(), Vec::new());
-        for group in groups {
-            places.clear();
-            places.extend(items[group.clone()].iter().map(|item| item.place));
-            if places.len() > 1 {
-                // A few ascending runs, which a stable sort merges.
-                places.sort_by_key(|place| self.change(*place).revision());
-            }
-            changes.clear();
-            changes.extend(places.iter().map(|place| self.change(*place)));
-            let last = places[places.len() - 1];
-            leaf.push(self.key(last), &changes);
-            let lease = self.lease(last);
-            if lease != 0 {
-                leases.push((Bytes::copy_from_slice(self.key(last)), lease));
-            }
-        }
-        leaf
+    /// Adds a key to `part`: its older `changes`, which are taken out, and then those of `group`.
+    fn add(&self, part: &mut Part, group: &[Item], changes: &mut Vec<Entry>) {
+        let older = changes.len();
+        changes.extend(group.iter().map(|item| self.change(item.place)));
+        let newest = (0..group.len()).max_by_key(|nth| changes[older + nth].revision());
+        let newest = group[newest.expect("a group has an item")].place;
+        // A few ascending runs, which a stable sort merges.
+        changes[older..].sort_by_key(|change| change.revision());
+        part.push(self.key(newest), changes, self.lease(newest));
+        changes.clear();
     }
+}
+
+/// Does `work` for both halves, on two threads or on this one.
+fn both<H: Send, T: Send>(parallel: bool, halves: [H; 2], work: impl Fn(H) -> T + Sync) -> [T; 2] {
+    if !parallel {
+        return halves.map(work);
+    }
+    let [low, high] = halves;
+    std::thread::scope(|scope| {
+        let low = scope.spawn(|| work(low));
+        let high = work(high);
+        [low.join().expect("building does not panic"), high]
+    })
 }
 
 /// Moves the items below a middle word to the front. Returns their number.
@@ -259,13 +324,12 @@ fn partition(items: &mut [Item]) -> usize {
 }
 
 /// Inner nodes over the leaves, level by level up to one root.
-fn stack(leaves: Vec<Leaf>) -> Child {
-    let mut separators: Vec<Vec<u8>> = leaves
-        .windows(2)
-        .map(|pair| separator(pair[0].key(pair[0].len() - 1), pair[1].key(0)))
-        .collect();
-    let mut level: Vec<Child> =
-        leaves.into_iter().map(|leaf| Child::new(Node::Leaf(leaf))).collect();
+fn stack(mut level: Vec<Child>) -> Child {
+    let between = |pair: &[Child]| match (&*pair[0].node, &*pair[1].node) {
+        (Node::Leaf(low), Node::Leaf(high)) => separator(low.key(low.len() - 1), high.key(0)),
+        _ => unreachable!("the lowest level has only leaves"),
+    };
+    let mut separators: Vec<Vec<u8>> = level.windows(2).map(between).collect();
     while level.len() > 1 {
         let mut upper = Vec::new();
         let mut upper_separators = Vec::new();
@@ -294,11 +358,6 @@ fn item(rest: &[u8], place: u32) -> Item {
         word
     });
     Item { word: u64::from_be_bytes(word), len: rest.len().min(9) as u8, place }
-}
-
-/// Length of the common prefix of two keys.
-fn common(one: &[u8], other: &[u8]) -> usize {
-    one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }
 
 fn place_of(chunk: usize, slot: usize) -> u32 {

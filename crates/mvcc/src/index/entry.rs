@@ -1,5 +1,6 @@
-//! One change of one key, as the index stores it.
+//! One change of one key.
 
+use crate::kv::LEASED;
 use crate::record::Revision;
 
 /// One change of a key. It has only 32 bytes, because there are millions.
@@ -12,7 +13,7 @@ pub(crate) struct Entry {
     version: i64,
     sub: u32,
     /// Bytes of the record without key, revisions and version. So the length of an answer is known before any record is
-    /// read. 0 in a tombstone.
+    /// read. 0 in a tombstone. The highest bit is [`LEASED`].
     tail: u32,
 }
 
@@ -55,7 +56,11 @@ impl Entry {
     }
 
     pub(crate) fn tail(self) -> u32 {
-        self.tail
+        self.tail & !LEASED
+    }
+
+    pub(crate) fn has_lease(self) -> bool {
+        self.tail & LEASED != 0
     }
 
     pub(crate) fn is_live(self) -> bool {

@@ -94,6 +94,23 @@ impl History {
         chunk[..chunk.partition_point(|entry| entry.revision() < revision)].last().copied()
     }
 
+    /// The older changes of the slot from `from` on, the oldest first.
+    pub(super) fn since(&self, slot: usize, from: Revision) -> impl Iterator<Item = Entry> {
+        let chunks = self.sealed_of(slot).unwrap_or_default();
+        let passed = chunks.partition_point(|chunk| chunk[chunk.len() - 1].revision() < from);
+        let sealed = chunks[passed..].iter().flat_map(|chunk| chunk.iter().copied());
+        let recent = &self.recent[self.recent.partition_point(|recent| recent.slot() < slot)..];
+        let recent = recent.iter().take_while(move |recent| recent.slot() == slot);
+        sealed
+            .chain(recent.map(|recent| recent.entry))
+            .filter(move |entry| entry.revision() >= from)
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.recent.clear();
+        self.sealed.clear();
+    }
+
     /// A key was inserted at `slot`.
     pub(super) fn open_slot(&mut self, slot: usize) {
         let recent = self.recent.partition_point(|recent| recent.slot() < slot);

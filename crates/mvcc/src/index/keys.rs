@@ -8,10 +8,6 @@ pub(super) struct KeyList {
 }
 
 impl KeyList {
-    pub(super) fn with_capacity(keys: usize, bytes: usize) -> Self {
-        Self { bytes: Vec::with_capacity(bytes), ends: Vec::with_capacity(keys) }
-    }
-
     pub(super) fn len(&self) -> usize {
         self.ends.len()
     }
@@ -46,6 +42,11 @@ impl KeyList {
         grow(&mut self.ends, 1);
         self.bytes.extend_from_slice(key);
         self.ends.push(end(self.bytes.len()));
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.bytes.clear();
+        self.ends.clear();
     }
 
     pub(super) fn insert(&mut self, slot: usize, key: &[u8]) {
@@ -102,4 +103,9 @@ pub(super) fn grow<T>(list: &mut Vec<T>, more: usize) {
     if list.capacity() - list.len() < more {
         list.reserve_exact(more.max(list.len() / 8).max(4));
     }
+}
+
+/// Length of the common prefix of two keys.
+pub(super) fn common(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }

@@ -3,9 +3,10 @@
 use crate::limit;
 use crate::record::Revision;
 
+use super::entries::EntryList;
 use super::entry::Entry;
 use super::history::History;
-use super::keys::{KeyList, grow};
+use super::keys::KeyList;
 
 /// Keys of a leaf.
 pub(super) const LEAF_KEYS_MAX: usize = limit(64, 6);
@@ -43,15 +44,20 @@ impl Sums {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Leaf {
     keys: KeyList,
-    latest: Vec<Entry>,
+    latest: EntryList,
     older: History,
     sums: Sums,
 }
 
 impl Leaf {
-    pub(super) fn with_capacity(keys: usize, bytes: usize) -> Self {
-        let keys_list = KeyList::with_capacity(keys, bytes);
-        Self { keys: keys_list, latest: Vec::with_capacity(keys), ..Self::default() }
+    /// Moves the contents to a leaf without spare memory. This one keeps its memory for the next keys.
+    pub(super) fn take(&mut self) -> Self {
+        let taken = self.clone();
+        self.keys.clear();
+        self.latest.clear();
+        self.older.clear();
+        self.sums = Sums::default();
+        taken
     }
 
     /// Adds a key that is above all others, with all of its changes, the oldest first.
@@ -85,11 +91,11 @@ impl Leaf {
     }
 
     fn supersede(&mut self, slot: usize, revision: Revision, put: Option<u32>) -> Entry {
-        let before = self.latest[slot];
+        let before = self.latest.get(slot);
         assert!(before.revision() < revision, "{revision:?} is not the newest change of its key");
         let entry = Entry::next(Some(before), revision, put);
         let was_clean = before.is_live() && !self.older.has(slot);
-        self.latest[slot] = entry;
+        self.latest.set(slot, entry);
         self.older.push(slot, before);
         self.sums.dirty += usize::from(was_clean);
         self.sums.live -= usize::from(before.is_live());
@@ -99,7 +105,6 @@ impl Leaf {
 
     fn insert(&mut self, slot: usize, key: &[u8], entry: Entry) {
         self.keys.insert(slot, key);
-        grow(&mut self.latest, 1);
         self.latest.insert(slot, entry);
         self.older.open_slot(slot);
         self.sums.dirty += usize::from(!entry.is_live());
@@ -126,7 +131,6 @@ impl Leaf {
             older: self.older.split_off(slot),
             sums: Sums::default(),
         };
-        self.latest.shrink_to_fit();
         let live = self.sums.live;
         right.sums = right.recount(self.sums.turned);
         self.sums = self.recount(self.sums.turned);
@@ -146,8 +150,7 @@ impl Leaf {
         );
         self.older.append(&right.older, self.len());
         self.keys.append(&right.keys);
-        self.latest.reserve_exact(right.latest.len());
-        self.latest.extend_from_slice(&right.latest);
+        right.latest.iter().for_each(|entry| self.latest.push(entry));
         self.sums.add(right.sums);
     }
 
@@ -179,7 +182,7 @@ impl Leaf {
     /// A read at the compact revision finds the newest change up to it. This change stays if the key exists there. It
     /// also stays if it is a deletion of exactly that revision, for watchers that start there.
     fn cut(&self, slot: usize, compact_revision: i64) -> Revision {
-        let latest = self.latest[slot];
+        let latest = self.latest.get(slot);
         if latest.main() <= compact_revision {
             return latest.revision();
         }
@@ -196,7 +199,7 @@ impl Leaf {
     /// Removes the keys whose latest change is a tombstone below the compact revision.
     fn remove_dead(&mut self, compact_revision: i64, dropped: &mut Vec<Revision>) {
         for slot in (0..self.len()).rev() {
-            let latest = self.latest[slot];
+            let latest = self.latest.get(slot);
             if !latest.is_live() && latest.main() < compact_revision {
                 dropped.push(latest.revision());
                 self.older.close_slot(slot);
@@ -215,6 +218,10 @@ impl Leaf {
 
     pub(super) fn len(&self) -> usize {
         self.latest.len()
+    }
+
+    pub(super) fn key_bytes(&self) -> usize {
+        self.keys.byte_len()
     }
 
     pub(super) fn sums(&self) -> Sums {
@@ -242,13 +249,19 @@ impl Leaf {
 
     /// The change that a read at the main revision `main` finds. None if the key did not exist.
     pub(super) fn at(&self, slot: usize, main: i64) -> Option<Entry> {
-        let latest = self.latest[slot];
+        let latest = self.latest.get(slot);
         let entry = if latest.main() <= main { Some(latest) } else { self.older.at(slot, main) };
         debug_assert!(
             entry.is_none_or(|entry| entry.main() <= main),
             "a read sees no later change"
         );
         entry.filter(|entry| entry.is_live())
+    }
+
+    /// The changes of the key at `slot` from the revision `from` on, the oldest first.
+    pub(super) fn changes(&self, slot: usize, from: Revision) -> impl Iterator<Item = Entry> {
+        let latest = Some(self.latest.get(slot)).filter(|latest| latest.revision() >= from);
+        self.older.since(slot, from).chain(latest)
     }
 
     /// The change before `entry` of the key at `slot`.

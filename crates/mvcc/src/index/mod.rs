@@ -19,11 +19,13 @@
 
 mod build;
 mod counts;
+mod entries;
 mod entry;
 mod history;
 mod keys;
 mod leaf;
 mod node;
+mod saved;
 #[cfg(test)]
 mod shape_tests;
 #[cfg(test)]
@@ -35,6 +37,8 @@ use crate::record::Revision;
 
 pub(crate) use build::{Builder, Built};
 pub(crate) use entry::Entry;
+pub use saved::SavedIndex;
+pub(crate) use saved::{LEASE_BYTES, put_change};
 
 use leaf::Leaf;
 use node::{Child, Inner, Node, Span};
@@ -94,9 +98,10 @@ impl Tree {
 
     /// Whether the revision of this change also deleted the key before it put it again.
     pub(crate) fn is_recreated(&self, key: &[u8], entry: Entry) -> bool {
-        let before = self.root.find(key).and_then(|(leaf, slot)| leaf.before(slot, entry));
-        entry.created() == entry.main()
-            && before.is_some_and(|before| !before.is_live() && before.main() == entry.main())
+        let Some((leaf, slot)) = self.root.find(key) else { return false };
+        std::iter::successors(Some(entry), |later| leaf.before(slot, *later))
+            .take_while(|change| change.main() == entry.main())
+            .any(|change| !change.is_live())
     }
 
     /// Adds the newest change of the store: a put whose record has this tail (see [`Entry`]), or a deletion if there is
@@ -142,6 +147,16 @@ impl Tree {
             }
             KeyRange::Range { .. } => self.root.visit(keys.span(), main, &mut visit),
         };
+    }
+
+    /// Calls `visit` for each change from the revision `from` of `key` on, by key and then by revision, until it breaks.
+    pub(crate) fn visit_changes<'a>(
+        &'a self,
+        key: &[u8],
+        from: Revision,
+        mut visit: impl FnMut(&'a [u8], Entry) -> ControlFlow<()>,
+    ) {
+        let _ = self.root.visit_changes((key, from), &mut visit);
     }
 
     /// Removes the changes that no read at `compact_revision` or later can find, for all keys from `from` on. Of each

@@ -151,6 +151,24 @@ impl Child {
         ControlFlow::Continue(())
     }
 
+    /// Calls `visit` for each change from the revision `from` of the key `key` on, by key and then by revision.
+    pub(super) fn visit_changes<'a>(
+        &'a self,
+        (key, from): (&[u8], Revision),
+        visit: &mut impl FnMut(&'a [u8], Entry) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.slots(Some(key), None).try_for_each(|slot| {
+                let found = leaf.key(slot);
+                let from = if found == key { from } else { Revision::default() };
+                leaf.changes(slot, from).try_for_each(|entry| visit(found, entry))
+            }),
+            Node::Inner(inner) => inner.children[inner.place(key)..]
+                .iter()
+                .try_for_each(|child| child.visit_changes((key, from), visit)),
+        }
+    }
+
     /// Prunes from the key `from` on; see [`Tree::sweep`](super::Tree::sweep).
     pub(super) fn sweep(
         &mut self,

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::{
-    Attachment, CompactState, Leases, RawRecord, Record, Records, RecordsError, Revision, Store,
-    Sweep, VisitPart,
+    Attachment, CompactState, IndexEncoder, Leases, RawRecord, Record, Records, RecordsError,
+    Revision, SavedIndex, Store, Sweep, VisitPart,
 };
 
 /// Storage as a map; it can be told to fail.
@@ -67,6 +67,39 @@ impl Records for FakeRecords {
     }
 }
 
+/// A saved index in memory.
+#[derive(Debug, Default)]
+pub(super) struct FakeIndex {
+    pub(super) records: Arc<FakeRecords>,
+    pub(super) through: Revision,
+    pub(super) blocks: Vec<Vec<u8>>,
+    pub(super) removed: Vec<Revision>,
+}
+
+impl SavedIndex for FakeIndex {
+    fn blocks(&self) -> u64 {
+        self.blocks.len() as u64
+    }
+
+    fn block(&self, number: u64) -> Result<Vec<u8>, RecordsError> {
+        Ok(self.blocks[number as usize].clone())
+    }
+
+    fn removed(&self) -> Result<Vec<Revision>, RecordsError> {
+        Ok(self.removed.clone())
+    }
+
+    fn scan_newer(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError> {
+        let mut rows = self.records.rows.lock().clone();
+        rows.retain(|revision, _| *revision > self.through);
+        FakeRecords { rows: Mutex::new(rows), ..FakeRecords::default() }.scan_all(parts)
+    }
+
+    fn records(&self) -> u64 {
+        self.records.rows.lock().len() as u64
+    }
+}
+
 /// A lessor that checks the calls of the store.
 #[derive(Debug, Default)]
 pub(super) struct FakeLeases {
@@ -115,6 +148,11 @@ pub(super) struct Rig {
     /// Written records that the store does not know to be flushed.
     written: Vec<Revision>,
     removals: VecDeque<Removal>,
+    /// The index that is being saved, a few blocks with each flush, and the last complete one.
+    saving: Option<(IndexEncoder, FakeIndex)>,
+    saved: Option<FakeIndex>,
+    /// Whether a stop has left records in storage that the index had pruned.
+    has_pruned_ahead: bool,
 }
 
 impl Rig {
@@ -125,7 +163,17 @@ impl Rig {
         assert_eq!(attached, []);
         let (compact, leases) = (CompactState::default(), FakeLeases::default());
         let (written, removals) = (Vec::new(), VecDeque::new());
-        Self { store, leases, records, compact, written, removals }
+        Self {
+            store,
+            leases,
+            records,
+            compact,
+            written,
+            removals,
+            saving: None,
+            saved: None,
+            has_pruned_ahead: false,
+        }
     }
 
     /// Writes all changes, then reports `part` eighths of the records in memory as flushed.
@@ -134,6 +182,23 @@ impl Rig {
         let flushed = self.written.len() * part / 8;
         if let Some(upto) = self.written.drain(..flushed).next_back() {
             self.store.flushed(upto);
+        }
+        self.save_blocks(part);
+    }
+
+    fn save_blocks(&mut self, count: usize) {
+        let (encoder, index) = self.saving.get_or_insert_with(|| {
+            let through = self.records.rows.lock().keys().last().copied().unwrap_or_default();
+            let index =
+                FakeIndex { records: Arc::clone(&self.records), through, ..FakeIndex::default() };
+            (self.store.reader().encode_index(through), index)
+        });
+        for _ in 0..count {
+            let Some(block) = encoder.next_block(40).unwrap() else {
+                self.saved = self.saving.take().map(|(_, index)| index);
+                return;
+            };
+            index.blocks.push(block);
         }
     }
 
@@ -171,6 +236,8 @@ impl Rig {
             match self.removals.pop_front() {
                 Some(Removal::Row(revision)) => {
                     self.records.rows.lock().remove(&revision).expect("a row is dropped once");
+                    let saving = self.saving.iter_mut().map(|(_, index)| index);
+                    saving.chain(&mut self.saved).for_each(|index| index.removed.push(revision));
                 }
                 Some(Removal::Finished(revision)) => self.compact.finished = Some(revision),
                 None => return,
@@ -178,11 +245,25 @@ impl Rig {
         }
     }
 
-    /// Writes everything, and opens the store again.
+    /// Writes everything, and opens the store again, from the saved index if there is one.
     pub(super) fn reopen(&mut self) {
         self.write();
         let records = Arc::clone(&self.records);
-        let (store, attached) = Store::open(records as _, self.compact).unwrap();
+        let (mut store, attached) = Store::open(Arc::clone(&records) as _, self.compact).unwrap();
+        self.has_pruned_ahead |= !self.removals.is_empty();
+        self.saving = None;
+        if let Some(saved) = &self.saved {
+            let opened = Store::open_saved(records as _, self.compact, saved).unwrap();
+            assert!(opened.is_some() || self.has_pruned_ahead, "the saved index is refused");
+            if let Some((of_saved, attached_too)) = opened {
+                assert_eq!(
+                    (whole_index(&of_saved), &attached_too),
+                    (whole_index(&store), &attached)
+                );
+                assert_eq!(of_saved.current_revision(), store.current_revision());
+                store = of_saved;
+            }
+        }
         assert!(attached.is_sorted_by(|a, b| a.key < b.key));
         let pairs = attached.into_iter().map(|Attachment { key, lease }| (key.to_vec(), lease));
         self.leases.attached = pairs.collect();
@@ -190,4 +271,9 @@ impl Rig {
         self.written.clear();
         self.removals.clear();
     }
+}
+
+/// All keys and changes of the index, as one block.
+pub(super) fn whole_index(store: &Store) -> Option<Vec<u8>> {
+    store.reader().encode_index(Revision::start_of(i64::MAX)).next_block(1 << 20).unwrap()
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use etched_proto::etcdserverpb::DeleteRangeRequest;
 use etched_proto::etcdserverpb::request_op::Request;
 
 use super::fake::Rig;
@@ -61,6 +62,18 @@ fn keys_deleted_and_put_again_in_the_hashed_revision_keep_nothing() {
     rig.compact(3);
     let hash = rig.store.reader().hash_kv(3).unwrap().0;
     assert_eq!(hash, KvHash { hash: 2_536_807_052, compact_revision: 2, revision: 3 });
+}
+
+#[test]
+fn a_key_deleted_and_put_twice_in_the_hashed_revision_keeps_nothing() {
+    let mut rig = Rig::new();
+    rig.put("a", "1");
+    rig.compact(2);
+    let delete = DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() };
+    let puts = ["2", "3"].map(|value| Request::RequestPut(put("a", value)));
+    rig.txn([Request::RequestDeleteRange(delete)].into_iter().chain(puts).collect()).unwrap();
+    let (_, comparable) = rig.store.reader().hash_now(&|| true).unwrap().expect("it is whole");
+    assert!(!comparable);
 }
 
 #[test]

@@ -10,5 +10,6 @@ mod model;
 mod parts;
 mod replay;
 mod requests;
+mod saved;
 mod specs;
 mod transcripts;

@@ -11,7 +11,7 @@ use prost::Message;
 
 use super::fake::Rig;
 use super::model::Model;
-use super::requests::{Step, all, beginning, settle, settle_txn, step};
+use super::requests::{Step, all, beginning, settle, settle_txn, step, use_one_key};
 use crate::{Chunk, Error, HashJob, KvHash, RangeAnswer, Reader, ReplyMode, check};
 
 /// Decodes a reply into the generated message.
@@ -232,11 +232,15 @@ proptest! {
 
     #[test]
     fn store_answers_as_the_model_that_keeps_every_revision(
-        steps in prop::collection::vec(step(), 1..90)
+        steps in prop::collection::vec(step(), 1..90),
+        one_key in prop::bool::weighted(0.3),
     ) {
         let mut replay = Replay::new();
-        for step in beginning().iter().chain(&steps) {
-            replay.step(step);
+        for mut step in beginning().into_iter().chain(steps) {
+            if one_key {
+                use_one_key(&mut step);
+            }
+            replay.step(&step);
         }
         replay.check_invariants();
         replay.settle();

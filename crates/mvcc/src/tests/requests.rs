@@ -203,6 +203,26 @@ pub(super) fn settle_txn(txn: &mut TxnRequest, current: i64) {
     }
 }
 
+/// Makes all puts and deletions of the step change the key `a`, so that one revision changes it several times.
+pub(super) fn use_one_key(step: &mut Step) {
+    fn in_txn(txn: &mut TxnRequest) {
+        for op in txn.success.iter_mut().chain(&mut txn.failure) {
+            match &mut op.request {
+                Some(Request::RequestPut(put)) => put.key = "a".into(),
+                Some(Request::RequestDeleteRange(delete)) => delete.key = "a".into(),
+                Some(Request::RequestTxn(txn)) => in_txn(txn),
+                _ => {}
+            }
+        }
+    }
+    match step {
+        Step::Put(put) => put.key = "a".into(),
+        Step::Delete(delete) => delete.key = "a".into(),
+        Step::Txn(txn) => in_txn(txn),
+        _ => {}
+    }
+}
+
 /// A few puts to begin with, so that there is something to read.
 pub(super) fn beginning() -> Vec<Step> {
     let put = |(nth, key): (usize, &&'static str)| {

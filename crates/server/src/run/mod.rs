@@ -102,7 +102,7 @@ pub(crate) fn run_with(mut config: Config, audit: Option<Audit>) -> Result<(), S
     };
     let mut signals = signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
     restart::allow_after_panic(&config);
-    let mut restart = Restart::First;
+    let (mut restart, mut has_checked_index) = (Restart::First, false);
     loop {
         let (config_now, ports_now) = (config.clone(), Arc::clone(&ports));
         let repairs = Repairs { config: &config, ports: &ports, gives_up: &|| false };
@@ -147,6 +147,15 @@ pub(crate) fn run_with(mut config: Config, audit: Option<Audit>) -> Result<(), S
             }
             End::Failure(failure) => match handle.shared.damage(&RealDisk, &failure) {
                 Some(damage) if repairs.is_possible(&damage) => Restart::Damaged(handle, damage),
+                // Only once, because the start may not find this damage.
+                Some(_) if !has_checked_index && handle.shared.may_have_damaged_index() => {
+                    tracing::error!(
+                        error = failure,
+                        "the store is damaged; starting anew to check it"
+                    );
+                    has_checked_index = true;
+                    Restart::CheckIndex(handle)
+                }
                 Some(damage) => {
                     return Err(repairs.advice(&Damage { reason: failure, ..damage }));
                 }
@@ -398,9 +407,9 @@ impl Running {
         }
         join(self.catch_up);
         // The flusher's last checkpoint needs the log, so the raft thread ends after it.
-        self.shared.flush.stop();
+        self.shared.stop_flusher();
         join(self.flusher);
-        self.shared.inbox.push(Event::Stop);
+        self.shared.tell_raft(Event::Stop);
         join(self.raft_thread);
         if let Some(transport) = self.shared.transport() {
             transport.stop();
@@ -408,7 +417,7 @@ impl Running {
         // If a snapshot is being received, it ends with its connection.
         let _ = self.stop_peers.send(true);
         join(self.peers);
-        self.shared.threads.join();
+        self.shared.join_threads();
         self.shared.audit().inspect(|audit| audit.flush());
         if let Some(spans) = self.spans {
             spans.stop();
@@ -421,7 +430,7 @@ impl Running {
         let _spans = self.spans.take();
         let shared = Arc::clone(&self.shared);
         self.stop();
-        shared.received.take()
+        shared.take_received()
     }
 
     /// Tells all threads to end, but waits for none, because a thread that the others need may have ended.
@@ -429,8 +438,8 @@ impl Running {
         let _ = self.stop.send(true);
         self.shared.hub.close();
         // A last checkpoint is not needed: the next start applies the log again.
-        self.shared.inbox.push(Event::Stop);
-        self.shared.flush.stop();
+        self.shared.tell_raft(Event::Stop);
+        self.shared.stop_flusher();
         if let Some(transport) = self.shared.transport() {
             transport.stop();
         }
@@ -445,7 +454,7 @@ impl Running {
         }
         let Some(to) = etched_member::peers::longest_connected(shared) else { return };
         let deadline = Instant::now() + shared.config.request_timeout();
-        shared.inbox.push(Event::Resign(to));
+        shared.tell_raft(Event::Resign(to));
         while [0, shared.member_id].contains(&shared.leader()) {
             if Instant::now() >= deadline {
                 tracing::warn!("leadership transfer failed");

@@ -30,6 +30,8 @@ pub(super) enum Restart {
     First,
     OnSnapshot(Running),
     Damaged(Running, Damage),
+    /// No other member can repair the store. If only its saved index is damaged, the start removes that.
+    CheckIndex(Running),
 }
 
 impl Restart {
@@ -49,8 +51,12 @@ impl Restart {
                 return start(&running.stop_for_another(), Default::default());
             }
             Self::Damaged(running, damage) => {
-                stop_damaged(running, &damage, ports);
+                stop_damaged(running, Some(&damage), ports);
                 Some(damage)
+            }
+            Self::CheckIndex(running) => {
+                stop_damaged(running, None, ports);
+                None
             }
         };
         repairs.start(damage, |briefing| start(&ReceivedSnapshots::default(), briefing))
@@ -58,14 +64,16 @@ impl Restart {
 }
 
 /// Ends all answers at once. Then waits for the threads, so that none of them touches the files during the repair.
-fn stop_damaged(running: Running, damage: &Damage, ports: &Ports) {
+fn stop_damaged(running: Running, to_repair: Option<&Damage>, ports: &Ports) {
     let has_led = running.shared.is_leader();
     ports.release();
     running.abandon();
-    record(&running.shared.config, damage);
+    if let Some(damage) = to_repair {
+        record(&running.shared.config, damage);
+    }
     let Running { shared, network, peers, catch_up, flusher, raft_thread, .. } = running;
     network.into_iter().chain([peers, catch_up, flusher, raft_thread]).for_each(join);
-    shared.threads.join();
+    shared.join_threads();
     if has_led {
         std::thread::sleep(CLOSED_FOR);
     }
@@ -90,10 +98,10 @@ pub(super) fn after_failed_replay<D: Disk>(
     let MemberParts { shared, raft_thread, .. } = booted;
     drop(raft_thread);
     shared.transport().inspect(|transport| transport.stop());
-    shared.flush.stop();
+    shared.stop_flusher();
     join(flusher);
-    shared.threads.join();
-    match shared.storage.damage() {
+    shared.join_threads();
+    match shared.store_damage() {
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
         None => failure.into(),
     }

@@ -30,7 +30,7 @@ async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
     member.load(Field::LeaseGrant, leases.map(|(id, ttl)| pb::LeaseGrantRequest { id, ttl }));
     let shared = &member.shared;
     let later = shared.now() + Duration::from_secs(2 * hour as u64);
-    assert_eq!(shared.lessor.lock().expired(later, 2), [ENDING]);
+    assert_eq!(shared.internals().lessor.lock().expired(later, 2), [ENDING]);
     let mut stream = client.open(KEEP_ALIVE).await;
     let mut asked = 0;
     for id in [ENDING, LIVING] {

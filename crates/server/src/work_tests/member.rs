@@ -85,7 +85,7 @@ impl Member {
     pub(crate) async fn proposed(&mut self, proposals: usize) -> Vec<Event> {
         let (mut events, mut taken) = (Vec::new(), Vec::new());
         while events.len() < proposals {
-            self.shared.inbox.take(&mut taken);
+            self.shared.internals().inbox.take(&mut taken);
             events.append(&mut taken);
             yield_now().await;
         }
@@ -135,14 +135,14 @@ impl Member {
     pub(super) fn flush(&mut self) {
         self.flusher.commit_waiting().expect("a working disk");
         let mut events = Vec::new();
-        self.shared.inbox.take(&mut events);
+        self.shared.internals().inbox.take(&mut events);
         self.round(&mut events);
     }
 
     /// Lets the raft thread handle all waiting events.
     pub(crate) fn turn(&mut self) {
         let mut events = Vec::new();
-        self.shared.inbox.take(&mut events);
+        self.shared.internals().inbox.take(&mut events);
         if !events.is_empty() {
             self.round(&mut events);
         }

@@ -295,7 +295,7 @@ fn a_crash_at_any_step_of_the_first_start_leaves_a_member_that_knows_itself() {
             disk.restart(loss);
             let case = format!("crash after {crash_at}, {loss:?}");
             let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-            let cluster = booted.shared.cluster.read().clone();
+            let cluster = booted.shared.cluster().clone();
             let names: Vec<&str> = cluster.members.values().map(|own| own.name.as_str()).collect();
             assert_eq!(names, ["default"], "{case}");
             assert!(cluster.members.contains_key(&booted.shared.member_id), "{case}");
@@ -313,7 +313,7 @@ fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
     with_member(booted, async |shared, _| {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         propose(&shared, Field::Put, &put).await.expect("the disk works");
-        shared.flush.commit_now().await.expect("the flusher writes all");
+        shared.internals().flush.commit_now().await.expect("the flusher writes all");
         etched_member::flush::defragment::run(Arc::clone(&shared)).await.expect("there is room");
         disk.crash_after(0);
     });
@@ -416,16 +416,16 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         set_alarm(&shared, AlarmAction::Deactivate).await;
         let flusher = flusher.expect("nobody took it");
         let flusher = std::thread::spawn(move || flusher.run());
-        shared.flush.commit_now().await.expect("the flusher writes all");
+        shared.internals().flush.commit_now().await.expect("the flusher writes all");
         let outcome = shared
             .propose(NoCredentials, Field::Put, &put(1))
             .await
             .expect("there is memory again");
         assert_eq!(outcome.revision, last + 2, "the abandoned put is not carried out");
-        shared.flush.stop();
+        shared.stop_flusher();
         flusher.join().expect("no panic").expect("the flusher writes all");
     });
-    shared.inbox.push(Event::Stop);
+    shared.tell_raft(Event::Stop);
     raft_thread.join().expect("no panic").expect("a clean end");
 }
 
@@ -454,7 +454,7 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
         let deleted =
             shared.propose(NoCredentials, Field::DeleteRange, &delete.encode_to_vec()).await;
         assert!(deleted.is_ok_and(|deleted| deleted.result.is_ok()), "a delete is still taken");
-        assert!(shared.cluster.read().has_alarm(pb::AlarmType::Nospace));
+        assert!(shared.cluster().has_alarm(pb::AlarmType::Nospace));
         disk.set_capacity(None);
     });
 }

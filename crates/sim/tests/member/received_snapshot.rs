@@ -44,7 +44,7 @@ struct State {
 
 fn state(shared: &MemberState) -> State {
     let (hash, revision) = shared.reader.hash_kv(0).expect("the current revision");
-    let lessor = shared.lessor.lock();
+    let lessor = shared.lessor();
     let mut ids = lessor.leases();
     ids.sort_unstable();
     let lease = |id| {
@@ -52,7 +52,7 @@ fn state(shared: &MemberState) -> State {
         (id, lease.granted, lease.keys)
     };
     let leases = ids.into_iter().map(lease).collect();
-    let cluster = shared.cluster.read().clone();
+    let cluster = shared.cluster().clone();
     State { hash: hash.hash, revision, leases, roles: roles(shared), cluster }
 }
 
@@ -113,8 +113,8 @@ pub(crate) struct Body {
 }
 
 async fn snapshot(shared: &MemberState) -> (SnapshotMark, [Body; 2]) {
-    shared.flush.commit_now().await.expect("the flusher writes all");
-    sent(&shared.storage.view())
+    shared.internals().flush.commit_now().await.expect("the flusher writes all");
+    sent(&shared.store_view())
 }
 
 /// The snapshot of a store.

@@ -52,7 +52,7 @@ async fn put(shared: &MemberState, number: u32) {
 /// The bytes of etcd's database that the store makes of itself.
 fn database_of(shared: &MemberState) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let written = etched_datadir::snapshot::write(&shared.storage.view(), |part| {
+    let written = etched_datadir::snapshot::write(&shared.store_view(), |part| {
         bytes.extend_from_slice(&part.bytes);
         Ok(())
     });
@@ -84,7 +84,7 @@ impl Etcds {
             granted.expect("a working disk").result.expect("it is granted");
             let role = pb::AuthRoleAddRequest { name: "role".to_owned() };
             propose(&shared, Field::AuthRoleAdd, &role).await.expect("a working disk");
-            shared.flush.commit_now().await.expect("the flusher writes all");
+            shared.internals().flush.commit_now().await.expect("the flusher writes all");
             let database = database_of(&shared);
             for number in 0..10 {
                 put(&shared, number).await;
@@ -179,7 +179,7 @@ fn a_directory_is_taken_over_with_what_its_log_has_behind_the_database() {
     let disk = etcds.lay();
     let booted = start(&disk).expect("a whole directory");
     assert_eq!(state(&booted.shared), etcds.state);
-    assert!(booted.shared.lessor.lock().exists(7));
+    assert!(booted.shared.lessor().exists(7));
     assert_eq!(booted.shared.auth.revision(), 2);
     assert_eq!(disk.read(Path::new(KEPT)).expect("kept"), etcds.database);
     assert_eq!(names(&disk), ["db", "db.etcd-3.7"]);
@@ -464,7 +464,7 @@ fn a_member_of_a_cluster_is_taken_over_and_waits_for_the_others() {
     let change = conf_change(ConfChangeKind::AddNode, 0xabc, other);
     append(&disk, EntryKind::ConfChange, change);
     let booted = start(&disk).expect("a member");
-    assert_eq!(booted.shared.cluster.read().members.keys().collect::<Vec<_>>(), [&0xabc, &OWN]);
+    assert_eq!(booted.shared.cluster().members.keys().collect::<Vec<_>>(), [&0xabc, &OWN]);
     assert_eq!(state(&booted.shared), etcds.state);
     assert!(!booted.shared.is_leader() && !*booted.shared.published().borrow());
 }
@@ -493,7 +493,7 @@ fn a_change_of_members_that_etcd_refused_is_none() {
         hard_state.commit = entries.last().expect("one entry at least").index;
     });
     let booted = start(&disk).expect("a lone member");
-    let before = booted.shared.cluster.read().clone();
+    let before = booted.shared.cluster().clone();
     assert_eq!(before.members.keys().collect::<Vec<_>>(), [&OWN]);
     assert!(before.removed.is_empty());
     assert_eq!(state(&booted.shared), etcds.state);
@@ -504,7 +504,7 @@ fn a_change_of_members_that_etcd_refused_is_none() {
     disk.restart(Loss::Unsynced);
     let again = start(&disk).expect("ours by now");
     assert_eq!(state(&again.shared), last);
-    assert_eq!(*again.shared.cluster.read(), before);
+    assert_eq!(*again.shared.cluster(), before);
 }
 
 #[test]
@@ -526,7 +526,7 @@ fn a_log_with_more_learners_than_etcds_default_is_taken_over_where_as_many_are_a
     learners(&disk);
     let two = Config { max_learners: 2, ..config() };
     let booted = start_as(&disk, two).expect("a member");
-    let cluster = booted.shared.cluster.read().clone();
+    let cluster = booted.shared.cluster().clone();
     assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&0xabc, &0xdef, &OWN]);
     assert!(!cluster.members[&0xdef].is_learner);
 }
@@ -603,7 +603,7 @@ fn a_single_member_of_a_newer_cluster_is_taken_over_with_the_version_of_this_ser
         ("clusterVersion3.7.0", "clusterVersion3.8.0"),
     ]);
     let shared = start(&disk).expect("a whole directory").shared;
-    assert_eq!(shared.cluster.read().version, "3.7.0");
+    assert_eq!(shared.cluster().version, "3.7.0");
     assert_eq!(state(&shared), etcds.state);
 }
 
@@ -640,7 +640,7 @@ fn what_a_lease_has_left_is_heeded_where_only_the_end_of_the_log_says_it() {
         push(entries, EntryKind::Normal, entry);
     });
     let shared = start(&disk).expect("a whole directory").shared;
-    let lease = shared.lessor.lock().time_to_live(7, shared.now(), false).expect("it is there");
+    let lease = shared.lessor().time_to_live(7, shared.now(), false).expect("it is there");
     let remaining = lease.remaining.expect("this member leads");
     assert!((1..=6).contains(&remaining), "{remaining} of {}", lease.granted);
 }

@@ -45,7 +45,7 @@ fn crash_case(seed: u64) {
         with_member(booted, async |shared, _| {
             settle(&shared, &mut done).await;
             check(&shared, &done, &case);
-            assert!(shared.cluster.read().members.contains_key(&LEARNER), "{case}");
+            assert!(shared.cluster().members.contains_key(&LEARNER), "{case}");
         });
         disk.restart(Loss::Process);
     }

@@ -111,7 +111,7 @@ impl<'r> Cluster<'r> {
         for down in self.hosts.iter().filter(is_known) {
             for host in self.hosts.iter().filter(|host| network.connects(host.id, down.id)) {
                 if let Some(up) = host.awake(*step) {
-                    up.member.shared.inbox.push(Event::Down(down.id));
+                    up.member.shared.tell_raft(Event::Down(down.id));
                 }
             }
         }
@@ -238,7 +238,7 @@ impl<'r> Cluster<'r> {
         }
         for up in self.running().filter(|up| up.member.shared.member_id != leader) {
             let event = if rng.chance(60) { Event::Down } else { Event::Connected };
-            up.member.shared.inbox.push(event(leader));
+            up.member.shared.tell_raft(event(leader));
         }
     }
 
@@ -353,7 +353,7 @@ impl<'r> Cluster<'r> {
         leader.node().committed_in_term()
             && leader.node().last_index() == index
             && index >= checks.acknowledged
-            && leader.shared.cluster.read().members.keys().all(has_all)
+            && leader.shared.cluster().members.keys().all(has_all)
             && checks.overdue(repaired).is_empty()
     }
 
@@ -378,7 +378,7 @@ impl<'r> Cluster<'r> {
     /// All watches get the rest of their events, and end.
     fn check_watches(&mut self) {
         let leader = &self.leader().expect("the cluster works").member.shared;
-        let (at, members) = (leader.member_id as usize - 1, leader.cluster.read().members.clone());
+        let (at, members) = (leader.member_id as usize - 1, leader.cluster().members.clone());
         for watch in &mut self.watches {
             if watch.server().is_some_and(|(id, _)| !members.contains_key(&id)) {
                 watch.disconnect();
@@ -417,11 +417,11 @@ impl<'r> Cluster<'r> {
 }
 
 fn has_left(up: &Running, id: u64) -> bool {
-    up.member.shared.cluster.read().removed.contains(&id)
+    up.member.shared.cluster().removed.contains(&id)
 }
 
 pub(crate) fn is_voter(up: &Running, id: u64) -> bool {
-    up.member.shared.cluster.read().members.get(&id).is_some_and(|member| !member.is_learner)
+    up.member.shared.cluster().members.get(&id).is_some_and(|member| !member.is_learner)
 }
 
 /// Makes the disk of the log or that of the store slow, hang or full.
@@ -470,12 +470,12 @@ fn act_on(up: &mut Running, kind: Kind, rng: &mut Rng, world: &mut World) -> Res
             catch_up(up, &budget)?;
         }
         // A copy is refused on a full disk.
-        Kind::Defragment if up.member.shared.storage.available_bytes() > 1 << 30 => {
+        Kind::Defragment if up.member.shared.internals().storage.available_bytes() > 1 << 30 => {
             up.member.copy_store()?;
             world.checks().outcome.defragmentations += 1;
         }
         Kind::TransferLeader => {
-            up.member.shared.inbox.push(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
+            up.member.shared.tell_raft(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
         }
         _ => {}
     }

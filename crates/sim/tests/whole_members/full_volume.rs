@@ -36,12 +36,12 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
         cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
     }
     cluster.run_until(2 * TTL, "a lease does not end on a full volume", |_| {
-        !shared.lessor.lock().exists(LEASE)
+        !shared.lessor().exists(LEASE)
     });
     let mut client = spawn(cluster.leader().expect("it is alone"), compact);
     cluster.run_until(10 * TTL, "a compaction hangs on a full volume", |_| has_ended(&mut client));
     cluster.run_until(TTL, "a full volume stays full", |cluster| {
-        let alarms = shared.cluster.read().alarms.clone();
+        let alarms = shared.cluster().alarms.clone();
         alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
         alarms.is_empty() && shared.admit(1).is_ok()
     });
@@ -74,7 +74,7 @@ async fn fill(shared: Arc<MemberState>, seed: u64) -> Result<(), String> {
     }
     shared.wait_for_nospace_alarm().await;
     match result {
-        Err(Error::NoSpace) if !shared.cluster.read().alarms.is_empty() => Ok(()),
+        Err(Error::NoSpace) if !shared.cluster().alarms.is_empty() => Ok(()),
         other => Err(format!("a full volume raises no alarm: {other:?}")),
     }
 }

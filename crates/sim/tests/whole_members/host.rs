@@ -159,7 +159,10 @@ impl Host {
         let (config, begins) = (world.config.clone(), Some(&self.begins));
         let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
         let (shared, outbox) = (Arc::clone(&parts.shared), Outbox::default());
-        shared.network.get_or_init(|| Box::new(Link { id: self.id, outbox: outbox.clone() }));
+        shared
+            .internals()
+            .network
+            .get_or_init(|| Box::new(Link { id: self.id, outbox: outbox.clone() }));
         let mut member = SteppedMember::start(parts)?;
         world.checks().applied(self.id, member.take_journal(), world.now());
         let (tasks, stop) = (LocalSet::new(), watch::Sender::new(false));
@@ -216,13 +219,13 @@ impl Host {
         let Packet { message, state } = packet;
         if let Some(body) = state {
             let mark = announced_mark(&message).expect("it comes with a snapshot");
-            match snapshots::take(&self.disk, &shared.received, &mark, &body) {
+            match snapshots::take(&self.disk, shared.internals().received, &mark, &body) {
                 Ok(()) => {}
                 // The leader sends another one, also if the disk is too full for this one.
                 Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
                     return;
                 }
-                Err(_) if shared.storage.available_bytes() < 1 << 30 => return,
+                Err(_) if shared.internals().storage.available_bytes() < 1 << 30 => return,
                 Err(error) => return self.failed("it does not take a snapshot", &error, world),
             }
         }
@@ -249,7 +252,7 @@ impl Host {
     /// The member restarts on a received snapshot, in the same process.
     fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
         let Running { tasks, member, .. } = self.up.take().expect("it runs");
-        let received = member.shared.received.take();
+        let received = member.shared.take_received();
         drop(tasks);
         member.end()?;
         self.disk.restart(Loss::Process);

@@ -103,7 +103,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     cluster.world.checks().compares_states = false;
     let leader = cluster.leader().expect("the cluster works");
     let voters = cluster.hosts.iter().filter(|host| is_voter(leader, host.id)).count();
-    if leader.member.shared.cluster.read().members.len() == 1 && rng.chance(30) {
+    if leader.member.shared.cluster().members.len() == 1 && rng.chance(30) {
         full_volume::check(cluster, rng.chance(50), rng.next_u64());
     } else {
         let fault = rng.pick(&[
@@ -129,7 +129,7 @@ fn prepare(cluster: &mut Cluster<'_>) {
         let Some(shared) = cluster.leader().map(|up| Arc::clone(&up.member.shared)) else {
             return false;
         };
-        let alarms = shared.cluster.read().alarms.clone();
+        let alarms = shared.cluster().alarms.clone();
         if cluster.world.step.is_multiple_of(20) {
             if shared.auth.is_enabled() {
                 let auth_disable = Some(pb::AuthDisableRequest {});
@@ -150,7 +150,7 @@ pub(crate) fn disarm(cluster: &mut Cluster<'_>, member_id: u64, alarm: i32) {
 /// Runs clients while one member has `fault`.
 pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster works").member;
-    let (term, members) = (leader.node().term(), leader.shared.cluster.read().members.clone());
+    let (term, members) = (leader.node().term(), leader.shared.cluster().members.clone());
     let (leader, all) = (leader.shared.member_id, members.into_keys().collect::<Vec<_>>());
     let follower = all.iter().copied().find(|id| *id != leader).unwrap_or(leader);
     let faulty = match fault {
@@ -225,7 +225,15 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
     let leader = &mut cluster.hosts[leader];
     leader.delays = delays;
     if delays.store_write == HANGS {
-        leader.up.as_ref().expect("it runs").member.shared.flush.limit_memory(MEMORY_BYTES);
+        leader
+            .up
+            .as_ref()
+            .expect("it runs")
+            .member
+            .shared
+            .internals()
+            .flush
+            .limit_memory(MEMORY_BYTES);
     }
 }
 
@@ -249,7 +257,7 @@ fn grant_leases(cluster: &mut Cluster<'_>) {
         cluster.propose_as_root(InternalRaftRequest { lease_grant, ..Default::default() });
     }
     cluster.run_until(cluster.world.config.request_timeout(), "no lease is granted", |cluster| {
-        cluster.leader().is_some_and(|up| up.member.shared.lessor.lock().exists(EXPIRING.end - 1))
+        cluster.leader().is_some_and(|up| up.member.shared.lessor().exists(EXPIRING.end - 1))
     });
 }
 

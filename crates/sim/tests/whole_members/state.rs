@@ -15,7 +15,7 @@ pub(crate) fn sum(member: &Member) -> Result<u64, Failed> {
     // Without a key, etcd's hash depends on the progress of the last compaction.
     let hash = if is_comparable { hash } else { 0 };
     let mut sum = Sum::new(&[u64::from(hash), revision as u64, compact_revision as u64]);
-    let lessor = shared.lessor.lock();
+    let lessor = shared.lessor();
     let mut leases = lessor.leases();
     leases.sort_unstable();
     for id in leases {
@@ -23,6 +23,6 @@ pub(crate) fn sum(member: &Member) -> Result<u64, Failed> {
         sum.number(id as u64).number(lease.granted as u64).text(&lease.keys);
     }
     sum.number(shared.auth.revision()).number(u64::from(shared.auth.is_enabled()));
-    sum.text(&*shared.cluster.read()).text(&member.node().conf_state());
+    sum.text(&*shared.cluster()).text(&member.node().conf_state());
     Ok(sum.value())
 }

@@ -1,16 +1,16 @@
 //! A checksum of every page, in memory, between redb and the medium.
 //!
 //! The CRC of a record proves its contents, but not that no record is missing: a flipped byte in a page's header can
-//! hide rows. So every block of 4096 bytes is summed when it is written, or when it is read for the first time, and
-//! verified at each later read from the medium. What was damaged before the first read is found by the full scan at the
-//! start, which counts, or by the `BlockChecksums` of the writer. This costs 4 bytes of memory for each block and
-//! about 0.2 us for each read.
+//! hide rows. So every block of 4096 bytes is summed when it is written, and verified at each later read from the
+//! medium. This costs 4 bytes of memory for each block and about 0.2 us for each read. [`unchanged`] has the checksums
+//! of the pages that were there at the open. Any other block is summed when it is read for the first time.
 //!
 //! This module also syncs written data in small pieces. Otherwise a checkpoint or the end of a defragmentation would
 //! sync much at once, and every sync of the log would wait. An early sync is always correct, because the system may
 //! write its cache at any time. Reads do not sync, although redb sometimes writes to make space for a read.
 //! [`write_behind`] syncs its own data.
 
+mod unchanged;
 mod write_behind;
 
 use std::{
@@ -24,28 +24,35 @@ use std::{
 
 use redb::StorageBackend;
 
+pub(crate) use unchanged::UnchangedPages;
 use write_behind::WriteBehind;
 
+pub(crate) use crate::trees::BLOCK;
 use crate::{
     medium::locks_of,
     types::{CheckedPart, Options},
 };
 
-pub(crate) const BLOCK: usize = 4096;
 /// redb's header: written in pieces and checked by redb itself.
 const HEADER_BLOCKS: u64 = 1;
 /// The value for an unknown sum. A real sum of 0 is stored as 1.
 const UNKNOWN: u32 = 0;
 /// If a block is written while it is read, the read may find old bytes and the new sum. Then it is repeated.
 const ATTEMPTS: usize = 2;
-/// Inside [`in_short_syncs`], a piece is so many times smaller.
-const SHORT_PARTS: usize = 8;
+
+/// The bytes between two syncs of a copy, in eighths of the usual number.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Syncs {
+    /// This takes longer, but a sync of the log waits less.
+    Short = 1,
+    Usual = 8,
+    Long = 32,
+}
 
 thread_local! {
     /// Whether this thread is inside [`as_writer`].
     static WRITES: Cell<bool> = const { Cell::new(false) };
-    /// How many times smaller than usual the pieces of this thread are.
-    static PARTS: Cell<usize> = const { Cell::new(1) };
+    static SYNCS: Cell<Syncs> = const { Cell::new(Syncs::Usual) };
 }
 
 /// Runs a write transaction, whose writes are synced in small pieces.
@@ -56,11 +63,11 @@ pub(crate) fn as_writer<T>(write: impl FnOnce() -> T) -> T {
     written
 }
 
-/// Syncs the write transactions of `write` in even smaller pieces. That takes longer, but a sync of the log waits less.
-pub(crate) fn in_short_syncs<T>(write: impl FnOnce() -> T) -> T {
-    PARTS.set(SHORT_PARTS);
+/// Syncs the write transactions of `write` in pieces of another size.
+pub(crate) fn with_syncs<T>(syncs: Syncs, write: impl FnOnce() -> T) -> T {
+    SYNCS.set(syncs);
     let written = write();
-    PARTS.set(1);
+    SYNCS.set(Syncs::Usual);
     written
 }
 
@@ -69,6 +76,7 @@ pub(crate) fn in_short_syncs<T>(write: impl FnOnce() -> T) -> T {
 pub(crate) struct CheckedPages {
     inner: Arc<dyn StorageBackend>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
+    unchanged: Arc<UnchangedPages>,
     writes_stopped: Arc<AtomicBool>,
     /// A sync has failed. After that, the system treats the unwritten pages as clean, and the next sync would succeed.
     /// redb forgets errors of writes that make space for a read. So this field remembers them.
@@ -85,6 +93,7 @@ impl CheckedPages {
         inner: Box<dyn StorageBackend>,
         writes_stopped: Arc<AtomicBool>,
         options: &Options,
+        unchanged: UnchangedPages,
     ) -> Self {
         let (inner, unsynced_max): (Arc<dyn StorageBackend>, _) = match options.write_behind {
             true => (Arc::new(WriteBehind::new(inner, options.unsynced_bytes)), usize::MAX),
@@ -93,6 +102,7 @@ impl CheckedPages {
         Self {
             inner,
             sums: options.sums.clone().unwrap_or_default().0,
+            unchanged: Arc::new(unchanged),
             writes_stopped,
             lost: AtomicBool::new(false),
             unsynced: AtomicUsize::new(0),
@@ -101,7 +111,8 @@ impl CheckedPages {
     }
 
     pub(crate) fn checker(&self) -> PageChecker {
-        PageChecker { medium: Arc::downgrade(&self.inner), sums: Arc::clone(&self.sums) }
+        let (sums, unchanged) = (Arc::clone(&self.sums), Arc::clone(&self.unchanged));
+        PageChecker { medium: Arc::downgrade(&self.inner), sums, unchanged }
     }
 
     fn check_open(&self) -> io::Result<()> {
@@ -135,6 +146,7 @@ impl CheckedPages {
 
     fn forget(&self, offset: u64, length: usize) {
         let end = (offset + length as u64).div_ceil(BLOCK as u64);
+        self.unchanged.forget(offset / BLOCK as u64..end);
         self.cover(end);
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
         (offset / BLOCK as u64..end).for_each(|block| set(&sums, block, UNKNOWN));
@@ -156,6 +168,7 @@ pub(crate) struct PageChecker {
     /// Weak, so that the file is closed when redb closes it.
     medium: Weak<dyn StorageBackend>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
+    unchanged: Arc<UnchangedPages>,
 }
 
 impl PageChecker {
@@ -164,12 +177,17 @@ impl PageChecker {
     pub(crate) fn check(&self, offset: u64, bytes: usize) -> io::Result<CheckedPart> {
         let medium = self.medium()?;
         let blocks = (medium.len()? / BLOCK as u64).min(self.known_end());
-        let first = (offset / BLOCK as u64..blocks).find(|block| self.sum(*block) != UNKNOWN);
+        let is_known =
+            |block: &u64| self.sum(*block) != UNKNOWN || self.unchanged.at(*block).is_some();
+        let first = (offset / BLOCK as u64..blocks).find(is_known);
         let first = first.unwrap_or(blocks);
         let end = blocks.min(first + bytes.div_ceil(BLOCK) as u64);
         let mut read = vec![0; (end - first) as usize * BLOCK];
         if first < end {
             medium.read(first * BLOCK as u64, &mut read)?;
+        }
+        for (block, start) in (first..end).zip((0..).step_by(BLOCK)) {
+            self.unchanged.check(&*medium, block, &read[start..])?;
         }
         for (block, bytes) in (first..).zip(read.chunks_exact_mut(BLOCK)) {
             // A write changes the sum before it changes the block. So a block is damaged if it differs from a sum that
@@ -186,13 +204,19 @@ impl PageChecker {
         Ok(CheckedPart { end: end * BLOCK as u64, length: blocks * BLOCK as u64 })
     }
 
+    /// Whether the pages that were there at the open have checksums.
+    pub(crate) fn knows_old_pages(&self) -> bool {
+        self.unchanged.end() > 0
+    }
+
     /// The file without redb's cache and buffer.
     pub(crate) fn medium(&self) -> io::Result<Arc<dyn StorageBackend>> {
         self.medium.upgrade().ok_or_else(|| io::Error::other("it is closed"))
     }
 
     fn known_end(&self) -> u64 {
-        self.sums.read().unwrap_or_else(PoisonError::into_inner).len() as u64
+        let summed = self.sums.read().unwrap_or_else(PoisonError::into_inner).len() as u64;
+        summed.max(self.unchanged.end())
     }
 
     fn sum(&self, block: u64) -> u32 {
@@ -232,6 +256,12 @@ impl StorageBackend for CheckedPages {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let block = offset / BLOCK as u64;
+        let page = self.unchanged.at(block).filter(|_| offset.is_multiple_of(BLOCK as u64));
+        if let Some(page) = page.filter(|page| page.bytes() == out.len()) {
+            self.inner.read(offset, out)?;
+            return if page.matches(out) { Ok(()) } else { Err(damaged(block)) };
+        }
         self.cover((offset + out.len() as u64).div_ceil(BLOCK as u64));
         let mut bad = None;
         for _ in 0..ATTEMPTS {
@@ -246,6 +276,7 @@ impl StorageBackend for CheckedPages {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_open()?;
+        self.unchanged.forget(len / BLOCK as u64..u64::MAX);
         let mut sums = self.sums.write().unwrap_or_else(PoisonError::into_inner);
         sums.truncate(usize::try_from(len / BLOCK as u64).unwrap_or(usize::MAX));
         self.inner.set_len(len)
@@ -265,7 +296,7 @@ impl StorageBackend for CheckedPages {
         self.inner.write(offset, data)?;
         self.note(offset, data);
         let before = self.unsynced.fetch_add(data.len(), Ordering::Relaxed);
-        let most = self.unsynced_max / PARTS.get();
+        let most = (self.unsynced_max / Syncs::Usual as usize).saturating_mul(SYNCS.get() as usize);
         let due = before.saturating_add(data.len()) >= most && WRITES.get();
         if due { self.sync_data() } else { Ok(()) }
     }
@@ -320,7 +351,8 @@ mod tests {
     fn counting(fails: usize) -> (CheckedPages, Arc<AtomicUsize>) {
         let syncs = Arc::<AtomicUsize>::default();
         let medium = Counting(InMemoryBackend::new(), Arc::clone(&syncs), fails);
-        let pages = CheckedPages::new(Box::new(medium), Default::default(), &options());
+        let pages =
+            CheckedPages::new(Box::new(medium), Default::default(), &options(), Default::default());
         pages.set_len(4 * PIECE as u64).unwrap();
         (pages, syncs)
     }
@@ -331,8 +363,12 @@ mod tests {
     }
 
     fn pages() -> CheckedPages {
-        let pages =
-            CheckedPages::new(Box::new(InMemoryBackend::new()), Default::default(), &options());
+        let pages = CheckedPages::new(
+            Box::new(InMemoryBackend::new()),
+            Default::default(),
+            &options(),
+            Default::default(),
+        );
         pages.set_len(4 * BLOCK as u64).unwrap();
         pages
     }
@@ -386,10 +422,10 @@ mod tests {
     #[test]
     fn short_syncs_are_more_frequent_only_while_they_are_asked_for() {
         let (pages, syncs) = counting(usize::MAX);
-        in_short_syncs(|| as_writer(|| write_pieces(&pages, 1))).unwrap();
-        assert_eq!(syncs.load(Ordering::Relaxed), SHORT_PARTS);
+        with_syncs(Syncs::Short, || as_writer(|| write_pieces(&pages, 1))).unwrap();
+        assert_eq!(syncs.load(Ordering::Relaxed), 8);
         as_writer(|| write_pieces(&pages, 1)).unwrap();
-        assert_eq!(syncs.load(Ordering::Relaxed), SHORT_PARTS + 1);
+        assert_eq!(syncs.load(Ordering::Relaxed), 9);
     }
 
     #[test]

@@ -16,6 +16,7 @@
 use std::{
     ops::{ControlFlow, Range},
     sync::{Arc, MutexGuard, PoisonError},
+    thread,
 };
 
 use bytes::Bytes;
@@ -28,14 +29,15 @@ use crate::{
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_state, remove_records},
     guard::Guard,
-    pages::in_short_syncs,
+    pages::{Syncs, with_syncs},
     retired::Retired,
     types::{Durability, Table},
-    view::View,
+    view::{Misses, View},
 };
 
-/// Bytes of one step of [`Storage::defragment`]. There are no pauses between its steps.
-const STEP_BYTES: usize = 8 << 20;
+/// [`Defragmentation::step_quickly`] copies so many slices of so many bytes.
+const QUICK_SLICES: usize = 16;
+const SLICE_BYTES: usize = 1 << 20;
 /// Pages that a copy needs without any rows.
 const EMPTY_COPY_BYTES: u64 = 20 * 4096;
 
@@ -85,7 +87,7 @@ impl Storage {
     /// As [`Defragmentation::step`] and [`Defragmentation::finish`].
     pub fn defragment(&self) -> Result<()> {
         let mut copy = self.begin_defragment()?;
-        while copy.step(STEP_BYTES)? {}
+        while copy.step_quickly()? {}
         copy.finish(|| true).map(drop)
     }
 
@@ -118,19 +120,32 @@ impl Storage {
         self.check_space(0).is_ok()
     }
 
+    /// Free bytes that the disk needs for a copy.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the operating system returns an error.
+    pub fn bytes_for_copy(&self) -> Result<u64> {
+        self.needed_and_available(0).map(|(needed, _)| needed)
+    }
+
     /// Checks that there is space for the rest of a copy that has `copied` bytes.
     fn check_space(&self, copied: u64) -> Result<()> {
+        let (needed, available) = self.needed_and_available(copied)?;
+        if available < needed {
+            return Err(Error::NoSpace { file: self.view().guard().file(), usable: true });
+        }
+        Ok(())
+    }
+
+    fn needed_and_available(&self, copied: u64) -> Result<(u64, u64)> {
         let view = self.view();
         let space = self.medium.space().map_err(|error| view.guard().io("stat", error))?;
         let whole = view.live_bytes() + EMPTY_COPY_BYTES;
         let lacks = whole.saturating_sub(copied);
-        let left = space::free_after_copy(&space);
+        let left = space::free_after_copy(&space, whole);
         // Pages that wait in the buffer of the copy, or that are filled badly.
         let more = whole.min(self.options.cache_bytes as u64);
-        if space.available < lacks + more + left {
-            return Err(Error::NoSpace { file: view.guard().file(), usable: true });
-        }
-        Ok(())
+        Ok((lacks + more + left, space.available))
     }
 }
 
@@ -150,13 +165,18 @@ impl Defragmentation<'_> {
     /// [`Error::NoSpace`] with `usable` if the copy does not fit, and any other error in the copy. The file itself
     /// still works. A failed read of the file returns the errors of [`View::get`].
     pub fn step(&mut self, budget: usize) -> Result<bool> {
+        let (view, journal) = self.begin_step()?;
+        let slice = Slice::read(&view, self.from, budget)?;
+        self.copy(&view, &journal, &slice, Durability::Buffered)?;
+        Ok(slice.bytes.len() > budget / 2)
+    }
+
+    /// The newest view, and the changes up to it.
+    fn begin_step(&self) -> Result<(Arc<View>, Journal)> {
         self.storage.check_space(self.state.record_bytes + self.state.row_bytes)?;
         let mut writer = self.storage.writer();
         // Both are taken under the lock, so that they belong to the same commit.
-        let (view, journal) = (self.storage.view(), writer.take_journal());
-        drop(writer);
-        let copied = self.copy(&view, &journal, budget, Durability::Buffered)?;
-        Ok(copied > budget / 2)
+        Ok((self.storage.view(), writer.take_journal()))
     }
 
     /// As [`step`](Self::step), while clients wait for syncs of the log. It takes a third longer, and halves their
@@ -165,7 +185,35 @@ impl Defragmentation<'_> {
     /// # Errors
     /// As [`step`](Self::step).
     pub fn step_during_writes(&mut self, budget: usize) -> Result<bool> {
-        in_short_syncs(|| self.step(budget))
+        with_syncs(Syncs::Short, || self.step(budget))
+    }
+
+    /// As [`step`](Self::step) with a large budget, when somebody waits for the copy. Another thread reads the next
+    /// records while these are written. It syncs less often, so clients wait longer.
+    ///
+    /// # Errors
+    /// As [`step`](Self::step).
+    pub fn step_quickly(&mut self) -> Result<bool> {
+        let (view, mut journal) = self.begin_step()?;
+        let mut slice = Slice::read(&view, self.from, SLICE_BYTES)?;
+        for left in (0..QUICK_SLICES).rev() {
+            let is_full = slice.bytes.len() >= SLICE_BYTES;
+            let from = slice.end().filter(|_| is_full && left > 0);
+            let (view, journal) = (&*view, std::mem::take(&mut journal));
+            let next = thread::scope(|scope| {
+                let read = |from| move || Slice::read(view, from, SLICE_BYTES);
+                // Without a thread, the step ends early.
+                let next = from
+                    .and_then(|from| thread::Builder::new().spawn_scoped(scope, read(from)).ok());
+                with_syncs(Syncs::Long, || {
+                    self.copy(view, &journal, &slice, Durability::Buffered)
+                })?;
+                next.map(|next| next.join().expect("a damaged file is an error")).transpose()
+            })?;
+            let Some(next) = next else { return Ok(is_full) };
+            slice = next;
+        }
+        unreachable!("no slice follows the last one")
     }
 
     /// Number of records in the copy.
@@ -192,7 +240,8 @@ impl Defragmentation<'_> {
             let first = "the log has ended".to_owned();
             return Err(Error::Stopped { file: guard.file(), first });
         }
-        self.copy(&view, &journal, usize::MAX, Durability::Checkpoint)?;
+        let rest = Slice::read(&view, self.from, usize::MAX)?;
+        self.copy(&view, &journal, &rest, Durability::Checkpoint)?;
         if self.state.counts != *view.counts() {
             return Err(guard.damaged("a copy does not hold as many rows as the file"));
         }
@@ -240,15 +289,14 @@ impl Defragmentation<'_> {
         self.storage.publish(writer)
     }
 
-    /// Updates the copy to `view`, with at most about `limit` bytes of new records. Returns the number of copied bytes.
+    /// Updates the copy to `view`, and adds `slice`, which has the next records of that view.
     fn copy(
         &mut self,
         view: &View,
         journal: &Journal,
-        limit: usize,
+        slice: &Slice,
         durability: Durability,
-    ) -> Result<usize> {
-        let slice = Slice::read(view, self.from, limit)?;
+    ) -> Result<()> {
         let rows = if self.rows { journal.rows.clone() } else { all_rows(view)? };
         let from = self.from;
         // The other removed records are not copied yet, or not in the view.
@@ -270,10 +318,8 @@ impl Defragmentation<'_> {
         written.map_err(usable)?;
         self.state = state;
         self.rows = true;
-        if let Some((last, ..)) = slice.places.last() {
-            self.from = Revision { main: last.main, sub: last.sub + 1 };
-        }
-        Ok(slice.bytes.len())
+        self.from = slice.end().unwrap_or(from);
+        Ok(())
     }
 }
 
@@ -293,7 +339,8 @@ impl Slice {
     fn read(view: &View, from: Revision, limit: usize) -> Result<Self> {
         let mut slice = Self::default();
         let end = Revision { main: i64::MAX, sub: i64::MAX };
-        view.scan(from, end, &mut |revision, record| {
+        // `finish` compares the number of records.
+        view.scan_with(Misses::Counted, from, end, &mut |revision, record| {
             let start = slice.bytes.len();
             slice.bytes.extend_from_slice(record.bytes);
             slice.places.push((revision, record.tombstone, start..slice.bytes.len()));
@@ -304,6 +351,11 @@ impl Slice {
             }
         })?;
         Ok(slice)
+    }
+
+    /// The revision after the last record.
+    fn end(&self) -> Option<Revision> {
+        self.places.last().map(|(last, ..)| Revision { sub: last.sub + 1, ..*last })
     }
 
     fn records(&self) -> impl Iterator<Item = (Revision, bool, &[u8])> {

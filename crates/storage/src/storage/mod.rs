@@ -1,6 +1,7 @@
 //! The server's handle to the file. There is one writer, and any number of readers.
 
 mod defragment;
+mod save_index;
 mod space;
 
 use std::{
@@ -29,6 +30,7 @@ use crate::{
 
 pub use defragment::Defragmentation;
 use defragment::Journal;
+pub use save_index::{IndexStatus, IndexWriter};
 pub use space::{COMMIT_BYTES, record_bytes};
 
 /// Bytes in use in an empty store. This is etcd's figure, so that a quota of a few pages works as it does there.
@@ -153,9 +155,12 @@ impl Storage {
                         records.map(|(at, record)| (*at, record.tombstone, &*record.bytes));
                     append_records(writing, &mut state, records)?;
                 }
+                let most = state.record_bytes;
                 if !commit.removed.is_empty() {
                     remove_records(writing, &mut state, &commit.removed)?;
                 }
+                let changed = (most - writer.state.record_bytes) + (most - state.record_bytes);
+                state.index.note(writing, commit.records.len(), &commit.removed, changed)?;
                 let rows = commit.rows.iter();
                 let rows = rows.map(|(table, key, value)| (*table, &**key, value.as_deref()));
                 change_rows(writing, &mut state, rows)?;
@@ -168,13 +173,8 @@ impl Storage {
                 Ok(())
             })
         })?;
-        writer.format = FORMAT_VERSION;
-        writer.buffered_bytes = match durability {
-            Durability::Buffered => writer.buffered_bytes + bytes.max(1),
-            Durability::Checkpoint => 0,
-        };
+        writer.committed(state, bytes, durability);
         writer.last = commit.records.last().map(|(revision, _)| *revision).or(writer.last);
-        writer.state = state;
         if let Some(journal) = &mut writer.journal {
             journal.removed.extend(&commit.removed);
             journal.rows.extend(commit.rows.iter().cloned());
@@ -212,8 +212,7 @@ impl Storage {
         self.view().guard().damage.get().cloned()
     }
 
-    /// Reads about `bytes` of the file from `offset` on, and compares the pages with their checksums. Each page that
-    /// was read or written since the open has one. Commits wait for this.
+    /// Reads about `bytes` of the file from `offset` on, and compares the pages with their checksums. Commits wait for this.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -231,7 +230,10 @@ impl Storage {
     /// [`Error::Damaged`], [`Error::Io`].
     pub fn page_bytes(&self) -> Result<Option<u64>> {
         let Writer { file, buffered_bytes: 0, .. } = &*self.writer() else { return Ok(None) };
-        let counted = file.pages.medium().and_then(|medium| crate::trees::verify(&*medium, false));
+        let counted = file
+            .pages
+            .medium()
+            .and_then(|medium| crate::trees::verify(&*medium, false, &mut |_, _| {}));
         counted.map(Some).map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
     }
 
@@ -328,6 +330,16 @@ impl Drop for Storage {
 }
 
 impl Writer {
+    /// Called after a commit that added at most `bytes`.
+    fn committed(&mut self, state: State, bytes: u64, durability: Durability) {
+        self.format = FORMAT_VERSION;
+        self.state = state;
+        self.buffered_bytes = match durability {
+            Durability::Buffered => self.buffered_bytes + bytes.max(1),
+            Durability::Checkpoint => 0,
+        };
+    }
+
     /// Takes the changes that a copy needs to reach the last commit.
     pub(crate) fn take_journal(&mut self) -> Journal {
         self.journal.as_mut().map(std::mem::take).unwrap_or_default()

@@ -128,9 +128,11 @@ fn written_later(storage: &Storage, writer: &Writer) -> u64 {
     if write_behind { all.min(2 * unsynced_bytes as u64) } else { 0 }
 }
 
-/// Space that a copy of the file leaves free. If the disk got full, even for a moment, writes would fail.
-pub(crate) fn free_after_copy(space: &DiskSpace) -> u64 {
-    FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_PART)
+/// Space that a copy of `bytes` leaves free. If the disk got full, even for a moment, writes would fail. A small copy
+/// ends before much is written, so it may use most of the margin: it is what gives a full volume its space back.
+pub(crate) fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
+    let most = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_PART);
+    most.min(bytes + Margin::Deletions.bytes(space))
 }
 
 /// The most bytes that a record of this length can need in the file. The [`parts`] of a large record have their own

@@ -24,17 +24,17 @@ pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
 /// of what was compacted.
 pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
     let mut rows = Rows { bucket: "", is_swept, facts: Facts::new() };
-    buckets::write_to(&shared.storage.view(), &mut rows).expect("a whole file");
+    buckets::write_to(&shared.store_view(), &mut rows).expect("a whole file");
     let mut facts = rows.facts;
     of_keys(shared, &mut facts);
-    let lessor = shared.lessor.lock();
+    let lessor = shared.lessor();
     for id in lessor.leases() {
         let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
         let mut keys = lease.keys;
         keys.sort_unstable();
         facts.insert(format!("lease {id}"), format!("{} s, {keys:?}", lease.granted).into());
     }
-    facts.insert("cluster".to_owned(), format!("{:?}", shared.cluster.read()).into());
+    facts.insert("cluster".to_owned(), format!("{:?}", *shared.cluster()).into());
     let auth = (shared.auth.is_enabled(), shared.auth.revision());
     facts.insert("auth".to_owned(), format!("{auth:?}").into());
     facts

@@ -26,6 +26,7 @@ pub(super) struct Fate {
     sweep: u64,
     flush: u64,
     defragment: u64,
+    save_index: u64,
     end: u64,
 }
 
@@ -39,6 +40,7 @@ impl Fate {
         sweep: 100,
         flush: 0,
         defragment: 0,
+        save_index: 0,
         end: 0,
     };
 
@@ -52,6 +54,7 @@ impl Fate {
             sweep: of([5, 30, 100]),
             flush: of([3, 10, 25]),
             defragment: of([0, 1, 4]),
+            save_index: of([0, 5, 20]),
             end: of([0, 2, 8]),
         }
     }
@@ -119,6 +122,8 @@ impl Follower {
             let member = booted.map_err(Error::from).and_then(SteppedMember::new);
             match member {
                 Ok(member) if !self.disk.has_crashed() => {
+                    let index = member.shared.internals().storage.index_status();
+                    self.happened.from_saved_index += u64::from(index.changed_bytes.is_some());
                     self.member = Some(member);
                     return;
                 }
@@ -180,7 +185,7 @@ impl Follower {
 
     /// What happens between two messages.
     fn live(&mut self) {
-        let Fate { sweep, flush, defragment, end, .. } = self.fate;
+        let Fate { sweep, flush, defragment, save_index, end, .. } = self.fate;
         if self.rng.chance(sweep) {
             self.survives(SteppedMember::sweep);
         }
@@ -189,6 +194,9 @@ impl Follower {
         }
         if self.rng.chance(defragment) && self.survives(SteppedMember::defragment) {
             self.happened.copies += 1;
+        }
+        if self.rng.chance(save_index) {
+            self.survives(SteppedMember::save_index);
         }
         if self.rng.chance(end) {
             self.end();
@@ -235,7 +243,7 @@ impl Follower {
     /// A snapshot of its state at `index`.
     pub(super) fn snapshot(&mut self, leader: &Leader, index: u64) -> Snapshot {
         self.stand(leader, index);
-        let (mark, bodies) = received::sent(&self.member().shared.storage.view());
+        let (mark, bodies) = received::sent(&self.member().shared.store_view());
         Snapshot { mark, bodies }
     }
 

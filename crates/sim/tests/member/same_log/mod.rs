@@ -40,6 +40,8 @@ struct Happened {
     at_start: u64,
     snapshots: u64,
     copies: u64,
+    /// Starts on a file with a saved key index.
+    from_saved_index: u64,
     /// Ends and crashes with a compaction under way.
     half_swept: u64,
     /// Changes of all disks.
@@ -53,6 +55,7 @@ impl Happened {
         self.at_start += other.at_start;
         self.snapshots += other.snapshots;
         self.copies += other.copies;
+        self.from_saved_index += other.from_saved_index;
         self.half_swept += other.half_swept;
         self.operations += other.operations;
         self.entries += other.entries;
@@ -122,10 +125,15 @@ fn members_with_the_same_log_have_the_same_state_whatever_happened_to_each() {
     let mut all = Happened::default();
     (1..=SEEDS).for_each(|seed| all.add(run_named(seed)));
     println!("{SEEDS} seeds: {all:?}");
-    let Happened { crashes, at_start, snapshots, copies, half_swept, .. } = all;
-    for (count, least) in
-        [(crashes, 100), (at_start, 30), (snapshots, 72), (copies, 30), (half_swept, 50)]
-    {
+    let Happened { crashes, at_start, snapshots, copies, from_saved_index, half_swept, .. } = all;
+    for (count, least) in [
+        (crashes, 100),
+        (at_start, 30),
+        (snapshots, 72),
+        (copies, 30),
+        (from_saved_index, 100),
+        (half_swept, 50),
+    ] {
         assert!(count >= least, "too little happens: {all:?}");
     }
 }

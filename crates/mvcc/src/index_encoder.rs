@@ -1,0 +1,84 @@
+//! Makes the blocks of a saved index.
+//!
+//! Each block is made from the tree of that moment, so no old tree stays in memory. Storage notes each removal from
+//! before the first block on. So a start finds no change that storage lacks. It misses a change only if a compaction has
+//! pruned it from the tree and not yet from storage. The start finds that by counting, and then reads all records.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::error::Error;
+use crate::index::{LEASE_BYTES, put_change};
+use crate::kv::Kv;
+use crate::record::Revision;
+use crate::shared::Core;
+
+/// Makes the blocks of a [`SavedIndex`](crate::SavedIndex), one after the other.
+#[derive(Debug)]
+pub struct IndexEncoder {
+    core: Arc<Core>,
+    through: Revision,
+    /// The key and the revision at which the next block begins. None after the last block.
+    next: Option<(Vec<u8>, Revision)>,
+}
+
+impl IndexEncoder {
+    pub(crate) fn new(core: Arc<Core>, through: Revision) -> Self {
+        Self { core, through, next: Some(Default::default()) }
+    }
+
+    /// The next block, or None after the last one. It has at most `bytes_max` bytes, unless it has only one change.
+    ///
+    /// # Errors
+    /// [`Error::Records`]: the leases are read from storage.
+    pub fn next_block(&mut self, bytes_max: usize) -> Result<Option<Vec<u8>>, Error> {
+        let Some((key, from)) = self.next.take() else { return Ok(None) };
+        let tree = self.core.shared.read().tree.clone();
+        let mut block = Vec::with_capacity(bytes_max);
+        // The changes whose lease is needed, and the end of each in the block.
+        let mut leased: Vec<(Revision, usize)> = Vec::new();
+        let mut last_key: &[u8] = &[];
+        tree.visit_changes(&key, from, |key, entry| {
+            if entry.revision() > self.through {
+                return ControlFlow::Continue(());
+            }
+            let start = block.len();
+            put_change(&mut block, last_key, key, entry);
+            if block.len() > bytes_max && start > 0 {
+                block.truncate(start);
+                self.next = Some((key.to_vec(), entry.revision()));
+                return ControlFlow::Break(());
+            }
+            // Only the newest change of a key attaches it to a lease.
+            leased.pop_if(|(_, end)| *end == start && key == last_key);
+            if entry.has_lease() {
+                leased.push((entry.revision(), block.len()));
+            }
+            last_key = key;
+            ControlFlow::Continue(())
+        });
+        drop(tree);
+        self.put_leases(&mut block, leased)?;
+        Ok(Some(block).filter(|block| !block.is_empty()))
+    }
+
+    /// The lessor may be ahead of storage, so the leases come from the records. A missing record has been removed, and
+    /// a start skips its change.
+    fn put_leases(
+        &self,
+        block: &mut [u8],
+        mut leased: Vec<(Revision, usize)>,
+    ) -> Result<(), Error> {
+        leased.sort_unstable();
+        let revisions: Vec<Revision> = leased.iter().map(|(revision, _)| *revision).collect();
+        let mut damage = None;
+        self.core.records.visit_sorted(&revisions, &mut |nth, record| {
+            let (revision, end) = leased[nth];
+            match Kv::of(revision, record) {
+                Ok(kv) => block[end - LEASE_BYTES..end].copy_from_slice(&kv.lease.to_le_bytes()),
+                Err(error) => damage = Some(error),
+            }
+        })?;
+        damage.map_or(Ok(()), |error| Err(error.into()))
+    }
+}

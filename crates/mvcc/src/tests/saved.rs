@@ -1,0 +1,98 @@
+//! The saved index. The random histories of `replay` open stores from it too.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+
+use super::fake::{FakeIndex, Rig, whole_index};
+use crate::{Attachment, Error, ReplyMode, Revision, Store};
+
+fn put(rig: &mut Rig, key: &'static str, lease: i64) {
+    let request =
+        PutRequest { key: Bytes::from(key), value: "v".into(), lease, ..PutRequest::default() };
+    rig.leases.granted.insert(lease);
+    rig.store.put(&request, &mut rig.leases, ReplyMode::Minimal).unwrap();
+}
+
+fn delete(rig: &mut Rig, key: &'static str) {
+    let request = DeleteRangeRequest { key: Bytes::from(key), ..DeleteRangeRequest::default() };
+    rig.store.delete_range(&request, &mut rig.leases, ReplyMode::Minimal).unwrap();
+}
+
+/// Revisions 2 to 6: `ab` with lease 7, `ab` with lease 9, `ac`, its deletion, `b`.
+fn filled() -> Rig {
+    let mut rig = Rig::new();
+    put(&mut rig, "ab", 7);
+    put(&mut rig, "ab", 9);
+    put(&mut rig, "ac", 0);
+    delete(&mut rig, "ac");
+    put(&mut rig, "b", 0);
+    rig.flush(8);
+    rig
+}
+
+fn save(rig: &Rig, block_bytes: usize) -> FakeIndex {
+    let through = Revision::start_of(rig.store.current_revision());
+    let mut encoder = rig.store.reader().encode_index(through);
+    let blocks = std::iter::from_fn(|| encoder.next_block(block_bytes).unwrap()).collect();
+    FakeIndex { records: Arc::clone(&rig.records), through, blocks, removed: Vec::new() }
+}
+
+fn open(rig: &Rig, saved: &FakeIndex) -> Result<Option<(Store, Vec<Attachment>)>, Error> {
+    Store::open_saved(Arc::clone(&rig.records) as _, rig.compact, saved)
+}
+
+#[test]
+fn a_block_has_the_bytes_that_the_format_names() {
+    let changes: [&[u8]; 5] = [
+        &[0, 2, b'a', b'b', 2, 0, 1, 0, 11, 0, 0, 0, 0, 0, 0, 0, 0],
+        &[2, 0, 3, 0, 2, 1, 11, 9, 0, 0, 0, 0, 0, 0, 0],
+        &[1, 1, b'c', 4, 0, 1, 0, 6],
+        &[2, 0, 5, 0, 0],
+        &[0, 1, b'b', 6, 0, 1, 0, 6],
+    ];
+    assert_eq!(save(&filled(), 1000).blocks, [changes.concat()]);
+}
+
+#[test]
+fn a_key_stays_deleted_when_its_tombstone_came_and_went_after_the_save() {
+    for block_bytes in [1, 20, 1000] {
+        let mut rig = filled();
+        let mut saved = save(&rig, block_bytes);
+        delete(&mut rig, "b");
+        put(&mut rig, "c", 7);
+        drop(rig.store.compact(8).unwrap());
+        saved.removed = rig.sweep(100).unwrap().dropped;
+        rig.remove(100);
+        let (store, attached) = open(&rig, &saved).unwrap().expect("the index is complete");
+        assert_eq!(whole_index(&store), whole_index(&rig.store));
+        let attachment = |key: &'static str, lease| Attachment { key: key.into(), lease };
+        assert_eq!(attached, [attachment("ab", 9), attachment("c", 7)]);
+    }
+}
+
+#[test]
+fn an_index_that_lacks_records_of_storage_is_not_used() {
+    let mut rig = filled();
+    drop(rig.store.compact(6).unwrap());
+    assert!(!rig.sweep(100).unwrap().dropped.is_empty());
+    assert!(open(&rig, &save(&rig, 1000)).unwrap().is_none());
+}
+
+#[test]
+fn a_block_with_any_wrong_byte_causes_no_panic() {
+    let rig = filled();
+    let mut saved = save(&rig, 20);
+    let (whole, mut refused) = (saved.blocks.clone(), 0);
+    for (block, bytes) in whole.iter().enumerate() {
+        for (place, byte) in
+            (0..bytes.len()).flat_map(|place| [0, 1, 3, 0x7f, 0xff].map(|byte| (place, byte)))
+        {
+            saved.blocks.clone_from(&whole);
+            saved.blocks[block][place] = byte;
+            refused += usize::from(open(&rig, &saved).is_err());
+        }
+    }
+    assert!(refused > 50, "{refused}");
+}

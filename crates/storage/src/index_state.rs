@@ -1,0 +1,60 @@
+//! The row that says which rows the saved key index has.
+
+use std::ops::Range;
+
+use etched_mvcc::Revision;
+
+/// One index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Index {
+    /// It has the changes up to this revision.
+    pub(crate) through: Revision,
+    pub(crate) blocks: Range<u64>,
+    /// The first row of removals, and [`IndexState::changed`], when it was begun.
+    pub(crate) first_removals: u64,
+    pub(crate) changed: u64,
+}
+
+/// What the table has.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct IndexState {
+    /// The numbers of the blocks, and of the rows of removals.
+    pub(crate) rows: [Range<u64>; 2],
+    /// Bytes of all rows.
+    pub(crate) bytes: u64,
+    /// Grows with each record that is added or removed while there is an index.
+    pub(crate) changed: u64,
+    pub(crate) saved: Option<Index>,
+    /// This is not in the file: after a crash, its blocks are stale.
+    pub(crate) saving: Option<Index>,
+}
+
+impl IndexState {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let [blocks, removals] = &self.rows;
+        let mut numbers =
+            vec![blocks.start, blocks.end, removals.start, removals.end, self.bytes, self.changed];
+        if let Some(Index { through, blocks, first_removals, changed }) = &self.saved {
+            numbers.extend([through.main, through.sub].map(i64::cast_unsigned));
+            numbers.extend([blocks.start, blocks.end, *first_removals, *changed]);
+        }
+        numbers.into_iter().flat_map(u64::to_le_bytes).collect()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (numbers, []) = bytes.as_chunks::<8>() else { return None };
+        let numbers: Vec<u64> = numbers.iter().copied().map(u64::from_le_bytes).collect();
+        let (&[first_block, blocks_end, first_removals, removals_end, bytes, changed], saved) =
+            numbers.split_first_chunk()?;
+        let saved = match *saved {
+            [] => None,
+            [main, sub, first, end, first_removals, changed] if first <= end => {
+                let through = Revision { main: main.cast_signed(), sub: sub.cast_signed() };
+                Some(Index { through, blocks: first..end, first_removals, changed })
+            }
+            _ => return None,
+        };
+        let rows = [first_block..blocks_end, first_removals..removals_end];
+        Some(Self { rows, bytes, changed, saved, saving: None })
+    }
+}

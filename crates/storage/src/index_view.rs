@@ -1,0 +1,98 @@
+//! How a start reads the saved key index.
+
+use std::sync::Arc;
+
+use etched_mvcc::{RecordsError, Revision, SavedIndex, VisitPart};
+use prost::encoding::decode_varint;
+use redb::{ReadOnlyTable, ReadableDatabase};
+
+use crate::codec;
+use crate::error::Result;
+use crate::file::OpenFile;
+use crate::guard::Guard;
+use crate::index_state::Index;
+use crate::saved_index::{INDEX, Kind, TABLE};
+use crate::view::View;
+
+/// The saved index of one commit. A [`View`] does not open this table, so damage in it stops no other reader.
+pub(crate) struct IndexView {
+    // This field comes before `view`, because a table must be dropped before redb closes the database.
+    pub(crate) table: IndexTable,
+    pub(crate) view: Arc<View>,
+    pub(crate) index: Index,
+}
+
+/// Table `key_index` at one commit.
+pub(crate) struct IndexTable(ReadOnlyTable<&'static [u8], &'static [u8]>);
+
+impl IndexTable {
+    pub(crate) fn open(file: &OpenFile) -> Result<Self> {
+        let failed = |error: redb::Error| file.guard.redb("read", error);
+        file.guard.run(|| {
+            let reading = file.db().begin_read().map_err(|error| failed(error.into()))?;
+            reading.open_table(INDEX).map(Self).map_err(|error| failed(error.into()))
+        })
+    }
+
+    pub(crate) fn row(&self, guard: &Guard, kind: Kind, number: u64) -> Result<Vec<u8>> {
+        let key = kind.key(number);
+        guard.run(|| {
+            let found = self.0.get(key.as_slice()).map_err(|error| guard.redb("read", error))?;
+            let stored =
+                found.ok_or_else(|| guard.damaged("a row of table key_index is missing"))?;
+            let value = codec::row_of(TABLE, &key, stored.value());
+            value.map(<[u8]>::to_vec).map_err(|what| guard.damaged(what))
+        })
+    }
+}
+
+impl IndexView {
+    fn row(&self, kind: Kind, number: u64) -> Result<Vec<u8>> {
+        self.table.row(self.view.guard(), kind, number)
+    }
+}
+
+impl SavedIndex for IndexView {
+    fn blocks(&self) -> u64 {
+        self.index.blocks.end - self.index.blocks.start
+    }
+
+    fn block(&self, number: u64) -> std::result::Result<Vec<u8>, RecordsError> {
+        Ok(self.row(Kind::Block, self.index.blocks.start + number)?)
+    }
+
+    fn removed(&self) -> std::result::Result<Vec<Revision>, RecordsError> {
+        let mut removed = Vec::new();
+        let end = self.view.index_state().rows[Kind::Removals as usize].end;
+        for number in self.index.first_removals..end {
+            let row = self.row(Kind::Removals, number)?;
+            let (mut left, mut main) = (&row[..], 0_i64);
+            while !left.is_empty() {
+                let (Ok(step), Ok(sub)) = (decode_varint(&mut left), decode_varint(&mut left))
+                else {
+                    return Err(self
+                        .view
+                        .guard()
+                        .damaged("a row of removals does not parse")
+                        .into());
+                };
+                main = main.wrapping_add(step.cast_signed());
+                removed.push(Revision { main, sub: sub.cast_signed() });
+            }
+        }
+        Ok(removed)
+    }
+
+    fn scan_newer(
+        &self,
+        parts: &mut [&mut VisitPart<'_>],
+    ) -> std::result::Result<(), RecordsError> {
+        let Revision { main, sub } = self.index.through;
+        let from = Revision { main, sub: sub.saturating_add(1) };
+        Ok(self.view.scan_from(from, parts).map(drop)?)
+    }
+
+    fn records(&self) -> u64 {
+        self.view.counts().records
+    }
+}

@@ -1,0 +1,73 @@
+//! redb's own checksums of the pages that have not been written since the open.
+//!
+//! redb keeps the checksum of each page in its parent, and never compares it on a read. [`trees`](crate::trees) reads
+//! all parents at an open. With their checksums, even the first read of a page is verified, so a start need not read all
+//! records to find damage. This costs 8 bytes of memory for each block.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::BLOCK;
+use crate::trees::PageSum;
+
+/// The value of a block that is in no such page.
+const NONE: u64 = 0;
+
+/// For the first block of a page: its packed [`PageSum`], which has the highest bit set. For another block of the page:
+/// its distance from the first one.
+#[derive(Debug, Default)]
+pub(crate) struct UnchangedPages(Vec<AtomicU64>);
+
+impl UnchangedPages {
+    /// Adds the page that begins at `block`.
+    pub(crate) fn add(&mut self, block: u64, sum: PageSum) {
+        let (first, blocks) = (block as usize, sum.bytes() / BLOCK);
+        if self.0.len() < first + blocks {
+            self.0.resize_with(first + blocks, AtomicU64::default);
+        }
+        for (distance, value) in (0..).zip(&mut self.0[first..first + blocks]) {
+            *value.get_mut() = if distance == 0 { sum.pack() } else { distance };
+        }
+    }
+
+    /// No page lies at or after this block.
+    pub(super) fn end(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    /// The page that begins at `block`.
+    pub(super) fn at(&self, block: u64) -> Option<PageSum> {
+        PageSum::unpack(self.0.get(usize::try_from(block).ok()?)?.load(Ordering::Acquire))
+    }
+
+    /// Forgets the pages that have a part of these blocks. Called before the blocks are written or cut off.
+    pub(super) fn forget(&self, blocks: std::ops::Range<u64>) {
+        for block in blocks.start as usize..blocks.end.min(self.end()) as usize {
+            let value = self.0[block].swap(NONE, Ordering::AcqRel);
+            if value != NONE && PageSum::unpack(value).is_none() {
+                self.0[block - value as usize].store(NONE, Ordering::Release);
+            }
+        }
+    }
+
+    /// Checks the page at `block`, if there is one. `bytes` were read from there, and may end before the page does.
+    pub(super) fn check(
+        &self,
+        medium: &dyn redb::StorageBackend,
+        block: u64,
+        bytes: &[u8],
+    ) -> io::Result<()> {
+        let Some(sum) = self.at(block) else { return Ok(()) };
+        if bytes.get(..sum.bytes()).is_some_and(|page| sum.matches(page)) {
+            return Ok(());
+        }
+        let mut page = vec![0; sum.bytes()];
+        medium.read(block * BLOCK as u64, &mut page)?;
+        // A write forgets the page before it changes it.
+        if sum.matches(&page) || self.at(block).is_none() {
+            Ok(())
+        } else {
+            Err(super::damaged(block))
+        }
+    }
+}

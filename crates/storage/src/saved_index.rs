@@ -1,0 +1,123 @@
+//! The rows of the saved key index. `etched_mvcc` knows what is in a block.
+//!
+//! ```text
+//! table `key_index`   blocks:    stale | the saved index | the one that is being saved, or was interrupted
+//!                     removals:  stale | since the saved index was begun ...
+//! ```
+//! Both kinds of rows are numbered without gaps.
+//!
+//! Invariant: the commit that removes a record of an index also notes that removal.
+
+use std::ops::Range;
+
+use etched_mvcc::Revision;
+use prost::encoding::encode_varint;
+use redb::{TableDefinition, WriteTransaction};
+
+use crate::codec;
+use crate::index_state::IndexState;
+
+pub(crate) const TABLE: &str = "key_index";
+pub(crate) const INDEX: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new(TABLE);
+
+/// A record costs a start as much time as so many of its bytes.
+const RECORD_COST: u64 = 256;
+
+/// The kinds of rows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Kind {
+    Block = 0,
+    Removals = 1,
+}
+
+impl Kind {
+    pub(crate) fn key(self, number: u64) -> [u8; 9] {
+        let mut key = [self as u8; 9];
+        key[1..].copy_from_slice(&number.to_be_bytes());
+        key
+    }
+}
+
+impl IndexState {
+    /// Notes that a commit has added `added` records and removed these. Together they have `bytes`.
+    pub(crate) fn note(
+        &mut self,
+        writing: &WriteTransaction,
+        added: usize,
+        removed: &[Revision],
+        bytes: u64,
+    ) -> Result<(), redb::Error> {
+        let Some(newest) = self.saving.as_ref().or(self.saved.as_ref()) else { return Ok(()) };
+        self.changed += bytes + RECORD_COST * (added + removed.len()) as u64;
+        let (mut row, mut last) = (Vec::new(), 0);
+        for Revision { main, sub } in removed.iter().filter(|removed| **removed <= newest.through) {
+            encode_varint(main.wrapping_sub(last).cast_unsigned(), &mut row);
+            encode_varint(sub.cast_unsigned(), &mut row);
+            last = *main;
+        }
+        if row.is_empty() { Ok(()) } else { self.append(writing, Kind::Removals, &row) }
+    }
+
+    pub(crate) fn append(
+        &mut self,
+        writing: &WriteTransaction,
+        kind: Kind,
+        value: &[u8],
+    ) -> Result<(), redb::Error> {
+        let key = kind.key(self.rows[kind as usize].end);
+        let stored = codec::row_value(TABLE, &key, value);
+        writing.open_table(INDEX)?.insert(key.as_slice(), stored.as_slice())?;
+        self.rows[kind as usize].end += 1;
+        self.bytes += (key.len() + stored.len()) as u64;
+        Ok(())
+    }
+
+    /// The rows of this kind that come before those of any index.
+    fn stale(&self, kind: Kind) -> Range<u64> {
+        let Range { start, end } = self.rows[kind as usize];
+        match (self.saved.as_ref().or(self.saving.as_ref()), kind) {
+            (None, _) => start..end,
+            (Some(oldest), Kind::Block) => start..oldest.blocks.start,
+            (Some(oldest), Kind::Removals) => start..oldest.first_removals,
+        }
+    }
+
+    /// The blocks of an interrupted save, after those of the saved index.
+    fn interrupted(&self) -> Range<u64> {
+        let end = self.rows[Kind::Block as usize].end;
+        self.saved.as_ref().filter(|_| self.saving.is_none()).map_or(end, |saved| saved.blocks.end)
+            ..end
+    }
+
+    pub(crate) fn has_stale_rows(&self) -> bool {
+        !self.interrupted().is_empty()
+            || !self.stale(Kind::Block).is_empty()
+            || !self.stale(Kind::Removals).is_empty()
+    }
+
+    /// Removes up to `most` stale rows of each kind.
+    pub(crate) fn remove_stale(
+        &mut self,
+        writing: &WriteTransaction,
+        most: usize,
+    ) -> Result<(), redb::Error> {
+        let mut table = writing.open_table(INDEX)?;
+        let mut removed = 0;
+        let mut remove = |key: [u8; 9]| -> Result<(), redb::Error> {
+            removed += table.remove(key.as_slice())?.map_or(0, |old| key.len() + old.value().len());
+            Ok(())
+        };
+        for kind in [Kind::Block, Kind::Removals] {
+            for number in self.stale(kind).take(most) {
+                remove(kind.key(number))?;
+                self.rows[kind as usize].start = number + 1;
+            }
+        }
+        for number in self.interrupted().rev().take(most) {
+            remove(Kind::Block.key(number))?;
+            self.rows[Kind::Block as usize].end = number;
+        }
+        self.bytes = self.bytes.saturating_sub(removed as u64);
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! Writes the saved key index, between the commits of the flusher.
+//!
+//! ```text
+//! begin ──> add, add, ... ──> finish ──> remove_stale, ... ──> checkpoint
+//!           the old index still counts   the rows of the old one
+//! ```
+//! Each step is a commit at the same applied index. After a crash, the file has the old index or the new one. A
+//! defragmentation does not copy the index.
+
+use std::ops::Range;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use etched_mvcc::{Revision, SavedIndex};
+use redb::WriteTransaction;
+
+use super::{COMMIT_BYTES, Storage, Writer, space};
+use crate::error::{Error, Result};
+use crate::file::{put_format, put_state};
+use crate::index_state::{Index, IndexState};
+use crate::index_view::{IndexTable, IndexView};
+use crate::saved_index::Kind;
+use crate::types::{Durability, FORMAT_VERSION, Margin};
+
+/// Stale rows of each kind that one commit removes.
+const STALE_ROWS: usize = 16;
+
+/// The state of the saved index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IndexStatus {
+    /// How much has changed since the index was saved, in bytes of records. None without an index.
+    pub changed_bytes: Option<u64>,
+    /// Bytes of the rows of its table, also the stale ones.
+    pub bytes: u64,
+}
+
+/// The right to change the saved index. A defragmentation waits until this is dropped.
+#[derive(Debug)]
+pub struct IndexWriter<'s> {
+    storage: &'s Storage,
+    _turn: MutexGuard<'s, ()>,
+}
+
+impl Storage {
+    /// The saved index, for a start. None if there is none, or if a damaged page might be read without an error.
+    ///
+    /// # Errors
+    /// As [`Self::check_index`].
+    pub fn saved_index(&self) -> Result<Option<impl SavedIndex + use<>>> {
+        // No commit comes between the view and the table.
+        let (writer, view) = (self.writer(), self.view());
+        let saved = view.index_state().saved.clone().filter(|saved| !saved.blocks.is_empty());
+        let Some(index) = saved.filter(|_| writer.file.pages.knows_old_pages()) else {
+            return Ok(None);
+        };
+        Ok(Some(IndexView { table: IndexTable::open(&writer.file)?, view, index }))
+    }
+
+    /// Reads all rows of the index, also the stale ones. After damage, this handle is stopped. A new one can
+    /// [`defragment`](Self::defragment) the file, which leaves the index out.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Io`].
+    pub fn check_index(&self) -> Result<()> {
+        let Writer { file, state, .. } = &*self.writer();
+        if state.index.rows.iter().all(Range::is_empty) {
+            return Ok(());
+        }
+        let table = IndexTable::open(file)?;
+        [Kind::Block, Kind::Removals].into_iter().try_for_each(|kind| {
+            let mut numbers = state.index.rows[kind as usize].clone();
+            numbers.try_for_each(|number| table.row(&file.guard, kind, number).map(drop))
+        })
+    }
+
+    /// The state of the saved index after the last commit.
+    pub fn index_status(&self) -> IndexStatus {
+        let view = self.view();
+        let IndexState { saved, changed, bytes, .. } = view.index_state();
+        let changed_bytes = saved.as_ref().map(|saved| changed.saturating_sub(saved.changed));
+        IndexStatus { changed_bytes, bytes: *bytes }
+    }
+
+    /// Waits for the end of a defragmentation, and for another such writer.
+    pub fn index_writer(&self) -> IndexWriter<'_> {
+        let turn = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
+        IndexWriter { storage: self, _turn: turn }
+    }
+}
+
+impl IndexWriter<'_> {
+    /// Begins a new index, which must get the changes up to the returned revision.
+    pub fn begin(&mut self) -> Revision {
+        let mut writer = self.storage.writer();
+        let through = writer.last.unwrap_or_default();
+        let IndexState { rows: [blocks, removals], changed, saving, .. } = &mut writer.state.index;
+        let blocks = blocks.end..blocks.end;
+        *saving = Some(Index { through, blocks, first_removals: removals.end, changed: *changed });
+        through
+    }
+
+    /// Adds the next blocks of the new index.
+    ///
+    /// # Errors
+    /// As [`Storage::commit`].
+    pub fn add(&mut self, blocks: &[Vec<u8>]) -> Result<()> {
+        let bytes = blocks.iter().map(|block| 2 * block.len() as u64).sum();
+        self.commit(&mut self.storage.writer(), bytes, Durability::Buffered, |writing, index| {
+            blocks.iter().try_for_each(|block| index.append(writing, Kind::Block, block))?;
+            let saving = index.saving.as_mut().expect("an index was begun");
+            saving.blocks.end += blocks.len() as u64;
+            Ok(())
+        })
+    }
+
+    /// Makes the new index the saved one.
+    ///
+    /// # Errors
+    /// As [`Storage::commit`].
+    pub fn finish(&mut self) -> Result<()> {
+        self.commit(&mut self.storage.writer(), 0, Durability::Buffered, |_, index| {
+            index.saved = Some(index.saving.take().expect("an index was begun"));
+            Ok(())
+        })
+    }
+
+    /// Gives up the saved index and the new one.
+    ///
+    /// # Errors
+    /// As [`Storage::commit`].
+    pub fn discard(&mut self) -> Result<()> {
+        self.commit(&mut self.storage.writer(), 0, Durability::Buffered, |_, index| {
+            (index.saved, index.saving) = (None, None);
+            Ok(())
+        })
+    }
+
+    /// Removes some rows that no index needs. Returns false if there were none.
+    ///
+    /// # Errors
+    /// As [`Storage::commit`].
+    pub fn remove_stale(&mut self) -> Result<bool> {
+        let writer = &mut self.storage.writer();
+        let has_stale = writer.state.index.has_stale_rows();
+        if has_stale {
+            self.commit(writer, 0, Durability::Buffered, |writing, index| {
+                index.remove_stale(writing, STALE_ROWS)
+            })?;
+        }
+        Ok(has_stale)
+    }
+
+    /// Makes the changes durable. `sync_log` is as for [`Defragmentation::finish`](super::Defragmentation::finish). If it
+    /// returns false, nothing is written.
+    ///
+    /// # Errors
+    /// As [`Storage::commit`].
+    pub fn checkpoint(&mut self, sync_log: impl FnOnce() -> bool) -> Result<()> {
+        let writer = &mut self.storage.writer();
+        if writer.buffered_bytes > 0 && sync_log() {
+            self.commit(writer, 0, Durability::Checkpoint, |_, _| Ok(()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Commits a change that adds at most `bytes`.
+    fn commit(
+        &self,
+        writer: &mut Writer,
+        bytes: u64,
+        durability: Durability,
+        change: impl FnOnce(&WriteTransaction, &mut IndexState) -> std::result::Result<(), redb::Error>,
+    ) -> Result<()> {
+        let file = Arc::clone(&writer.file);
+        file.guard.check()?;
+        let margin = if bytes == 0 { Margin::None } else { Margin::Data };
+        if !space::fits_without_walk(
+            self.storage,
+            writer,
+            COMMIT_BYTES + bytes,
+            margin,
+            durability,
+        )? {
+            return Err(Error::NoSpace { file: file.guard.file(), usable: true });
+        }
+        writer.free_bytes = writer.free_bytes.saturating_sub(COMMIT_BYTES + bytes);
+        let mut state = writer.state.clone();
+        file.guard.run(|| {
+            file.write(durability, |writing| {
+                change(writing, &mut state.index)?;
+                if writer.format < FORMAT_VERSION {
+                    put_format(writing)?;
+                }
+                put_state(writing, &state)
+            })
+        })?;
+        writer.committed(state, bytes, durability);
+        self.storage.publish(writer).map(drop)
+    }
+}
+
+impl Drop for IndexWriter<'_> {
+    fn drop(&mut self) {
+        self.storage.writer().state.index.saving = None;
+    }
+}
