@@ -90,11 +90,16 @@ func runGet(ctx context.Context, b *bench) error {
 func runFill(ctx context.Context, b *bench) error {
 	values := b.values()
 	batch := int64(b.batch)
+	value := func(worker int, _ int64) string { return string(values.next(worker, b.valueSize)) }
+	if b.text {
+		text := string(objectText(b.seed))
+		value = func(_ int, n int64) string { return text[b.mixed(n)%uint64(len(text)-b.valueSize):][:b.valueSize] }
+	}
 	w := b.workload(func(ctx context.Context, worker int, n int64, _ time.Time) error {
 		from, to := b.first+n*batch, b.first+min((n+1)*batch, b.keys)
 		puts := make([]clientv3.Op, 0, to-from)
 		for i := from; i < to; i++ {
-			puts = append(puts, clientv3.OpPut(b.key(i), string(values.next(worker, b.valueSize))))
+			puts = append(puts, clientv3.OpPut(b.key(i), value(worker, i)))
 		}
 		if len(puts) == 1 {
 			_, err := b.conn(worker).Do(ctx, puts[0])

@@ -9,6 +9,8 @@
 //	progress               requests for progress, as an apiserver makes them, beside puts
 //	keepalive expire       leases
 //	compact defrag churn   upkeep of the store under a load
+//	overwrite quota shrink the size of the store's file
+//	learner joined         adds a learner; waits until it has all keys
 //	kill freeze stop       what clients at the followers see when the leader gets such a signal
 //	stall                  what becomes of writes while the leader's disk stops, or after that
 //	leader                 which of the endpoints is the leader's
@@ -63,9 +65,9 @@ type settings struct {
 	at                                  int
 	stall, deadline                     time.Duration
 	members                             string
-	losses, compact                     bool
+	losses, compact, text               bool
 	ranges, ttl                         int64
-	certificates, flood                 string
+	certificates, flood, peer           string
 }
 
 // report is what is printed.
@@ -83,6 +85,7 @@ var commands = map[string]func(context.Context, *bench) error{
 	"watch": runWatch, "resume": runResume, "progress": runProgress,
 	"keepalive": runKeepAlive, "expire": runExpire,
 	"compact": runCompact, "defrag": runDefragment, "churn": runChurn,
+	"overwrite": runOverwrite, "quota": runQuota, "shrink": runShrink, "learner": runLearner, "joined": runJoined,
 	"kill": loseLeader(syscall.SIGKILL), "freeze": loseLeader(syscall.SIGSTOP), "stop": loseLeader(syscall.SIGTERM),
 	"stall": runStall, "leader": runLeader, "arrive": runArrive,
 	"connect": runConnect, "mixed": runMixed, "beside": runBeside,
@@ -179,6 +182,8 @@ func parse(command string, words []string) (*settings, error) {
 	f.Int64Var(&s.ttl, "ttl", 15, "hold: seconds that a lease lives without a renewal")
 	f.StringVar(&s.certificates, "certificates", "", "the folder with the files for mutual TLS")
 	f.StringVar(&s.flood, "flood", "all", "quiet, flood: small, large, lists, compares, or all together")
+	f.StringVar(&s.peer, "peer", "", "learner: its peer URL; joined: the endpoint of another member")
+	f.BoolVar(&s.text, "text", false, "fill: the values are text, like objects of Kubernetes")
 	f.DurationVar(&s.deadline, "deadline", 10*time.Minute, "when all of it is given up")
 	if err := f.Parse(words); err != nil {
 		return nil, err

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::page;
-use super::scenarios::{FLOODS, GROUPS, Group, Scale, Scenario};
+use super::scenarios::{GROUPS, Group, LONG, Scale, Scenario};
 use crate::tools;
 
 /// The name of all groups of many clients.
@@ -31,7 +31,7 @@ pub(super) struct Options {
     pub(super) without_etcd: bool,
     /// A program that runs before each server's turn at a group.
     pub(super) before: Option<PathBuf>,
-    /// Names of scenarios and groups; all but the floods and the loads of many clients when there is none.
+    /// Names of scenarios and groups; all but the long groups and the loads of many clients when there is none.
     names: Vec<String>,
     /// Of those only the scenarios in whose name this text is.
     only: String,
@@ -100,7 +100,7 @@ impl Options {
         let all = if group.many_clients {
             named(MANY_CLIENTS) || named(group.name)
         } else {
-            self.names.is_empty() && group.name != FLOODS.name || named(group.name)
+            self.names.is_empty() && !LONG.contains(&group.name) || named(group.name)
         };
         let scenarios = group.scenarios.iter().filter(|scenario| all || named(scenario.name));
         let scenarios = scenarios.filter(|scenario| scenario.name.contains(&self.only));
@@ -150,7 +150,8 @@ mod tests {
     #[test]
     fn a_group_is_all_of_its_scenarios_and_no_name_is_everything() {
         assert_eq!(chosen("history", 0), ["resume", "compact", "defrag"]);
-        let others = GROUPS.iter().filter(|group| !group.many_clients && group.name != FLOODS.name);
+        let others =
+            GROUPS.iter().filter(|group| !group.many_clients && !LONG.contains(&group.name));
         let all: usize = others.map(|group| group.scenarios.len()).sum();
         assert_eq!(chosen("", 0).len(), all);
     }

@@ -8,7 +8,7 @@
 use std::process::Command;
 
 use super::peers::PEERS;
-use super::scenarios::{FLOODS, Scale, Scenario};
+use super::scenarios::{LONG, Scale, Scenario};
 use super::store::Programs;
 use super::table::{SERVERS, Table, markdown, shown};
 
@@ -57,40 +57,13 @@ struct Grid {
 const MILLION: &str = "a million keys";
 const TEN_MILLION: &str = "ten million keys";
 const TAKEOVER: &str = "five million large keys";
+const FILE: &str = "the file in MB, after overwrites";
+const QUOTA: &str = "a quota of 268 MB";
+const SHRINK: &str = "the file shrinks by itself";
 const MOVING: &str = "300,000 keys";
 
 /// Tables with a line for each figure.
 const LISTS: [(&str, &[Line]); 4] = [
-    (
-        "summary",
-        &[
-            line("Put, 100 clients", "requests per second", "put-100", "throughput"),
-            line("Put, 100 clients", "server CPU per request, us", "put-100", "server CPU per op"),
-            line(
-                "Put, 1,000 a second",
-                "server CPU per request, us",
-                "rates",
-                "server CPU per op at 1,000/s",
-            ),
-            line("Put, 1 client", "median latency, ms", "put-1", "p50"),
-            line("Get, 100 clients", "requests per second", "get", "throughput"),
-            line(TEN_MILLION, "memory, MiB", "tenfold-keys", "memory when loaded"),
-            line(
-                TEN_MILLION,
-                "start until it serves, s",
-                "tenfold-keys",
-                "SIGTERM, start to ready",
-            ),
-            line(TEN_MILLION, "a page of a long list, median, ms", "tenfold-page", "p50"),
-            line(
-                TEN_MILLION,
-                "p99 of Puts during a defragmentation, ms",
-                "tenfold-defrag",
-                "p99 during",
-            ),
-            line("Put to three members", "requests per second", "cluster-put-100", "throughput"),
-        ],
-    ),
     (
         "keys",
         &[
@@ -120,8 +93,25 @@ const LISTS: [(&str, &[Line]); 4] = [
         ],
     ),
     (
+        "upkeep",
+        &[
+            line(FILE, "values of 100 bytes", "file-100", "file"),
+            line(FILE, "1 KB", "file-1k", "file"),
+            line(FILE, "4 KB", "file-4k", "file"),
+            line(FILE, "100 KB", "file-100k", "file"),
+            line(FILE, "1 MB", "file-1m", "file"),
+            line(QUOTA, "the file, MB", "quota", "file"),
+            line(QUOTA, "all is deleted: until a write works, s", "quota", "a write works"),
+            line(QUOTA, "until the file is small, s", "quota", "the file is small"),
+            line(SHRINK, "p99 of Puts before, ms", "shrink", "p99 before"),
+            line(SHRINK, "meanwhile, ms", "shrink", "p99 during"),
+            line("Puts of 256 KB, 200 clients", "per second", "put-large", "throughput"),
+        ],
+    ),
+    (
         "failures",
         &[
+            line("a new member", "until it has a million keys, s", "new-member", "new member"),
             line("a member returns", "until it has all keys, s", "catch-up", "start to all keys"),
             line(
                 "the leader's disk hangs",
@@ -169,7 +159,21 @@ const CLIENTS: &[(&str, &str)] = &[
 ];
 
 /// Tables with a line for each load.
-const GRIDS: [Grid; 10] = [
+const GRIDS: [Grid; 11] = [
+    Grid {
+        name: "largest",
+        columns: &[
+            ("file, MB", "file"),
+            ("memory, MiB", "memory"),
+            ("start after a kill, s", "start after a kill"),
+            ("with a cold cache, s", "start with a cold cache"),
+            ("page of 500, ms", "page"),
+            ("first compaction, s", "first compaction"),
+            ("next one, s", "next compaction"),
+            ("new member, s", "new member"),
+        ],
+        rows: &[("2 GB", "2-gb"), ("20 GB", "20-gb")],
+    },
     Grid {
         name: "failover",
         columns: &[
@@ -337,8 +341,8 @@ const PEERS_COLUMNS: [(&str, &str); 6] = [
 
 /// Whether the page shows something of this scenario, and the scenario is to run in this round.
 pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
-    let runs =
-        round == 0 && group != FLOODS.name || REPEATED.contains(&group) && round < scenario.rounds;
+    let runs = round == 0 && !LONG.contains(&group)
+        || REPEATED.contains(&group) && round < scenario.rounds;
     let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(_, name)| *name);
     let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| line.scenario);
     runs && grids.chain(lists).chain([PEERS_SCENARIO, HEADLINE]).any(|name| name == scenario.name)
@@ -513,12 +517,10 @@ mod tests {
 
     #[test]
     fn the_page_has_a_place_for_each_table_and_only_scenarios_that_there_are() {
-        let table = measured("put-100", "server CPU per op", [30.0, 60.0]);
+        let table = measured("keys", "memory when loaded", [30.0, 60.0]);
         let filled = fill(&page(), &table).unwrap();
         assert!(
-            filled
-                .contains("| Put, 100 clients | server CPU per request, us | 30.0 | 60.0 | 0.50 |")
-                || filled.contains("|  | server CPU per request, us | 30.0 | 60.0 | 0.50 |"),
+            filled.contains("| a million keys | memory, MiB | 30.0 | 60.0 | 0.50 |"),
             "{filled}"
         );
         assert!(filled.contains("\nwords\n"), "{filled}");

@@ -170,6 +170,27 @@ impl Server {
         Ok(())
     }
 
+    /// Starts one more member of a single one, when `announce` has added its peer URL to the cluster. Does not wait for
+    /// it. Returns it, and the time of its start.
+    pub(super) fn start_new_member(
+        &self,
+        data_dir: &Path,
+        announce: impl FnOnce(&str) -> Result<(), String>,
+    ) -> Result<(Self, Instant), String> {
+        let mut place = Place::all(1, data_dir, None)?.remove(0);
+        "new".clone_into(&mut place.name);
+        let peer = place.url(&place.peer);
+        announce(&peer)?;
+        let wrapper = ["env", "ETCD_INITIAL_CLUSTER_STATE=existing", "ETCD_QUOTA_BACKEND_BYTES=-1"];
+        let (cluster, began) = (format!("{},new={peer}", self.cluster()), Instant::now());
+        let members = vec![place.start(&wrapper.map(str::to_owned), &self.binary, &cluster)?];
+        let (endpoint, binary) = (place.client.clone(), self.binary.clone());
+        Ok((
+            Self { members, places: vec![place], binary, endpoint, ready_after: Duration::ZERO },
+            began,
+        ))
+    }
+
     /// Whether a member has ended by itself.
     pub(super) fn has_ended(&mut self, number: usize) -> Result<bool, String> {
         let ended = self.members[number].try_wait().map_err(|error| error.to_string())?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::server::Server;
 
 /// Room for tens of millions of keys: a server with its default stops at 2 GiB.
-const LARGE_QUOTA: &str = "ETCD_QUOTA_BACKEND_BYTES=68719476736";
+const LARGE_QUOTA: u64 = 64 << 30;
 
 /// The programs that a run calls, built before.
 pub(super) struct Programs {
@@ -25,7 +25,7 @@ pub(super) struct Store {
     binary: PathBuf,
     folder: PathBuf,
     server: Option<Server>,
-    has_large_quota: bool,
+    quota: Option<u64>,
     has_tls: bool,
 }
 
@@ -34,13 +34,7 @@ impl Store {
     pub(super) fn new(binary: &Path, folder: PathBuf) -> Result<Self, String> {
         std::fs::create_dir_all(&folder)
             .map_err(|error| format!("{}: {error}", folder.display()))?;
-        Ok(Self {
-            binary: binary.to_owned(),
-            folder,
-            server: None,
-            has_large_quota: false,
-            has_tls: false,
-        })
+        Ok(Self { binary: binary.to_owned(), folder, server: None, quota: None, has_tls: false })
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {
@@ -54,7 +48,12 @@ impl Store {
 
     /// Each later start has room for tens of millions of keys.
     pub(super) fn raise_quota(&mut self) {
-        self.has_large_quota = true;
+        self.set_quota(LARGE_QUOTA);
+    }
+
+    /// Each later start has a quota of so many bytes.
+    pub(super) fn set_quota(&mut self, bytes: u64) {
+        self.quota = Some(bytes);
     }
 
     /// Each later start has mutual TLS, with the certificates that the load generator has written into the folder.
@@ -84,8 +83,9 @@ impl Store {
     }
 
     fn start_with(&mut self, wrapper: &[String], members: usize) -> Result<(), String> {
-        let quota = ["env", LARGE_QUOTA].map(str::to_owned);
-        let wrapper = [if self.has_large_quota { &quota[..] } else { &[] }, wrapper].concat();
+        let quota = |bytes| ["env".to_owned(), format!("ETCD_QUOTA_BACKEND_BYTES={bytes}")];
+        let wrapper: Vec<String> =
+            self.quota.into_iter().flat_map(quota).chain(wrapper.to_vec()).collect();
         let certificates = self.has_tls.then(|| self.folder.clone());
         let server =
             Server::start_under(&wrapper, &self.binary, &self.data_dir(), members, certificates)?;

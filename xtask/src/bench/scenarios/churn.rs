@@ -2,6 +2,8 @@
 //! cluster do, in minutes. Memory and disk must come to a plateau.
 
 use super::super::load::Sample;
+use super::super::server::bytes_on_disk;
+use super::super::target::Target;
 use super::super::target::Want::AtMostWhenFull;
 use super::{Group, MEBIBYTE, Run, Scenario, target};
 
@@ -16,25 +18,49 @@ pub(super) const GROUP: Group = Group {
         name: "churn",
         what: "all keys overwritten many times, compacted each time around",
         rounds: 1,
-        targets: &[
-            target("memory, last quarter / second", AtMostWhenFull(1.1)),
-            target("disk, last quarter / second", AtMostWhenFull(1.1)),
-        ],
-        run: churn,
+        targets: TARGETS,
+        run: |run| {
+            let (keys, total) = (run.scale.few_keys, run.scale.few_keys * run.scale.overwrites);
+            churn(run, &format!("-keys={keys} -total={total}"))
+        },
     }],
 };
 
-fn churn(run: &mut Run) -> Result<(), String> {
-    let (keys, total) = (run.scale.few_keys, run.scale.few_keys * run.scale.overwrites);
+/// Only etched runs this.
+pub(super) const HOUR: Group = Group {
+    name: "churn-hour",
+    many_clients: false,
+    prepare: |run| {
+        run.store.set_quota(64 << 20);
+        run.store.start()
+    },
+    scenarios: &[Scenario {
+        name: "churn-hour",
+        what: "a hundred times the quota is written in an hour, with compactions and no other command",
+        rounds: 1,
+        targets: TARGETS,
+        run: |run| match run.is_etcd {
+            true => Ok(()),
+            false => churn(run, "-keys=4000 -value-size=4096 -clients=20 -rate=456 -total=1641600"),
+        },
+    }],
+};
+
+const TARGETS: &[Target] = &[
+    target("memory, last quarter / second", AtMostWhenFull(1.1)),
+    target("disk, last quarter / second", AtMostWhenFull(1.1)),
+];
+
+fn churn(run: &mut Run, load: &str) -> Result<(), String> {
     let folder = run.store.data_dir();
     // Five million Puts are more than etcd does in the ten minutes that a load may take.
-    let words =
-        format!("churn -deadline=40m -keys={keys} -total={total} -data-dir={}", folder.display());
+    let words = format!("churn -deadline=2h {load} -data-dir={}", folder.display());
     let report = run.load(&words)?;
     run.add_part(report.part("puts")?, "");
     let last = report.curve.last().ok_or("the load generator told no curve")?;
     run.add("memory at the end", "MiB", last.memory / MEBIBYTE);
     run.add("disk at the end", "MiB", last.disk / MEBIBYTE);
+    run.add("file at the end", "MiB", bytes_on_disk(&folder.join("member/snap"))? / MEBIBYTE);
     let growth = |of: fn(&Sample) -> f64| plateau(&report.curve, of);
     run.add("memory, last quarter / second", "", growth(|sample| sample.memory));
     run.add("disk, last quarter / second", "", growth(|sample| sample.disk));

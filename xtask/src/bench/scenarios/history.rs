@@ -30,7 +30,7 @@ pub(super) const GROUP: Group = Group {
             what: "defragmentation after it beside 5,000 Puts/s",
             rounds: u64::MAX,
             targets: &[
-                target("p99 during / before", AtMost(2.0)),
+                target("until done", RatioAtMost(1.0)),
                 target("file after / live data", AtMost(1.2)),
             ],
             run: defragment,

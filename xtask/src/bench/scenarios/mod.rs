@@ -19,6 +19,7 @@ mod floods;
 mod history;
 mod kubernetes;
 mod large;
+mod largest;
 mod low_rates;
 mod moving;
 mod peers;
@@ -27,6 +28,7 @@ mod proxy;
 mod small;
 mod start;
 mod tenfold;
+mod upkeep;
 
 use super::load::{self, Part, Report};
 use super::rates::Rates;
@@ -77,7 +79,7 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 19] = [
+pub(super) const GROUPS: [Group; 22] = [
     kubernetes::GROUP,
     start::GROUP,
     durability::GROUP,
@@ -87,6 +89,8 @@ pub(super) const GROUPS: [Group; 19] = [
     large::GROUP,
     history::GROUP,
     churn::GROUP,
+    churn::HOUR,
+    upkeep::GROUP,
     cluster::GROUP,
     failover::GROUP,
     moving::GROUP,
@@ -97,10 +101,11 @@ pub(super) const GROUPS: [Group; 19] = [
     each::GROUP,
     tenfold::GROUP,
     tenfold::TAKEOVER,
+    largest::GROUP,
 ];
 
-/// The group that runs only when it is asked for by its own name.
-pub(super) const FLOODS: &Group = &floods::GROUP;
+/// The groups that take so long that they run only when they are named.
+pub(super) const LONG: [&str; 3] = [floods::GROUP.name, churn::HOUR.name, largest::GROUP.name];
 
 /// The group whose scenarios also run on a server that does no work.
 pub(super) const WITH_FLOORS: &Group = &small::GROUP;

@@ -13,6 +13,7 @@ pub(super) const GROUP: Group = Group {
     prepare: |run| tenfold(run, large::prepare),
     scenarios: &[
         once("tenfold-keys", "ten times the keys: memory, disk, restart", KEYS, |run| {
+            wait_for_saved_index(run);
             tenfold(run, large::keys)
         }),
         once("tenfold-page", "a page of 500 with the count", large::PAGE, |run| {
@@ -33,7 +34,7 @@ pub(super) const GROUP: Group = Group {
                 tenfold(run, |run| large::beside_puts(run, "compact", "seconds to compact"))
             },
         ),
-        once("tenfold-defrag", "defragmentation beside 1,000 Puts/s", BESIDE, |run| {
+        once("tenfold-defrag", "defragmentation beside 1,000 Puts/s", DEFRAG, |run| {
             tenfold(run, |run| large::beside_puts(run, "defrag", "seconds to defragment"))
         }),
     ],
@@ -54,10 +55,11 @@ pub(super) const TAKEOVER: Group = Group {
 const THIRD: f64 = 1.0 / 3.0;
 const KEYS: &[Target] = &[
     target("memory when loaded", RatioAtMostWhenFull(THIRD)),
-    target("SIGTERM, start to ready", AtMostWhenFull(4.0)),
-    target("memory after SIGTERM and start", RatioAtMostWhenFull(THIRD)),
-    target("kill -9, start to ready", AtMostWhenFull(4.0)),
+    target("SIGTERM, start to ready", AtMostWhenFull(2.0)),
+    target("memory after SIGTERM and start", AtMostWhenFull(800.0)),
+    target("kill -9, start to ready", AtMostWhenFull(2.0)),
 ];
+const DEFRAG: &[Target] = &[target("until done", RatioAtMostWhenFull(1.0))];
 const BESIDE: &[Target] = &[target("p99 during / before", AtMost(2.0))];
 
 /// Bytes of a value in the directory that is taken over. Four such records fill two pages of etcd's.
@@ -75,6 +77,13 @@ const fn once(
     run: Measure,
 ) -> Scenario {
     Scenario { rounds: 1, ..scenario(name, what, targets, run) }
+}
+
+/// A store that is filled at full speed is far ahead of its saved index. A start at that time reads most records.
+fn wait_for_saved_index(run: &Run) {
+    if run.scale.is_full() {
+        std::thread::sleep(std::time::Duration::from_secs(20));
+    }
 }
 
 /// Runs a step of the large store with ten times its keys.

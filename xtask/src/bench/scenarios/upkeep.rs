@@ -1,0 +1,108 @@
+//! The size of the store's file, large values, and a new member. Each scenario begins with an empty store.
+
+use super::super::target::Target;
+use super::super::target::Want::{AtMostWhenFull, RatioAtLeast, RatioAtMostWhenFull};
+use super::{Group, Run, Scenario, scenario, target};
+
+pub(super) const GROUP: Group = Group {
+    name: "upkeep",
+    many_clients: false,
+    prepare: |run| run.store.start(),
+    scenarios: &[
+        file("file-100", |run| overwrite(run, 100)),
+        file("file-1k", |run| overwrite(run, 1000)),
+        file("file-4k", |run| overwrite(run, 4096)),
+        file("file-100k", |run| overwrite(run, 100_000)),
+        file("file-1m", |run| overwrite(run, 1_000_000)),
+        scenario("put-large", "Puts of 256 KB, 200 clients", LARGE, |run| {
+            run.store.start_anew(&[], 1)?;
+            let total = run.scale.requests.min(30_000) / 10;
+            run.load_once(&format!("put -clients=200 -value-size=262144 -total={total}")).map(drop)
+        }),
+        Scenario {
+            rounds: 1,
+            ..scenario("new-member", "a new member, until it has all keys", NEW_MEMBER, |run| {
+                run.store.start_anew(&[], 1)?;
+                // More transactions than etcd keeps of its log, so that both servers send a snapshot.
+                let (keys, batch) = (run.scale.keys, (run.scale.keys / 20_000).max(1));
+                run.load(&format!("fill -keys={keys} -batch={batch}"))?;
+                new_member(run, &format!("-keys={keys}"))
+            })
+        },
+        scenario("shrink", "the file shrinks by itself beside 1,000 Puts/s", SHRINK, shrink),
+        Scenario {
+            rounds: 1,
+            ..scenario("quota", "the quota is reached; all is deleted and compacted", QUOTA, quota)
+        },
+    ],
+};
+
+const FILE: &[Target] = &[target("file", RatioAtMostWhenFull(1.0))];
+const LARGE: &[Target] = &[target("throughput", RatioAtLeast(1.5))];
+const NEW_MEMBER: &[Target] = &[target("new member", RatioAtMostWhenFull(0.5))];
+const SHRINK: &[Target] = &[target("p99 during / before", AtMostWhenFull(2.0))];
+const QUOTA: &[Target] = &[
+    target("file", AtMostWhenFull(1.1 * QUOTA_BYTES as f64 / MEGABYTE)),
+    target("a write works", AtMostWhenFull(WAIT_SECONDS as f64)),
+    target("the file is small", AtMostWhenFull(WAIT_SECONDS as f64)),
+];
+
+pub(super) const MEGABYTE: f64 = 1e6;
+const QUOTA_BYTES: u64 = 256 << 20;
+const WAIT_SECONDS: u64 = 30;
+
+const fn file(name: &'static str, run: fn(&mut Run) -> Result<(), String>) -> Scenario {
+    let what = "40 MB of random values are overwritten and compacted in five rounds";
+    Scenario { rounds: 1, ..scenario(name, what, FILE, run) }
+}
+
+fn overwrite(run: &mut Run, value_bytes: u64) -> Result<(), String> {
+    run.store.start_anew(&[], 1)?;
+    let bytes = if run.scale.is_full() { 40_000_000 } else { 1_000_000 };
+    let (keys, batch) = (bytes / value_bytes, (2000 / value_bytes).max(1));
+    let words = format!("-clients=20 -keys={keys} -batch={batch} -value-size={value_bytes}");
+    run.load(&format!("fill {words}"))?;
+    let file = run.load(&format!("overwrite {words}"))?.value("file, bytes")?;
+    run.add("file", "MB", file / MEGABYTE);
+    Ok(())
+}
+
+fn quota(run: &mut Run) -> Result<(), String> {
+    let (bytes, seconds) =
+        if run.scale.is_full() { (QUOTA_BYTES, WAIT_SECONDS) } else { (4 << 20, 0) };
+    run.store.set_quota(bytes);
+    run.store.start_anew(&[], 1)?;
+    let report = run.load(&format!("quota -clients=20 -value-size=4096 -seconds={seconds}"))?;
+    run.add("file", "MB", report.value("file, bytes")? / MEGABYTE);
+    for name in ["a write works", "the file is small"] {
+        if let Ok(seconds) = report.value(&format!("seconds until {name}")) {
+            run.add(name, "s", seconds);
+        }
+    }
+    Ok(())
+}
+
+/// Half of the keys are deleted. etcd does not shrink, and a short run has too few keys for it.
+fn shrink(run: &mut Run) -> Result<(), String> {
+    if run.is_etcd || !run.scale.is_full() {
+        return Ok(());
+    }
+    run.store.start_anew(&[], 1)?;
+    let (keys, seconds) = (run.scale.keys, run.scale.seconds);
+    run.load(&format!("fill -keys={} -batch=100", 2 * keys))?;
+    let report = run.load(&format!("shrink -keys={keys} -rate=1000 -seconds={seconds}"))?;
+    run.add_before_and_during(&report)
+}
+
+/// Adds a learner to a single member, and measures until it has the keys that these flags describe. Then ends it, and
+/// removes its data.
+pub(super) fn new_member(run: &mut Run, keys: &str) -> Result<(), String> {
+    let data = run.store.folder().join("new");
+    let announce = |peer: &str| run.load(&format!("learner -peer={peer}")).map(drop);
+    let (member, began) = run.store.server()?.start_new_member(&data, announce)?;
+    let old = &run.store.server()?.endpoint;
+    run.load_at(&member.endpoint, &format!("joined {keys} -peer={old} -clients=1 -conns=1"))?;
+    run.add("new member", "s", began.elapsed().as_secs_f64());
+    member.kill()?;
+    std::fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))
+}
