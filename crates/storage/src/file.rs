@@ -354,30 +354,6 @@ pub(crate) fn append_records<'a>(
     Ok(())
 }
 
-/// Removes records, and subtracts them from the counts in `state`. Skips records that do not exist.
-pub(crate) fn remove_records(
-    writing: &WriteTransaction,
-    state: &mut State,
-    revisions: &[Revision],
-) -> std::result::Result<(), redb::Error> {
-    let mut table = writing.open_table(RECORDS)?;
-    let mut of_parts = None;
-    for revision in revisions {
-        let Some(old) = table.remove(revision)? else { continue };
-        let mut bytes = (codec::REVISION_BYTES + old.value().len()) as u64;
-        if let Some((count, _)) = codec::split_of(*revision, old.value()) {
-            let of_parts = match &mut of_parts {
-                Some(opened) => opened,
-                None => of_parts.insert(writing.open_table(PARTS)?),
-            };
-            bytes += parts::remove(of_parts, *revision, count)?;
-        }
-        state.counts.records = state.counts.records.saturating_sub(1);
-        state.record_bytes = state.record_bytes.saturating_sub(bytes);
-    }
-    Ok(())
-}
-
 /// Changes rows in order, and updates their counts.
 pub(crate) fn change_rows<'a>(
     writing: &WriteTransaction,

@@ -26,6 +26,7 @@
 //! | `view` | reading |
 //! | `scan` | reading everything, with several threads |
 //! | `file` | one open redb file and its write transactions |
+//! | `removal` | removes records, and leaves full pages |
 //! | `codec` | keys, values, checksums |
 //! | `packed` | large records in less space |
 //! | `parts` | records that are larger than a page |
@@ -56,6 +57,7 @@ mod packed;
 mod pages;
 mod parts;
 mod read_only;
+mod removal;
 mod retired;
 mod saved_index;
 mod scan;

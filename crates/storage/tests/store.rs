@@ -3,6 +3,7 @@
 mod common;
 
 use std::{
+    collections::BTreeSet,
     ops::ControlFlow,
     os::unix::fs::PermissionsExt,
     path::Path,
@@ -14,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{MemMedium, Workload, scan, scanned};
+use common::{MemMedium, Step, Workload, scan, scanned};
 use etched_fuzz::Rng;
 use etched_mvcc::{RawRecord, Record, Records, Revision, VisitPart};
 use etched_storage::{
@@ -266,6 +267,87 @@ fn removed_records_are_gone_and_absent_ones_are_skipped() {
     workload.model.records.retain(|revision, _| !revisions.contains(revision));
     workload.model.expect(&storage);
     assert!(storage.sizes().unwrap().live_bytes < before);
+}
+
+/// A store with these records, after a checkpoint.
+fn holding(records: &[(Revision, Record)]) -> (MemMedium, Storage) {
+    let medium = MemMedium::default();
+    let (storage, _) = medium.open().expect("an empty disk");
+    let commit = Commit { records: records.to_vec(), ..at(1) };
+    storage.commit(&commit, Durability::Checkpoint).expect("there is space");
+    (medium, storage)
+}
+
+#[test]
+fn pages_stay_full_when_half_of_the_records_are_removed() {
+    let mut random = Rng::new(7);
+    for length in [100, 1000, 1500] {
+        let records = noise(std::iter::repeat_n(length, (1 << 20) / length));
+        let (gone, kept): (Vec<_>, Vec<_>) =
+            records.iter().cloned().partition(|_| random.chance(50));
+        let (_, storage) = holding(&records);
+        let removed = gone.iter().map(|(revision, _)| *revision).collect();
+        storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
+        let pages = storage.page_bytes().unwrap().unwrap();
+        let least = holding(&kept).1.page_bytes().unwrap().unwrap();
+        assert!(pages <= least + least / 20, "{length}: {pages} for {least}");
+    }
+}
+
+#[test]
+fn a_removal_writes_at_most_a_page_for_each_record() {
+    for (length, step) in [(100, 30), (100, 100), (1000, 8), (1000, 12), (1500, 7), (3000, 4)] {
+        let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
+        let (medium, storage) = holding(&records);
+        let removed: Vec<_> = records.iter().step_by(step).map(|(at, _)| *at).collect();
+        // Some more for branches, the state and redb's own tables.
+        let most = removed.len() + 32;
+        medium.disk().steps.clear();
+        storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
+        let mut pages = BTreeSet::new();
+        for step in &medium.disk().steps {
+            if let Step::Write(_, offset, data) = step {
+                pages.extend(offset / 4096..(offset + data.len() as u64).div_ceil(4096));
+            }
+        }
+        let written = pages.len();
+        assert!(written <= most, "one in {step} of {length} bytes: {written}, not {most}");
+    }
+}
+
+#[test]
+fn any_list_of_removals_leaves_exactly_the_other_records() {
+    let mut random = Rng::of_run("any_list_of_removals_leaves_exactly_the_other_records");
+    for _ in 0..30 {
+        let (usual, subs) = (random.pick(&[30, 600, 1500]), random.pick(&[1, 3, 500]));
+        let length = |_| match random.below(30) {
+            0 => 4050 + random.below(30),
+            1 => random.below(20_000),
+            _ => random.below(usual),
+        };
+        let mut records = noise((0..400).map(length));
+        for ((revision, _), number) in records.iter_mut().zip(0..) {
+            *revision = Revision { main: 2 + number / subs, sub: number % subs };
+        }
+        let all: Vec<Revision> = records.iter().map(|(revision, _)| *revision).collect();
+        let (medium, storage) = holding(&records);
+        // Later rounds also name records that are gone.
+        for index in 2..6 {
+            let percent = random.pick(&[2, 20, 50, 80]);
+            let mut removed: Vec<_> =
+                all.iter().copied().filter(|_| random.chance(percent)).collect();
+            for _ in 0..random.pick(&[0, 0, 5]) {
+                removed.insert(random.below(removed.len() + 1), random.pick(&all));
+            }
+            records.retain(|(revision, _)| !removed.contains(revision));
+            storage.commit(&Commit { removed, ..at(index) }, Durability::Checkpoint).unwrap();
+            assert!(
+                scan(&storage, Revision::default(), Revision::start_of(1000)).unwrap() == records
+            );
+        }
+        drop(storage);
+        assert_eq!(medium.open().unwrap().1.counts.records, records.len() as u64);
+    }
 }
 
 #[test]

@@ -45,8 +45,8 @@ use crate::raft::event::Event;
 /// A checkpoint is due after so many removed records. Until then their space cannot be used again.
 const CHECKPOINT_REMOVED: usize = 100_000;
 /// It is also due when the removed records had this part of the store's bytes, and at least [`REMOVED_BYTES_MIN`].
-const REMOVED_PART: u64 = 16;
-const REMOVED_BYTES_MIN: u64 = 2 << 20;
+const REMOVED_PART: u64 = 128;
+const REMOVED_BYTES_MIN: u64 = 1 << 20;
 /// A checkpoint is due so long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
 /// Records that one commit removes on a full disk. Each may need another page until the next checkpoint.

@@ -27,9 +27,10 @@ use super::{Storage, Writer, space};
 use crate::{
     codec::State,
     error::{Error, Result},
-    file::{OpenFile, append_records, change_rows, put_state, remove_records},
+    file::{OpenFile, append_records, change_rows, put_state},
     guard::Guard,
     pages::{Syncs, with_syncs},
+    removal::remove_records,
     retired::Retired,
     types::{Durability, Table},
     view::{Misses, View},

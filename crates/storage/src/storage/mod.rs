@@ -17,10 +17,11 @@ use etched_mvcc::{Record, Records, RecordsError, Revision, VisitPart};
 use crate::{
     codec::State,
     error::{Error, Result},
-    file::{OpenFile, append_records, change_rows, put_format, put_state, remove_records},
+    file::{OpenFile, append_records, change_rows, put_format, put_state},
     guard::Guard,
     medium::{FileMedium, Medium},
     read_only::ReadOnlyMedium,
+    removal::remove_records,
     types::{
         Applied, CheckedPart, Commit, Durability, FORMAT_VERSION, Margin, OpenedState, Options,
         Sizes, Table,

@@ -1,0 +1,156 @@
+//! Removes records, and packs the rows that stay between them into full pages.
+//!
+//! ```text
+//! before  [ a x b ] [ x x c ] [ d x e ] [ x f x ]      x is removed
+//! after   [ a b c ] [ d e f ]
+//! ```
+//! New records go to the end of the table, so nothing else fills the gaps, and redb merges a leaf only when less than a
+//! third of it is left. A removal writes its leaf again anyway, so packing writes fewer pages, not more.
+//!
+//! Invariant: a run is packed only if that writes at most one page for each removed record. `storage/space` relies on
+//! this.
+
+use std::ops::Bound::Included;
+
+use etched_mvcc::Revision;
+use redb::{ReadableTable, Table, WriteTransaction};
+
+use crate::{
+    codec::{self, REVISION_BYTES, RevisionKey, State},
+    file::RECORDS,
+    pages::BLOCK,
+    parts::{self, PARTS, ROW_BYTES_MAX},
+};
+
+/// A run ends before more than so many bytes of rows without a removal.
+const GAP_BYTES: usize = 4 * BLOCK;
+/// Bytes of a leaf that are not rows.
+const LEAF_HEAD_BYTES: usize = 4;
+/// Bytes of a leaf that a row needs in addition to its value: the key, and the offset of its end.
+const ROW_HEAD_BYTES: usize = REVISION_BYTES + 4;
+/// The first and the last leaf of a run may also have rows of others.
+const BORDER_PAGES: usize = 2;
+
+type Records<'a> = Table<'a, RevisionKey, &'static [u8]>;
+
+/// Removes records, and subtracts them from the counts in `state`. Skips records that do not exist. Only revisions that
+/// ascend leave full pages.
+pub(crate) fn remove_records(
+    writing: &WriteTransaction,
+    state: &mut State,
+    mut revisions: &[Revision],
+) -> Result<(), redb::Error> {
+    let mut table = writing.open_table(RECORDS)?;
+    let mean_bytes = state.record_bytes / state.counts.records.max(1);
+    let near = GAP_BYTES as u64 / mean_bytes.max(1);
+    let (mut run, mut of_parts) = (Run::default(), None);
+    while !revisions.is_empty() {
+        let count = run.read(&table, revisions, near)?;
+        revisions = &revisions[count..];
+        run.write(&mut table)?;
+        for removed in &run.removed {
+            let mut bytes = (REVISION_BYTES + removed.row_bytes) as u64;
+            if let Some(count) = removed.parts {
+                let of_parts = match &mut of_parts {
+                    Some(opened) => opened,
+                    None => of_parts.insert(writing.open_table(PARTS)?),
+                };
+                bytes += parts::remove(of_parts, removed.revision, count)?;
+            }
+            state.counts.records = state.counts.records.saturating_sub(1);
+            state.record_bytes = state.record_bytes.saturating_sub(bytes);
+        }
+    }
+    Ok(())
+}
+
+struct Removed {
+    revision: Revision,
+    row_bytes: usize,
+    parts: Option<u16>,
+}
+
+/// Neighbouring rows of the table. The first and the last one are removed. It has at most [`GAP_BYTES`] for each removal.
+#[derive(Default)]
+struct Run {
+    removed: Vec<Removed>,
+    /// The rows that stay, each with the length of its value.
+    kept: Vec<(Revision, usize)>,
+    /// Their values, one after the other.
+    values: Vec<u8>,
+}
+
+impl Run {
+    /// Reads the run that begins with the first of `revisions`. Returns how many of them it covers, at least one. It
+    /// does not look for a revision that is more than `near` ahead, because that would read pages in vain.
+    fn read(
+        &mut self,
+        table: &Records<'_>,
+        revisions: &[Revision],
+        near: u64,
+    ) -> Result<usize, redb::StorageError> {
+        self.removed.clear();
+        self.kept.clear();
+        self.values.clear();
+        let (mut count, mut gap_bytes, mut kept) = (0, 0, 0);
+        for row in table.range(revisions[0]..)? {
+            let (key, value) = row?;
+            let (revision, value, wanted) = (key.value(), value.value(), revisions[count]);
+            if revision == wanted {
+                let parts = codec::split_of(revision, value).map(|(count, _)| count);
+                self.removed.push(Removed { revision, row_bytes: value.len(), parts });
+                (count, gap_bytes, kept) = (count + 1, 0, self.kept.len());
+                if revisions.get(count).is_none_or(|next| next.main.abs_diff(wanted.main) > near) {
+                    break;
+                }
+                continue;
+            }
+            gap_bytes += ROW_HEAD_BYTES + value.len();
+            // Rows of several pages are from older formats, and share no leaf.
+            if revision > wanted || gap_bytes > GAP_BYTES || value.len() > ROW_BYTES_MAX {
+                break;
+            }
+            self.kept.push((revision, value.len()));
+            self.values.extend_from_slice(value);
+        }
+        self.kept.truncate(kept);
+        Ok(count.max(1))
+    }
+
+    /// The leaves that the kept rows fill.
+    fn pages(&self) -> usize {
+        let (mut pages, mut free) = (0, 0);
+        for bytes in self.kept.iter().map(|(_, length)| ROW_HEAD_BYTES + length) {
+            if bytes > free {
+                (pages, free) = (pages + 1, BLOCK - LEAF_HEAD_BYTES);
+            }
+            free -= bytes;
+        }
+        pages
+    }
+
+    fn write(&self, table: &mut Records<'_>) -> Result<(), redb::Error> {
+        let [first, .., last] = &self.removed[..] else { return self.remove_each(table) };
+        let pages = self.pages();
+        // Rows that each need a page would be written again in vain.
+        let shares_no_page = pages > 0 && pages == self.kept.len();
+        if shares_no_page || pages + BORDER_PAGES > self.removed.len() {
+            return self.remove_each(table);
+        }
+        table.retain_in(first.revision..=last.revision, |_, _| false)?;
+        let mut gap = table.lower_bound_mut(Included(first.revision))?;
+        let mut start = 0;
+        for &(revision, length) in &self.kept {
+            gap.insert_before(revision, &self.values[start..start + length])?;
+            start += length;
+        }
+        Ok(gap.close()?)
+    }
+
+    fn remove_each(&self, table: &mut Records<'_>) -> Result<(), redb::Error> {
+        for removed in &self.removed {
+            table.remove(removed.revision)?;
+        }
+        Ok(())
+    }
+}
