@@ -15,7 +15,7 @@ pub(crate) fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| crate::root().join("target"), PathBuf::from)
 }
 
-/// The server under test: `ETCHED_BIN`, or what the release build makes.
+/// The server that is measured: `ETCHED_BIN`, or what the release build makes.
 pub(crate) fn etched() -> PathBuf {
     std::env::var_os("ETCHED_BIN")
         .map_or_else(|| target().join("release").join("etched"), PathBuf::from)

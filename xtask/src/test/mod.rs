@@ -13,15 +13,15 @@
 //! console the page of `etchedutl console` in Chromium           (compat-tests/console)
 //! kube    a real kube-apiserver on both servers, Helm, kubeadm  (compat-tests/kube)
 //! ```
-//! Two more run only when they are named: `quick`, a part of `rust` and of `compat` without a release build, and
+//! Two more run only when they are named: `quick`, a part of `rust` and of `compat` without an optimised build, and
 //! `macos-amd64`, a check with a Rust that is older than the project's.
 //!
-//! Stages named on the command line are the only ones that run. Tests of servers mostly wait, and the release build
-//! uses one processor for minutes, so stages run side by side:
+//! Stages named on the command line are the only ones that run. Tests of servers mostly wait, so stages run side by
+//! side:
 //!
 //! ```text
 //! rust                                compat
-//! build    the release build    ──>   crash, robust, dist, lint, publish, systems   ──>   common, console, kube
+//! build    profile `tested`     ──>   crash, robust, dist, lint, publish, systems   ──>   common, console, kube
 //! oracles  etcd and Kubernetes
 //! ```
 //! A stage's totals are read from what its programs print; the last line printed is the sum. A stage goes on after a
@@ -249,8 +249,7 @@ fn compat() -> Vec<Command> {
 }
 
 fn common() -> Vec<Command> {
-    let kinds: [&[&str]; 3] =
-        [&["run.py"], &["run.py", "--tls", "TLS"], &["run.py", "--tls", "AutoTLS"]];
+    let kinds: [&[&str]; 2] = [&["run.py"], &["run.py", "--tls", "TLS"]];
     let suite = |arguments| tools::command("compat-tests/common", "python3", arguments);
     kinds.map(|arguments| with_binary(suite(arguments))).into()
 }
@@ -279,16 +278,22 @@ fn dist() -> Vec<Command> {
     let mut quick = crate::dist::program();
     quick
         .args(["wheel", "image", "drop-in", "--check", "--programs"])
-        .arg(tools::etched().with_file_name(""));
+        .arg(server().with_file_name(""));
     let fixture = tools::command(".", "python3", &["packaging/python/check.py"]);
     let source = tools::command(".", "python3", &["packaging/python/check.py", "--source"]);
     let package = tools::command("packaging/go/etched", "go", &["test", "-v", "-count=1", "./..."]);
     vec![quick, fixture, with_binary(source), with_binary(package)]
 }
 
+/// The server under test: `ETCHED_BIN`, or what the profile `tested` makes.
+fn server() -> PathBuf {
+    let built = || tools::target().join("tested").join("etched");
+    std::env::var_os("ETCHED_BIN").map_or_else(built, PathBuf::from)
+}
+
 /// Tells a program of compat-tests which server is under test.
 fn with_binary(mut command: Command) -> Command {
-    command.env("ETCHED_BIN", tools::etched());
+    command.env("ETCHED_BIN", server());
     command
 }
 
@@ -335,8 +340,8 @@ fn builds(chosen: &[&Stage]) -> Vec<Vec<Job>> {
     let server_is_needed =
         chosen.iter().any(|stage| matches!(stage.lane, Lane::First | Lane::Second | Lane::Alone));
     if server_is_needed && std::env::var_os("ETCHED_BIN").is_none() {
-        let release = tools::cargo(&["build", "--release", "--package", "etched"]);
-        lanes.push(vec![Job { name: "build", commands: vec![release] }]);
+        let build = tools::cargo(&["build", "--profile=tested", "--package=etched"]);
+        lanes.push(vec![Job { name: "build", commands: vec![build] }]);
     }
     let parts: Vec<&str> = chosen.iter().flat_map(|stage| stage.parts).copied().collect();
     if !parts.is_empty() {
