@@ -5,7 +5,7 @@
 //! after   [ a b c ] [ d e f ]
 //! ```
 //! New records go to the end of the table, so nothing else fills the gaps, and redb merges a leaf only when less than a
-//! third of it is left. A removal writes its leaf again anyway, so packing writes fewer pages, not more.
+//! third of it is left. A removal writes its leaf again anyway, so packing usually writes fewer pages.
 //!
 //! Invariant: a run is packed only if that writes at most one page for each removed record. `storage/space` relies on
 //! this.
