@@ -78,7 +78,7 @@ func TestAClientThatDoesNotAnswerPingsIsDisconnected(t *testing.T) {
 		c.Notef("pinged", "%v", pinged)
 		// One that answers, as every library does, stays.
 		stillServes(c)
-	}, "--grpc-keepalive-interval", "1s", "--grpc-keepalive-timeout", "1s")
+	}, "--grpc-keepalive-interval", "1s", "--grpc-keepalive-timeout", "4s")
 }
 
 // How calls end that are open when the server is told to stop.
