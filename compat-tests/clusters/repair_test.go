@@ -113,7 +113,7 @@ func TestAMemberWithADamagedStoreRepairsItselfFiveTimesAndThenStops(t *testing.T
 	w := startWriters(t, members[1:], "during")
 	for number, damage := range []func(){
 		func() { flip(t, storeOf(victim), "a-value-to-find") },
-		func() { require.NoError(t, os.Truncate(storeOf(victim), 5000)) },
+		func() { require.NoError(t, os.Truncate(storeOf(victim), 152)) }, // within its header
 		func() { require.NoError(t, os.WriteFile(storeOf(victim), bytes.Repeat([]byte("x"), 1<<16), 0o600)) },
 		func() { require.NoError(t, os.Rename(storeOf(victim), older)) },
 		func() { require.NoError(t, os.Truncate(storeOf(victim), 0)) },

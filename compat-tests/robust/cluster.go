@@ -108,7 +108,7 @@ func (c *cluster) ready() error {
 func (m *member) ready() error {
 	err := m.plan.within(func(ctx context.Context) error {
 		if m.failed() {
-			return fatal{fmt.Errorf("%s has ended by itself", m.name)}
+			return fatal{m.failure()}
 		}
 		answer, err := m.kv.Get(ctx, "ready")
 		if err == nil {
@@ -172,7 +172,7 @@ func (c *cluster) heal() error {
 	}
 	for _, m := range c.list() {
 		if m.failed() {
-			return fmt.Errorf("%s has ended by itself", m.name)
+			return m.failure()
 		}
 		if m.isPaused() {
 			m.pause(false)

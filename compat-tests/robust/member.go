@@ -194,6 +194,12 @@ func (m *member) failed() bool {
 	return m.cmd != nil && !m.running() && !m.killed && !m.removed && !m.excused
 }
 
+// failure is the error of a member that has failed. It has the end of the log, because CI keeps only the output.
+func (m *member) failure() error {
+	log, _ := os.ReadFile(filepath.Join(m.dir, "log"))
+	return fmt.Errorf("%s has ended by itself: ...%s", m.name, log[max(0, len(log)-600):])
+}
+
 func (m *member) mayEnd(on bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -72,6 +72,9 @@ impl Guard {
         if is_full(&source) {
             return self.noted(Error::NoSpace { file: self.file(), usable: false });
         }
+        if source.kind() == io::ErrorKind::UnexpectedEof {
+            return self.damaged("it is cut short");
+        }
         self.noted(Error::Io { file: self.file(), action, source })
     }
 

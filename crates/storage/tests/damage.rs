@@ -73,6 +73,12 @@ fn one_line(error: &Error) {
     assert!(!line.contains('\n') && line.contains("memory/db"), "{line:?}");
 }
 
+/// After any other error, a member of a cluster would end and wait for its operator.
+fn leads_to_a_repair(error: &Error, place: usize) {
+    one_line(error);
+    assert!(matches!(error, Error::Damaged { .. } | Error::Foreign { .. }), "{place}: {error}");
+}
+
 /// Every answer is right or an error. Answers whether all were right.
 fn right_or_error(storage: &Storage, model: &Model) -> bool {
     let mut all_right = true;
@@ -116,7 +122,7 @@ fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
                     right_or_error(&storage, &model);
                 }
                 Ok((_, boot)) => panic!("byte {place}: state of {:?}", boot.applied),
-                Err(error) => one_line(&error),
+                Err(error) => leads_to_a_repair(&error, place),
             }
         }
     });
@@ -371,14 +377,36 @@ fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() 
 }
 
 #[test]
-fn a_cut_file_is_refused() {
+fn a_file_that_is_cut_at_any_length_counts_as_damaged() {
     let (medium, workload) = filled();
     let bytes = medium.main_bytes();
-    for part in 0..40 {
-        let cut = bytes[..bytes.len() * part / 40].to_vec();
-        match MemMedium::with_main(cut).open() {
+    for length in (0..=8192).chain((1..40).map(|part| bytes.len() * part / 40)) {
+        match MemMedium::with_main(bytes[..length].to_vec()).open() {
             Ok((storage, _)) => assert!(!right_or_error(&storage, &workload.model)),
-            Err(error) => one_line(&error),
+            Err(error) => leads_to_a_repair(&error, length),
+        }
+    }
+}
+
+#[test]
+fn a_file_that_is_cut_while_it_is_open_counts_as_damaged() {
+    let (medium, _) = filled();
+    let options = etched_storage::Options { cache_bytes: 0, ..Default::default() };
+    let (storage, _) = medium.open_with(options).unwrap();
+    medium.disk().files.iter_mut().for_each(|file| file.truncate(4096));
+    leads_to_a_repair(&Model::read(&storage).err().unwrap(), 4096);
+    assert!(storage.damage().is_some());
+}
+
+#[test]
+fn a_flipped_bit_in_any_byte_of_the_header_is_harmless_or_counts_as_damage() {
+    let (medium, workload) = filled();
+    for place in 0..320 {
+        let mut bytes = medium.main_bytes();
+        bytes[place] ^= 1;
+        match MemMedium::with_main(bytes).open() {
+            Ok((storage, _)) => assert!(right_or_error(&storage, &workload.model), "{place}"),
+            Err(error) => leads_to_a_repair(&error, place),
         }
     }
 }
