@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -24,11 +25,15 @@ type Apiserver struct {
 
 	process
 	client *http.Client
+	// starting is set while Start waits. The port is open by then, but requests wait until the start has ended.
+	starting atomic.Bool
 }
 
 // Start runs it, again on its port after a Kill or a Stop, and waits until it is ready.
 func (a *Apiserver) Start(t testing.TB) {
 	t.Helper()
+	a.starting.Store(true)
+	defer a.starting.Store(false)
 	if err := a.launch(); err != nil {
 		t.Fatal(err)
 	}

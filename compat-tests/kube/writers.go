@@ -2,6 +2,7 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"strconv"
@@ -101,7 +102,13 @@ func (c *Case) write(ctx context.Context, l *ledger, writer int) {
 }
 
 // askBriefly does not end along with the writers: the outcome would be unknown for no reason.
+//
+// Like a load balancer, it sends nothing to an apiserver that starts. A start can take longer than requestTimeout, and
+// the apiserver would log the cancelled request as a failed call to the store.
 func askBriefly(a *Apiserver, method, path string, body any) (Answer, error) {
+	if a.starting.Load() {
+		return Answer{}, errors.New("the apiserver starts")
+	}
 	ctx, done := context.WithTimeout(context.Background(), requestTimeout)
 	defer done()
 	return a.Ask(ctx, method, path, body)
