@@ -196,7 +196,8 @@ pub struct Options {
     /// Must be false if the log does not start at index 0, because such a log cannot restore the contents.
     pub create: bool,
     /// The file is synced after this many bytes. The syncs of the log wait for each such sync. Default 1 MiB, which
-    /// takes some milliseconds; with less, the file would be synced more often than the log.
+    /// takes some milliseconds; with less, the file would be synced more often than the log. A commit of at least four
+    /// times as many bytes is synced in pieces of that size.
     pub unsynced_bytes: usize,
     /// Write and sync these bytes on another thread, in long runs, and collect the next ones in memory at the same
     /// time. For filling a file that nobody uses yet. Default false.

@@ -756,3 +756,27 @@ fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
     model.expect(&storage);
     storage.commit(&commit, Durability::Checkpoint).unwrap();
 }
+
+#[test]
+fn only_a_large_commit_is_synced_in_larger_pieces() {
+    const PIECE: usize = 64 << 10;
+    let medium = MemMedium::default();
+    // With a cache, redb joins pages into writes that are longer than these pieces.
+    let options = Options { unsynced_bytes: PIECE, cache_bytes: 0, ..Options::default() };
+    let (storage, _) = medium.open_with(options).unwrap();
+    let mut workload = Workload::new(1);
+    for (revisions, pieces) in [(200, 4), (20, 1)] {
+        let mut commit = workload.commit(revisions);
+        for (_, record) in &mut commit.records {
+            let noise = std::iter::repeat_with(|| workload.bytes(100)).flatten();
+            record.bytes = noise.take(4000).collect();
+        }
+        let before = medium.steps();
+        storage.commit(&commit, Durability::Checkpoint).unwrap();
+        let written = |step: &Step| if let Step::Write(_, _, data) = step { data.len() } else { 0 };
+        let disk = medium.disk();
+        let between_syncs = disk.steps[before..].split(|step| matches!(step, Step::Sync(_)));
+        let most = between_syncs.map(|steps| steps.iter().map(written).sum::<usize>()).max();
+        assert_eq!(most.unwrap() / PIECE, pieces, "{revisions} revisions");
+    }
+}

@@ -40,13 +40,19 @@ const UNKNOWN: u32 = 0;
 /// If a block is written while it is read, the read may find old bytes and the new sum. Then it is repeated.
 const ATTEMPTS: usize = 2;
 
-/// The bytes between two syncs of a copy, in eighths of the usual number.
+/// The bytes between two syncs, in eighths of the usual number.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Syncs {
     /// This takes longer, but a sync of the log waits less.
     Short = 1,
     Usual = 8,
     Long = 32,
+}
+
+impl Syncs {
+    pub(crate) const fn bytes(self, usual: usize) -> usize {
+        (usual / Self::Usual as usize).saturating_mul(self as usize)
+    }
 }
 
 thread_local! {
@@ -296,7 +302,7 @@ impl StorageBackend for CheckedPages {
         self.inner.write(offset, data)?;
         self.note(offset, data);
         let before = self.unsynced.fetch_add(data.len(), Ordering::Relaxed);
-        let most = (self.unsynced_max / Syncs::Usual as usize).saturating_mul(SYNCS.get() as usize);
+        let most = SYNCS.get().bytes(self.unsynced_max);
         let due = before.saturating_add(data.len()) >= most && WRITES.get();
         if due { self.sync_data() } else { Ok(()) }
     }

@@ -20,6 +20,7 @@ use crate::{
     file::{OpenFile, append_records, change_rows, put_format, put_state},
     guard::Guard,
     medium::{FileMedium, Medium},
+    pages::{Syncs, with_syncs},
     read_only::ReadOnlyMedium,
     removal::remove_records,
     types::{
@@ -148,7 +149,7 @@ impl Storage {
         if let Some(conf_state) = &commit.conf_state {
             state.conf_state = Some(conf_state.clone());
         }
-        file.guard.run(|| {
+        let write = || {
             file.write(durability, |writing| {
                 if !commit.records.is_empty() {
                     let records = commit.records.iter();
@@ -173,7 +174,8 @@ impl Storage {
                 hit(Failpoint::CommitAfterPreCommitHook);
                 Ok(())
             })
-        })?;
+        };
+        with_syncs(self.syncs_for(commit), || file.guard.run(write))?;
         writer.committed(state, bytes, durability);
         writer.last = commit.records.last().map(|(revision, _)| *revision).or(writer.last);
         if let Some(journal) = &mut writer.journal {
@@ -184,6 +186,13 @@ impl Storage {
         self.publish(&writer)?;
         hit(Failpoint::AfterWritebackBuf);
         Ok(())
+    }
+
+    /// A commit is large when the file lags behind the log. Then writes wait for the file, and fewer syncs let it catch up.
+    fn syncs_for(&self, commit: &Commit) -> Syncs {
+        let bytes: usize = commit.records.iter().map(|(_, record)| record.bytes.len()).sum();
+        let is_large = bytes >= Syncs::Long.bytes(self.options.unsynced_bytes);
+        if is_large { Syncs::Long } else { Syncs::Usual }
     }
 
     /// Removes compacted records in a separate buffered commit at the same index. The revisions are in ascending order.
