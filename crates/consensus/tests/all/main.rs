@@ -1,0 +1,4 @@
+//! The integration tests of this crate that can share a process. One program builds faster than many.
+
+mod sole_voter;
+mod writer;

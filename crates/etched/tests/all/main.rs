@@ -1,0 +1,7 @@
+//! The integration tests of this crate that can share a process. One program builds faster than many.
+
+mod completion;
+mod config_file;
+mod settings;
+mod slips;
+mod texts;
