@@ -20,7 +20,7 @@ func (c *diskCase) damagedWAL(where func(frame) (offset int64, bits byte)) (stri
 		return "", err
 	}
 	client.Close()
-	s.kill()
+	s.Kill()
 	name, frames, err := lastSegment(c.dataDir())
 	if err != nil {
 		return "", err
@@ -40,7 +40,7 @@ func (c *diskCase) tornWAL(tear func(name string, last frame) error) (string, er
 		return "", err
 	}
 	err = fill(client, want, 1, 8<<10)
-	s.kill()
+	s.Kill()
 	client.Close()
 	if err != nil {
 		return "", err
@@ -126,11 +126,11 @@ func (c *diskCase) damageShows(want contents) (bool, error) {
 	}
 	select {
 	case <-s.ready:
-	case <-s.exited:
+	case <-s.Exited():
 		_, err := c.saidWhy(s)
 		return true, err
 	case <-time.After(startLimit):
-		s.kill()
+		s.Kill()
 		return false, fmt.Errorf("the server neither came up nor ended:\n%s", s.tail())
 	}
 	client, err := dial(usual)
@@ -140,7 +140,7 @@ func (c *diskCase) damageShows(want contents) (bool, error) {
 	defer client.Close()
 	readable := holds(s, client, want, "")
 	if readable == nil {
-		s.kill()
+		s.Kill()
 		return false, nil
 	}
 	if strings.Contains(readable.Error(), "read back") { // an error answer: the damage was seen
@@ -150,7 +150,7 @@ func (c *diskCase) damageShows(want contents) (bool, error) {
 		_, err := c.saidWhy(s)
 		return true, err
 	}
-	s.kill()
+	s.Kill()
 	return false, readable
 }
 
@@ -164,7 +164,7 @@ func (c *diskCase) lostFile(large int, lose func(dataDir, store string) error) (
 	err = fill(client, want, large, 64<<10)
 	client.Close()
 	if err != nil {
-		s.kill()
+		s.Kill()
 		return "", err
 	}
 	if err := s.stop(); err != nil {
@@ -174,7 +174,7 @@ func (c *diskCase) lostFile(large int, lose func(dataDir, store string) error) (
 		return "", err
 	}
 	err = fill(client, want, 300, smallValue)
-	s.kill()
+	s.Kill()
 	client.Close()
 	if err != nil {
 		return "", err

@@ -49,7 +49,7 @@ func holds(s *server, client *clientv3.Client, want contents, maybe string) erro
 	defer cancel()
 	go func() {
 		select {
-		case <-s.exited:
+		case <-s.Exited():
 			cancel() // the client would go on trying to connect
 		case <-ctx.Done():
 		}
@@ -122,7 +122,7 @@ func (c *diskCase) prepared(count int) (*server, *clientv3.Client, contents, err
 	}
 	want := contents{}
 	if err := fill(client, want, count, smallValue); err != nil {
-		s.kill()
+		s.Kill()
 		return nil, nil, nil, err
 	}
 	return s, client, want, nil
@@ -136,11 +136,11 @@ func (c *diskCase) refused(words ...string) (string, error) {
 	}
 	select {
 	case <-s.ready:
-		s.kill()
+		s.Kill()
 		return "", fmt.Errorf("the server came up")
-	case <-s.exited:
+	case <-s.Exited():
 	case <-time.After(startLimit):
-		s.kill()
+		s.Kill()
 		return "", fmt.Errorf("the server neither came up nor ended:\n%s", s.tail())
 	}
 	return c.saidWhy(s, words...)
@@ -148,13 +148,13 @@ func (c *diskCase) refused(words ...string) (string, error) {
 
 // saidWhy checks a process that ended by itself: a status other than 0 and one line that tells why.
 func (c *diskCase) saidWhy(s *server, words ...string) (string, error) {
-	if code := s.command.ProcessState.ExitCode(); code == 0 {
+	if code := s.State().ExitCode(); code == 0 {
 		return "", fmt.Errorf("the server ended with status 0:\n%s", s.tail())
 	}
 	if !c.strict {
-		return fmt.Sprint(s.command.ProcessState), nil
+		return fmt.Sprint(s.State()), nil
 	}
-	if status := s.command.ProcessState.Sys().(syscall.WaitStatus); status.Signaled() {
+	if status := s.State().Sys().(syscall.WaitStatus); status.Signaled() {
 		return "", fmt.Errorf("the server died by %v:\n%s", status.Signal(), s.tail())
 	}
 	complaints := complaints(s.log())
@@ -198,7 +198,7 @@ func (c *diskCase) serves(want contents, maybe string, disarm bool) error {
 	if err != nil {
 		return err
 	}
-	defer s.kill()
+	defer s.Kill()
 	defer client.Close()
 	if err := holds(s, client, want, maybe); err != nil {
 		return fmt.Errorf("%w\n%s", err, s.tail())
@@ -221,7 +221,7 @@ func (c *diskCase) readOnlyDir() (string, error) {
 		return "", err
 	}
 	client.Close()
-	s.kill()
+	s.Kill()
 	if err := syscall.Mount(c.dir, c.dir, "", syscall.MS_BIND, ""); err != nil {
 		return "", fmt.Errorf("bind mount: %w", err)
 	}
@@ -294,7 +294,7 @@ func (c *diskCase) fullDisk() (string, error) {
 // NOSPACE and goes on answering reads.
 func (c *diskCase) afterFull(s *server, client *clientv3.Client, refusal error) (string, error) {
 	if refusal == nil {
-		s.kill()
+		s.Kill()
 		return "", fmt.Errorf("the disk never became full")
 	}
 	if strings.Contains(refusal.Error(), "space exceeded") {
@@ -304,7 +304,7 @@ func (c *diskCase) afterFull(s *server, client *clientv3.Client, refusal error) 
 		return "answered " + refusal.Error(), errors.Join(err, s.stop())
 	}
 	if errors.Is(refusal, context.DeadlineExceeded) {
-		s.kill()
+		s.Kill()
 		return "", fmt.Errorf("a put hung:\n%s", s.tail())
 	}
 	if err := s.awaitExit(stopLimit); err != nil {
@@ -319,13 +319,13 @@ func (c *diskCase) heldDir() (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer first.kill()
+	defer first.Kill()
 	defer client.Close()
 	waiting, err := start(c.binary, c.dataDir(), second)
 	if err != nil {
 		return "", err
 	}
-	defer waiting.kill()
+	defer waiting.Kill()
 	soon := 2 * time.Second
 	if !c.strict {
 		soon = 15 * time.Second // etcd says it after ten
@@ -340,7 +340,7 @@ func (c *diskCase) heldDir() (string, error) {
 	select {
 	case <-waiting.ready:
 		return "", fmt.Errorf("both servers serve one data dir")
-	case <-waiting.exited:
+	case <-waiting.Exited():
 		return "", fmt.Errorf("the second server ended:\n%s", waiting.tail())
 	default:
 	}

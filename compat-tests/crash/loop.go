@@ -82,7 +82,7 @@ func (l *crashLoop) round() error {
 		if compaction {
 			l.compactAndKill()
 		} else {
-			l.server.kill()
+			l.server.Kill()
 		}
 	})
 	l.kills++
@@ -102,10 +102,10 @@ func (l *crashLoop) killWhileStarting() error {
 	moment := time.Duration(l.random.Int63n(int64(l.startup) * 6 / 5))
 	select {
 	case <-time.After(moment):
-	case <-s.exited:
-		return fmt.Errorf("the server ended while starting (%v):\n%s", s.command.ProcessState, s.tail())
+	case <-s.Exited():
+		return fmt.Errorf("the server ended while starting (%v):\n%s", s.State(), s.tail())
 	}
-	s.kill()
+	s.Kill()
 	l.kills++
 	l.startupKills++
 	return nil
@@ -128,7 +128,7 @@ func (l *crashLoop) compactAndKill() {
 		_, _ = l.clients[0].Compact(ctx, floor, clientv3.WithCompactPhysical())
 	}()
 	<-time.After(moment)
-	l.server.kill()
+	l.server.Kill()
 	cancel()
 	group.Wait()
 	l.compactions++
@@ -163,7 +163,7 @@ func (l *crashLoop) closeClients() {
 func (l *crashLoop) close() {
 	l.closeClients()
 	if l.server != nil {
-		l.server.kill()
+		l.server.Kill()
 	}
 }
 

@@ -1,24 +1,23 @@
 package main
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"etched.local/compat-tests/process"
 )
 
 const (
-	// readyLine is what etcd logs once clients are served; nothing else says so.
-	readyLine = "ready to serve client requests"
 	// startLimit bounds a start; real etcd waits out an election timeout of one second in it.
 	startLimit = 30 * time.Second
 	stopLimit  = 15 * time.Second
@@ -34,13 +33,9 @@ var (
 
 // server is one run of the binary under test on a data dir.
 type server struct {
-	command *exec.Cmd
-	ready   chan struct{} // closed at readyLine
-	exited  chan struct{} // closed when the process is gone and its output read to the end
-
-	mutex  sync.Mutex
-	output []string
-	shown  chan struct{} // replaced at each line: for those who wait for one
+	*process.Process
+	output process.Log
+	ready  <-chan struct{} // closed when it serves
 }
 
 // start runs the binary; it does not wait for it to be ready.
@@ -51,113 +46,60 @@ func start(binary, dataDir string, at address) (*server, error) {
 		"--listen-peer-urls=" + at.peer, "--initial-advertise-peer-urls=" + at.peer,
 		"--initial-cluster=crash=" + at.peer, "--snapshot-count=2000",
 	}
-	s := &server{
-		command: exec.Command(binary, arguments...),
-		ready:   make(chan struct{}), exited: make(chan struct{}), shown: make(chan struct{}),
-	}
-	reader, writer, err := os.Pipe()
-	if err != nil {
-		return nil, err
-	}
-	s.command.Stdout, s.command.Stderr = writer, writer
-	if err := s.command.Start(); err != nil {
-		return nil, err
-	}
-	writer.Close()
-	go s.follow(reader)
-	return s, nil
+	s := &server{}
+	s.ready = s.output.Shows(process.ReadyLine)
+	var err error
+	s.Process, err = process.Start(exec.Command(binary, arguments...), &s.output)
+	return s, err
 }
 
-// follow keeps every line and closes the channels as their moment comes.
-func (s *server) follow(reader *os.File) {
-	defer reader.Close()
-	lines := bufio.NewReader(reader)
-	for isReady := false; ; {
-		line, err := lines.ReadString('\n')
-		if line = strings.TrimRight(line, "\r\n"); line != "" {
-			s.mutex.Lock()
-			s.output = append(s.output, line)
-			close(s.shown)
-			s.shown = make(chan struct{})
-			s.mutex.Unlock()
-			if !isReady && strings.Contains(line, readyLine) {
-				isReady = true
-				close(s.ready)
-			}
-		}
-		if err != nil {
-			_ = s.command.Wait()
-			close(s.exited)
-			return
-		}
-	}
-}
-
-// log gives what the process has printed so far.
+// log gives the lines that the process has printed so far, without empty ones.
 func (s *server) log() []string {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	return append([]string(nil), s.output...)
+	return slices.DeleteFunc(s.output.Lines(), func(line string) bool { return line == "" })
 }
 
-// awaitReady waits for readyLine.
+// awaitReady waits until the server serves.
 func (s *server) awaitReady() error {
 	select {
 	case <-s.ready:
 		return nil
-	case <-s.exited:
-		return fmt.Errorf("the server ended while starting (%v):\n%s", s.command.ProcessState, s.tail())
+	case <-s.Exited():
+		return fmt.Errorf("the server ended while starting (%v):\n%s", s.State(), s.tail())
 	case <-time.After(startLimit):
 		return fmt.Errorf("the server is not ready after %v:\n%s", startLimit, s.tail())
 	}
 }
 
-// awaitLine waits until some line has one of the words, and reports whether one came in time.
-func (s *server) awaitLine(limit time.Duration, words ...string) (string, bool) {
-	deadline := time.After(limit)
-	for {
-		s.mutex.Lock()
-		shown, lines := s.shown, s.output
-		s.mutex.Unlock()
-		for _, line := range lines {
-			for _, word := range words {
-				if strings.Contains(line, word) {
-					return line, true
-				}
-			}
-		}
-		select {
-		case <-shown:
-		case <-s.exited:
-			return "", false
-		case <-deadline:
-			return "", false
+// awaitLine waits until a line has this text, and reports whether one came in time.
+func (s *server) awaitLine(limit time.Duration, text string) (string, bool) {
+	select {
+	case <-s.output.Shows(text):
+	case <-s.Exited():
+	case <-time.After(limit):
+	}
+	for _, line := range s.log() {
+		if strings.Contains(line, text) {
+			return line, true
 		}
 	}
+	return "", false
 }
 
-// kill ends the process at once, as a power cut does to a program.
-func (s *server) kill() {
-	_ = s.command.Process.Signal(syscall.SIGKILL)
-	<-s.exited
-}
-
-// stop asks the process to end and waits for it.
+// stop asks the process to exit and waits for it.
 func (s *server) stop() error {
-	if err := s.command.Process.Signal(syscall.SIGTERM); err != nil {
-		return err
+	if !s.Alive() {
+		return os.ErrProcessDone
 	}
+	s.Signal(syscall.SIGTERM)
 	return s.awaitExit(stopLimit)
 }
 
 func (s *server) awaitExit(limit time.Duration) error {
-	select {
-	case <-s.exited:
-		return nil
-	case <-time.After(limit):
-		s.kill()
-		return fmt.Errorf("the server did not end within %v:\n%s", limit, s.tail())
+	if !s.Wait(limit) {
+		s.Kill()
+		return fmt.Errorf("the server did not exit within %v:\n%s", limit, s.tail())
 	}
+	return nil
 }
 
 func (s *server) tail() string {
@@ -188,12 +130,12 @@ func startReady(binary, dataDir string, at address) (*server, *clientv3.Client, 
 		return nil, nil, err
 	}
 	if err := s.awaitReady(); err != nil {
-		s.kill()
+		s.Kill()
 		return nil, nil, err
 	}
 	client, err := dial(at)
 	if err != nil {
-		s.kill()
+		s.Kill()
 		return nil, nil, err
 	}
 	return s, client, nil

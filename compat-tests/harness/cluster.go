@@ -155,7 +155,7 @@ func (c *Cluster) prepare(t testing.TB, number int, kind Kind) *Server {
 	s.flags = append(s.flags, "--listen-peer-urls", s.PeerURL(), "--initial-advertise-peer-urls", s.PeerURL())
 	t.Cleanup(func() {
 		if t.Failed() && s.log != nil {
-			t.Logf("last lines of %s (%s):\n%s", s.flags[1], kind, s.log.tail(12))
+			t.Logf("last lines of %s (%s):\n%s", s.flags[1], kind, s.log.Tail(12))
 		}
 		s.Kill()
 	})

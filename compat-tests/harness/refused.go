@@ -1,16 +1,14 @@
 package harness
 
 import (
-	"bytes"
-	"errors"
 	"os/exec"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/process"
 )
 
 // Run is what came of a process that was to end by itself.
@@ -46,19 +44,14 @@ func Refused(t *testing.T, kind Kind, through func(program string) []string, fla
 	for _, flag := range flags {
 		command = append(command, chosen.Replace(flag))
 	}
-	process := exec.Command(command[0], command[1:]...)
-	process.Dir = folder
-	process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	var output bytes.Buffer
-	process.Stdout, process.Stderr = &output, &output
-	require.NoError(t, process.Start())
-	late := time.AfterFunc(readyDeadline, func() { _ = process.Process.Kill() })
-	defer late.Stop()
-	err := process.Wait()
-	var exit *exec.ExitError
-	if err != nil && !errors.As(err, &exit) {
-		t.Fatal(err)
+	cmd := exec.Command(command[0], command[1:]...)
+	cmd.Dir = folder
+	var output process.Log
+	started, err := process.Start(cmd, &output)
+	require.NoError(t, err)
+	if !started.Wait(readyDeadline) {
+		started.Kill()
 	}
 	back := strings.NewReplacer(client, "<client>", peer, "<peer>", folder, "<folder>")
-	return Run{process.ProcessState.ExitCode(), back.Replace(output.String())}
+	return Run{started.State().ExitCode(), back.Replace(output.String())}
 }

@@ -1,110 +1,79 @@
 package harness
 
 import (
-	"bytes"
-	"fmt"
-	"io"
-	"net"
-	"slices"
-	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/relay"
 )
 
-// PeerRelay is a proxy in front of the peer port of a member.
+// PeerRelay is a proxy in front of one port of a server, with a network of its own.
 type PeerRelay struct {
-	address, target string
+	*relay.Relay
+	network *relay.Network
+	target  string
+}
 
-	mu       sync.Mutex
-	listener net.Listener
-	sockets  []net.Conn
-	// Requests with this text in their head are closed; nil is none.
-	refused []byte
+// behind is the id of the server in the network of its relay.
+const behind = 1
+
+// StartRelay runs a proxy in front of this address until the test is over.
+func StartRelay(t testing.TB, target string) *PeerRelay {
+	t.Helper()
+	return startRelay(t, target, 0)
+}
+
+func startRelay(t testing.TB, target string, roundTrip time.Duration) *PeerRelay {
+	t.Helper()
+	r := &PeerRelay{network: relay.NewNetwork(roundTrip), target: target}
+	r.listen(t, FreePort(t))
+	t.Cleanup(r.Stop)
+	return r
 }
 
 // Relay puts a proxy in front of each member of a prepared cluster.
 func (c *Cluster) Relay(t testing.TB) map[*Server]*PeerRelay {
 	t.Helper()
+	return c.RelayWithRoundTrip(t, 0)
+}
+
+// RelayWithRoundTrip is Relay for members that are far from each other.
+func (c *Cluster) RelayWithRoundTrip(t testing.TB, roundTrip time.Duration) map[*Server]*PeerRelay {
+	t.Helper()
 	relays := map[*Server]*PeerRelay{}
 	for _, s := range c.Members {
-		r := &PeerRelay{address: FreePort(t), target: s.Peer}
-		s.Peer = r.address
+		relays[s] = startRelay(t, s.Peer, roundTrip)
+		s.Peer = relays[s].Address
 		s.flags = append(s.flags, "--initial-advertise-peer-urls", s.PeerURL())
-		r.Start(t)
-		t.Cleanup(r.Stop)
-		relays[s] = r
 	}
 	return relays
 }
 
-// Start accepts connections.
+func (r *PeerRelay) listen(t testing.TB, address string) {
+	t.Helper()
+	started, err := r.network.Listen(address, r.target, func() uint64 { return behind })
+	require.NoError(t, err)
+	r.Relay = started
+}
+
+// Start accepts connections again after Stop.
 func (r *PeerRelay) Start(t testing.TB) {
 	t.Helper()
-	listener, err := net.Listen("tcp", r.address)
-	require.NoError(t, err)
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.listener = listener
-	go func() {
-		for {
-			caller, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			go r.pass(caller)
-		}
-	}()
+	r.listen(t, r.Address)
 }
 
 // Stop closes all connections. New ones are refused.
-func (r *PeerRelay) Stop() {
-	r.mu.Lock()
-	r.listener.Close()
-	r.mu.Unlock()
-	r.Reset()
-}
-
-// Reset closes all connections.
-func (r *PeerRelay) Reset() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, socket := range r.sockets {
-		socket.Close()
-	}
-	r.sockets = nil
-}
+func (r *PeerRelay) Stop() { r.Close() }
 
 // Refuse passes nothing on for the member with this id any more.
 func (r *PeerRelay) Refuse(id uint64) {
-	r.mu.Lock()
-	r.refused = fmt.Appendf(nil, "x-server-from: %x\r\n", id)
-	r.mu.Unlock()
+	r.network.Set(relay.Rules{{id, behind}: {Cut: true}})
 	r.Reset()
 }
 
-func (r *PeerRelay) pass(caller net.Conn) {
-	defer caller.Close()
-	head := make([]byte, 16<<10)
-	length, err := caller.Read(head)
-	if err != nil {
-		return
-	}
-	member, err := net.Dial("tcp", r.target)
-	if err != nil {
-		return
-	}
-	defer member.Close()
-	r.mu.Lock()
-	r.sockets = append(r.sockets, caller, member)
-	isRefused := r.refused != nil && bytes.Contains(bytes.ToLower(slices.Clone(head[:length])), r.refused)
-	r.mu.Unlock()
-	if isRefused {
-		return
-	}
-	go func() {
-		_, _ = io.Copy(member, io.MultiReader(bytes.NewReader(head[:length]), caller))
-		member.Close()
-	}()
-	_, _ = io.Copy(caller, member)
+// Mute passes nothing on for clients any more. Their connections stay open.
+func (r *PeerRelay) Mute() {
+	r.network.Set(relay.Rules{{0, behind}: {Hole: true}, {behind, 0}: {Hole: true}})
 }

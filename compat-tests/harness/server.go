@@ -1,25 +1,20 @@
 package harness
 
 import (
-	"bufio"
-	"bytes"
 	"fmt"
-	"io"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
-	"sync"
-	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"etched.local/compat-tests/process"
 )
 
 // Kind says which program a server is.
@@ -37,7 +32,6 @@ const (
 const AdvertisedPeer = "http://127.0.0.1:2380"
 
 const (
-	readyLine     = "ready to serve client requests"
 	readyDeadline = 20 * time.Second
 	startAttempts = 3
 )
@@ -53,11 +47,10 @@ type Server struct {
 	// DataDir outlives a Kill, for a Restart.
 	DataDir string
 
-	flags []string
-	way   Way
-	cmd   *exec.Cmd
-	log   *lineLog
-	done  chan struct{}
+	flags   []string
+	way     Way
+	process *process.Process
+	log     *process.Log
 }
 
 // Binary is the path of a program: ETCHED_BIN, ETCHEDUTL_BIN, ETCD_BIN, ETCDCTL_BIN or ETCDUTL_BIN from
@@ -114,14 +107,14 @@ func StartBy(t testing.TB, kind Kind, way Way, flags ...string) *Server {
 		if err == nil {
 			break
 		}
-		taken := s.log != nil && s.log.contains("address already in use")
+		taken := s.log != nil && strings.Contains(s.Log(), "address already in use")
 		if !taken || attempt == startAttempts {
 			t.Fatalf("%s did not start: %v\n%s", kind, err, s.Log())
 		}
 	}
 	t.Cleanup(func() {
 		if t.Failed() && !s.Alive() {
-			t.Logf("%s ended by itself (%v), its last lines:\n%s", kind, s.cmd.ProcessState, s.log.tail(12))
+			t.Logf("%s ended by itself (%v), its last lines:\n%s", kind, s.process.State(), s.log.Tail(12))
 		}
 		s.Kill()
 	})
@@ -137,33 +130,18 @@ func (s *Server) Restart(t testing.TB) {
 }
 
 // Kill ends the process with SIGKILL and waits for its end.
-func (s *Server) Kill() {
-	if s.cmd != nil {
-		_ = s.cmd.Process.Kill()
-		<-s.done
-	}
-}
+func (s *Server) Kill() { s.process.Kill() }
 
 // Stop ends the process with SIGTERM and waits for its end.
 func (s *Server) Stop(t testing.TB) {
 	t.Helper()
-	_ = s.cmd.Process.Signal(syscall.SIGTERM)
-	select {
-	case <-s.done:
-	case <-time.After(readyDeadline):
-		t.Fatalf("%s does not end on SIGTERM\n%s", s.Kind, s.log.tail(12))
+	if !s.process.Stop(readyDeadline) {
+		t.Fatalf("%s does not end on SIGTERM\n%s", s.Kind, s.log.Tail(12))
 	}
 }
 
 // Alive is whether the process still runs.
-func (s *Server) Alive() bool {
-	select {
-	case <-s.done:
-		return false
-	default:
-		return true
-	}
-}
+func (s *Server) Alive() bool { return s.process.Alive() }
 
 // Real is whether the program is real etcd: always for Etcd, and for Etched when the suite runs on
 // two oracles. What crashes etcd is sent to others only.
@@ -178,10 +156,10 @@ func NeedsEtched(t testing.TB) {
 }
 
 // Pid of the process.
-func (s *Server) Pid() int { return s.cmd.Process.Pid }
+func (s *Server) Pid() int { return s.process.Pid() }
 
 // Log is everything the last run wrote to its output.
-func (s *Server) Log() string { return s.log.tail(1 << 20) }
+func (s *Server) Log() string { return s.log.Tail(1 << 20) }
 
 // URL of the client listener.
 func (s *Server) URL() string { return "http://" + s.Client }
@@ -233,13 +211,13 @@ func (s *Server) run() error {
 // served waits until the process that was begun serves.
 func (s *Server) served() error {
 	select {
-	case <-s.log.ready:
+	case <-s.log.Shows(process.ReadyLine):
 		return nil
-	case <-s.done:
-		return fmt.Errorf("it ended: %v", s.cmd.ProcessState)
+	case <-s.process.Exited():
+		return fmt.Errorf("it ended: %v", s.process.State())
 	case <-time.After(readyDeadline):
 		s.Kill()
-		return fmt.Errorf("no line %q in %v", readyLine, readyDeadline)
+		return fmt.Errorf("no line %q in %v", process.ReadyLine, readyDeadline)
 	}
 }
 
@@ -267,89 +245,20 @@ func (s *Server) begin() error {
 	if s.way.Through != nil {
 		command = s.way.Through(command[0])
 	}
-	s.cmd = exec.Command(command[0], append(command[1:], args...)...)
-	s.cmd.Env = append(os.Environ(), s.way.Env...)
-	s.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	s.log = &lineLog{ready: make(chan struct{})}
-	reader, writer := io.Pipe()
-	s.cmd.Stdout, s.cmd.Stderr = writer, writer
-	if err := s.cmd.Start(); err != nil {
-		s.cmd = nil
-		return err
-	}
-	s.done = make(chan struct{})
-	go func(log *lineLog, done chan struct{}) {
-		// The server counts as ended only when its last line is in the log.
-		log.read(reader)
-		close(done)
-	}(s.log, s.done)
-	go func(cmd *exec.Cmd) {
-		_ = cmd.Wait()
-		writer.Close()
-	}(s.cmd)
-	return nil
+	cmd := exec.Command(command[0], append(command[1:], args...)...)
+	cmd.Env = append(os.Environ(), s.way.Env...)
+	s.log = &process.Log{}
+	var err error
+	s.process, err = process.Start(cmd, s.log)
+	return err
 }
-
-// lineLog keeps a process's output and says when the ready line was in it.
-type lineLog struct {
-	mu    sync.Mutex
-	text  bytes.Buffer
-	ready chan struct{}
-	once  sync.Once
-}
-
-func (l *lineLog) read(from io.Reader) {
-	lines := bufio.NewReader(from)
-	for {
-		line, err := lines.ReadString('\n')
-		l.mu.Lock()
-		l.text.WriteString(line)
-		l.mu.Unlock()
-		if strings.Contains(line, readyLine) {
-			l.once.Do(func() { close(l.ready) })
-		}
-		if err != nil {
-			return
-		}
-	}
-}
-
-func (l *lineLog) contains(text string) bool { return strings.Contains(l.tail(1<<20), text) }
-
-func (l *lineLog) tail(lines int) string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	all := strings.Split(strings.TrimRight(l.text.String(), "\n"), "\n")
-	return strings.Join(all[max(0, len(all)-lines):], "\n")
-}
-
-// Ports below the kernel's ephemeral range, so that no outgoing connection can take one first.
-const (
-	portFirst = 10000
-	portPairs = 4900
-)
-
-var nextPair atomic.Uint32
 
 func freePorts(t testing.TB) (client, peer string) {
 	t.Helper()
-	for range portPairs {
-		pair := (uint32(os.Getpid())*97 + nextPair.Add(1)) % portPairs
-		port := portFirst + 2*int(pair)
-		client, peer = loopback(port), loopback(port+1)
-		// Nobody listens there while a server restarts: a name says to other test programs that it is taken.
-		held, err := net.Listen("unix", fmt.Sprintf("@etched-tests-%d", port))
-		if err != nil {
-			continue
-		}
-		if isFree(client) && isFree(peer) {
-			t.Cleanup(func() { held.Close() })
-			return client, peer
-		}
-		held.Close()
-	}
-	t.Fatal("no free loopback port")
-	return "", ""
+	client, peer, release, err := process.ReservePorts()
+	require.NoError(t, err)
+	t.Cleanup(release)
+	return client, peer
 }
 
 // FreePort is a host:port on loopback that nobody listens on, for a program other than a server.
@@ -357,14 +266,4 @@ func FreePort(t testing.TB) string {
 	t.Helper()
 	address, _ := freePorts(t)
 	return address
-}
-
-func loopback(port int) string { return fmt.Sprintf("127.0.0.1:%d", port) }
-
-func isFree(address string) bool {
-	listener, err := net.Listen("tcp", address)
-	if err == nil {
-		listener.Close()
-	}
-	return err == nil
 }

@@ -129,7 +129,7 @@ func TestAProxyLeavesAConnectionWithoutAnswers(t *testing.T) {
 		put(t, connect(t, proxy.Address), "k", "v")
 		relay.Mute()
 		select {
-		case <-relay.Ended:
+		case <-relay.CallerLeft:
 		case <-time.After(2 * Deadline):
 			t.Error("it waits for answers")
 		}

@@ -2,17 +2,16 @@
 package proxies
 
 import (
-	"bytes"
 	"net"
 	"os/exec"
 	"regexp"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
 
 	. "etched.local/compat-tests/harness"
+	"etched.local/compat-tests/process"
 )
 
 // Proxy is a running proxy.
@@ -20,29 +19,17 @@ type Proxy struct {
 	// Address is where clients connect.
 	Address string
 
-	command *exec.Cmd
-	mu      sync.Mutex
-	log     bytes.Buffer
-}
-
-// Write takes a part of the log.
-func (p *Proxy) Write(part []byte) (int, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.log.Write(part)
+	run *process.Process
+	log process.Log
 }
 
 // Log is everything that the proxy wrote.
-func (p *Proxy) Log() string {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.log.String()
-}
+func (p *Proxy) Log() string { return p.log.String() }
 
-// Stop ends the proxy with SIGTERM and waits for its end.
+// Stop sends SIGTERM, and waits until the proxy has exited.
 func (p *Proxy) Stop() {
-	_ = p.command.Process.Signal(syscall.SIGTERM)
-	_ = p.command.Wait()
+	p.run.Signal(syscall.SIGTERM)
+	<-p.run.Exited()
 }
 
 // StartProxy runs `NAME start` on a free port until the test ends, and waits until it listens there.
@@ -61,19 +48,17 @@ func StartProxyAt(t *testing.T, address string, kind Kind, name string, flags ..
 		arguments = append(arguments, "--advertise-client-url="+p.Address)
 	}
 	arguments = append(arguments, flags...)
-	p.command = exec.Command(Binary(string(kind)), arguments...)
-	p.command.Dir = t.TempDir()
-	p.command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	p.command.Stdout, p.command.Stderr = p, p
-	if err := p.command.Start(); err != nil {
+	command := exec.Command(Binary(string(kind)), arguments...)
+	command.Dir = t.TempDir()
+	var err error
+	if p.run, err = process.Start(command, &p.log); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Logf("the log of the %s of %s:\n%s", name, kind, p.Log())
 		}
-		_ = p.command.Process.Kill()
-		_ = p.command.Wait()
+		p.run.Kill()
 	})
 	Eventually(t, "the proxy listens", func() bool {
 		connection, err := net.DialTimeout("tcp", p.Address, time.Second)

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/relay"
 )
 
 // cluster is the members of one round, behind proxies.
@@ -19,7 +21,7 @@ type cluster struct {
 	programs programs
 	dir      string
 	plan     plan
-	network  *network
+	network  *relay.Network
 	history  *history
 
 	mu      sync.Mutex
@@ -36,8 +38,7 @@ type cluster struct {
 
 // startCluster starts a member of each of these kinds and waits until all serve.
 func startCluster(all programs, dir string, h *history, p plan) (*cluster, error) {
-	c := &cluster{programs: all, dir: dir, plan: p, history: h, network: newNetwork(), disks: p.disks()}
-	c.network.latency = p.RoundTrip / 2
+	c := &cluster{programs: all, dir: dir, plan: p, history: h, network: relay.NewNetwork(p.RoundTrip), disks: p.disks()}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -166,7 +167,7 @@ func (m *member) isPaused() bool {
 
 // heal takes back every fault: all run, and all hear each other.
 func (c *cluster) heal() error {
-	c.network.set(nil)
+	c.network.Set(nil)
 	if err := c.revive(); err != nil {
 		return err
 	}

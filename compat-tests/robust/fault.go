@@ -8,6 +8,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/relay"
 )
 
 // fault disturbs a cluster; whatever it leaves behind, heal takes back.
@@ -136,15 +138,15 @@ func networkFaults() []fault {
 	all = append(all, fault{name: "a follower lags, twice", members: 3, run: func(c *cluster, rng *rand.Rand, span time.Duration) error {
 		// The second time while it may still be busy with the first.
 		for range 2 {
-			if err := part(c, shapes[1], rule{cut: true}, rng, span/2); err != nil {
+			if err := part(c, shapes[1], relay.Rule{Cut: true}, rng, span/2); err != nil {
 				return err
 			}
 			time.Sleep(time.Duration(rng.Intn(300)) * time.Millisecond)
 		}
 		return nil
 	}})
-	for name, how := range map[string]rule{"delay": {delay: 40 * time.Millisecond}, "long delay": {delay: 300 * time.Millisecond},
-		"loss": {loss: 0.03}, "much loss": {loss: 0.3}} {
+	for name, how := range map[string]relay.Rule{"delay": {Delay: 40 * time.Millisecond}, "long delay": {Delay: 300 * time.Millisecond},
+		"loss": {Loss: 0.03}, "much loss": {Loss: 0.3}} {
 		for _, everyone := range []bool{true, false} {
 			where := " of one sender"
 			if everyone {

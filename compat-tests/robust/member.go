@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,6 +15,9 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+
+	"etched.local/compat-tests/process"
+	"etched.local/compat-tests/relay"
 )
 
 // member is one server of a cluster, started as often as faults want.
@@ -25,7 +27,8 @@ type member struct {
 	// moving is held while the member has no program, or is given one.
 	moving       sync.Mutex
 	client, peer string
-	proxy        net.Listener
+	proxy        *relay.Relay
+	releasePorts func()
 	flags        []string
 	id           atomic.Uint64
 	// kv is the client that manages the cluster, load is the one that the tested clients share.
@@ -33,8 +36,7 @@ type member struct {
 
 	mu     sync.Mutex
 	kind   kind
-	cmd    *exec.Cmd
-	done   chan struct{}
+	run    *process.Process
 	killed bool
 	// removed members end by themselves.
 	removed bool
@@ -44,38 +46,18 @@ type member struct {
 	disk    *disk
 }
 
-// Ports below those that the kernel gives to outgoing connections: a member comes again on the same.
-const portFirst, portCount = 20000, 12000
-
-var nextPort atomic.Uint32
-
-func freeAddress() (string, error) {
-	for range portCount {
-		port := portFirst + (uint32(os.Getpid())*97+nextPort.Add(1))%portCount
-		address := fmt.Sprintf("127.0.0.1:%d", port)
-		if listener, err := net.Listen("tcp", address); err == nil {
-			return address, listener.Close()
-		}
-	}
-	return "", fmt.Errorf("no free port")
-}
-
-func newMember(n *network, dir, name string, k kind, p plan) (*member, error) {
+func newMember(n *relay.Network, dir, name string, k kind, p plan) (*member, error) {
 	m := &member{name: name, plan: p, kind: k, dir: filepath.Join(dir, name)}
 	if err := os.MkdirAll(m.dir, 0o700); err != nil {
 		return nil, err
 	}
 	var err error
-	if m.client, err = freeAddress(); err != nil {
+	if m.client, m.peer, m.releasePorts, err = process.ReservePorts(); err != nil {
 		return nil, err
 	}
-	if m.peer, err = freeAddress(); err != nil {
+	if m.proxy, err = n.Listen("127.0.0.1:0", m.peer, m.id.Load); err != nil {
 		return nil, err
 	}
-	if m.proxy, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
-		return nil, err
-	}
-	go n.serve(m.proxy, m.id.Load, m.peer)
 	if err := m.setClock(0); err != nil {
 		return nil, err
 	}
@@ -91,7 +73,7 @@ func (m *member) advertised() string {
 	if m.plan.direct() {
 		return "http://" + m.peer
 	}
-	return "http://" + m.proxy.Addr().String()
+	return "http://" + m.proxy.Address
 }
 
 func (m *member) data() string { return filepath.Join(m.dir, "disk", "data") }
@@ -126,7 +108,7 @@ func (m *member) start(all programs) error {
 func (m *member) launch(all programs) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.running() {
+	if m.run.Alive() {
 		return nil
 	}
 	log, err := os.OpenFile(filepath.Join(m.dir, "log"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
@@ -135,63 +117,38 @@ func (m *member) launch(all programs) error {
 	}
 	defer log.Close()
 	cmd := exec.Command(all.of(m.kind), m.flags...)
-	cmd.Stdout, cmd.Stderr = log, log
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if all.clock != "" {
 		cmd.Env = append(os.Environ(), "LD_PRELOAD="+all.clock, "CLOCK_SHIFT="+m.clock())
 	}
-	begin := cmd.Start
+	start := (*exec.Cmd).Start
 	if m.disk != nil {
-		begin = func() error { return m.disk.Start(cmd) }
+		start = m.disk.Start
 	}
-	if err := begin(); err != nil {
-		return err
-	}
-	done := make(chan struct{})
-	m.cmd, m.done, m.killed = cmd, done, false
-	go func() {
-		_ = cmd.Wait()
-		close(done)
-	}()
-	return nil
+	m.killed = false
+	m.run, err = process.StartBy(start, cmd, log)
+	return err
 }
 
 func (m *member) alive() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.running()
-}
-
-// running is alive with the lock held.
-func (m *member) running() bool {
-	if m.cmd == nil {
-		return false
-	}
-	select {
-	case <-m.done:
-		return false
-	default:
-		return true
-	}
+	return m.run.Alive()
 }
 
 // kill ends the process with SIGKILL and waits for its end.
 func (m *member) kill() {
 	m.mu.Lock()
-	cmd, done := m.cmd, m.done
+	run := m.run
 	m.killed, m.paused = true, false
 	m.mu.Unlock()
-	if cmd != nil {
-		_ = cmd.Process.Kill()
-		<-done
-	}
+	run.Kill()
 }
 
 // failed is whether the process ended although nobody made it.
 func (m *member) failed() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.cmd != nil && !m.running() && !m.killed && !m.removed && !m.excused
+	return m.run != nil && !m.run.Alive() && !m.killed && !m.removed && !m.excused
 }
 
 // failure is the error of a member that has failed. It has the end of the log, because CI keeps only the output.
@@ -220,34 +177,29 @@ func (m *member) pause(on bool) {
 	if on {
 		what = syscall.SIGSTOP
 	}
-	if m.cmd == nil {
+	if m.run == nil {
 		return
 	}
 	m.paused = on
-	_ = m.cmd.Process.Signal(what)
+	m.run.Signal(what)
 }
 
 // stop ends the process with SIGTERM, which it has to obey; one that is paused cannot.
 func (m *member) stop() error {
 	m.mu.Lock()
-	cmd, done := m.cmd, m.done
+	run := m.run
 	m.killed = true
 	m.mu.Unlock()
-	if cmd == nil {
-		return nil
+	if !run.Stop(readyDeadline) {
+		return fmt.Errorf("%s does not exit on SIGTERM", m.name)
 	}
-	_ = cmd.Process.Signal(syscall.SIGTERM)
-	select {
-	case <-done:
-		return nil
-	case <-time.After(readyDeadline):
-		return fmt.Errorf("%s does not end on SIGTERM", m.name)
-	}
+	return nil
 }
 
 func (m *member) close() {
 	m.kill()
 	m.proxy.Close()
+	m.releasePorts()
 	m.kv.Close()
 	m.load.Close()
 }

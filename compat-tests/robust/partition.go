@@ -4,18 +4,20 @@ import (
 	"math/rand"
 	"slices"
 	"time"
+
+	"etched.local/compat-tests/relay"
 )
 
 // manner is how bytes are kept from arriving.
 type manner struct {
 	name string
-	rule rule
+	rule relay.Rule
 }
 
 var manners = []manner{
-	{"connections cut", rule{cut: true}},
-	{"bytes held back", rule{hang: true}},
-	{"bytes lost", rule{hole: true}},
+	{"connections cut", relay.Rule{Cut: true}},
+	{"bytes held back", relay.Rule{Hang: true}},
+	{"bytes lost", relay.Rule{Hole: true}},
 }
 
 // shape says who does not hear whom, of members in a random order with the leader first.
@@ -53,9 +55,9 @@ func ordered(c *cluster, rng *rand.Rand) []uint64 {
 	return ids
 }
 
-func part(c *cluster, s shape, how rule, rng *rand.Rand, span time.Duration) error {
+func part(c *cluster, s shape, how relay.Rule, rng *rand.Rand, span time.Duration) error {
 	ids := ordered(c, rng)
-	rules := map[[2]uint64]rule{}
+	rules := relay.Rules{}
 	for from := range ids {
 		for to := range ids {
 			if from != to && s.deaf(from, to, len(ids)) {
@@ -63,17 +65,17 @@ func part(c *cluster, s shape, how rule, rng *rand.Rand, span time.Duration) err
 			}
 		}
 	}
-	c.network.set(rules)
+	c.network.Set(relay.WithUnnamed(rules))
 	time.Sleep(span)
-	c.network.set(nil)
+	c.network.Set(nil)
 	return nil
 }
 
 // worse makes ways between members slow or unreliable: all ways, or only those of one sender.
-func worse(c *cluster, how rule, everyone bool, rng *rand.Rand, span time.Duration) error {
+func worse(c *cluster, how relay.Rule, everyone bool, rng *rand.Rand, span time.Duration) error {
 	ids := ordered(c, rng)
 	from := ids[rng.Intn(len(ids))]
-	rules := map[[2]uint64]rule{}
+	rules := relay.Rules{}
 	for _, a := range ids {
 		for _, b := range ids {
 			if a != b && (everyone || a == from) {
@@ -81,8 +83,8 @@ func worse(c *cluster, how rule, everyone bool, rng *rand.Rand, span time.Durati
 			}
 		}
 	}
-	c.network.set(rules)
+	c.network.Set(relay.WithUnnamed(rules))
 	time.Sleep(span)
-	c.network.set(nil)
+	c.network.Set(nil)
 	return nil
 }

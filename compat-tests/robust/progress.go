@@ -22,6 +22,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"etched.local/compat-tests/disks"
+	"etched.local/compat-tests/relay"
 )
 
 // progress is the name of such rounds for -only.
@@ -47,12 +48,12 @@ type absence struct {
 
 var absences = []absence{
 	{"is cut off", false, func(c *cluster, m *member) {
-		rules := map[[2]uint64]rule{}
+		rules := relay.Rules{}
 		for _, other := range c.without(m) {
-			rules[[2]uint64{m.id.Load(), other.id.Load()}] = rule{cut: true}
-			rules[[2]uint64{other.id.Load(), m.id.Load()}] = rule{cut: true}
+			rules[[2]uint64{m.id.Load(), other.id.Load()}] = relay.Rule{Cut: true}
+			rules[[2]uint64{other.id.Load(), m.id.Load()}] = relay.Rule{Cut: true}
 		}
-		c.network.set(rules)
+		c.network.Set(relay.WithUnnamed(rules))
 	}},
 	{"is killed", false, func(_ *cluster, m *member) { m.kill() }},
 	{"is paused", false, func(_ *cluster, m *member) { m.pause(true) }},
@@ -183,7 +184,7 @@ func (r *round) slowMembers(rng *rand.Rand) []*member {
 
 // bringBack ends the absence of a member, whose disk is then such.
 func (c *cluster) bringBack(m *member, syncs disks.Syncs) error {
-	c.network.set(nil)
+	c.network.Set(nil)
 	m.pause(false)
 	if m.disk != nil {
 		m.disk.Set(syncs)

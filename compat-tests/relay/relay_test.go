@@ -1,4 +1,4 @@
-package main
+package relay
 
 import (
 	"bufio"
@@ -12,15 +12,11 @@ import (
 )
 
 // echo is a member that gives back each line; the address of its proxy.
-func echo(t *testing.T, n *network, id func() uint64) string {
+func echo(t *testing.T, n *Network, id func() uint64) string {
 	t.Helper()
-	listen := func() net.Listener {
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		require.NoError(t, err)
-		t.Cleanup(func() { listener.Close() })
-		return listener
-	}
-	behind, proxy := listen(), listen()
+	behind, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	t.Cleanup(func() { behind.Close() })
 	go func() {
 		for {
 			conn, err := behind.Accept()
@@ -35,8 +31,10 @@ func echo(t *testing.T, n *network, id func() uint64) string {
 			}()
 		}
 	}()
-	go n.serve(proxy, id, behind.Addr().String())
-	return proxy.Addr().String()
+	proxy, err := n.Listen("127.0.0.1:0", behind.Addr().String(), id)
+	require.NoError(t, err)
+	t.Cleanup(proxy.Close)
+	return proxy.Address
 }
 
 // caller is a connection of the member with this id, past its head.
@@ -70,14 +68,14 @@ func question(t *testing.T, address string) (net.Conn, *bufio.Scanner) {
 }
 
 func TestAMemberThatIsAloneIsAskedNothingEither(t *testing.T) {
-	n := newNetwork()
+	n := NewNetwork(0)
 	alone, other := echo(t, n, func() uint64 { return 0xa }), echo(t, n, func() uint64 { return 0xb })
 	one, lines := question(t, alone)
 	if !hears(one, lines, "x") {
 		t.Fatal("no echo")
 	}
-	cut := rule{cut: true}
-	n.set(map[[2]uint64]rule{{0xa, 0xb}: cut, {0xa, 0xc}: cut, {0xb, 0xa}: cut, {0xc, 0xa}: cut})
+	cut := Rule{Cut: true}
+	n.Set(WithUnnamed(Rules{{0xa, 0xb}: cut, {0xa, 0xc}: cut, {0xb, 0xa}: cut, {0xc, 0xa}: cut}))
 	if hears(one, lines, "y") {
 		t.Fatal("it goes on")
 	}
@@ -95,34 +93,34 @@ func hears(conn net.Conn, lines *bufio.Scanner, text string) bool {
 }
 
 func TestACutEndsConnectionsThatBeganBeforeTheIdWasKnown(t *testing.T) {
-	n, id := newNetwork(), &atomic.Uint64{}
+	n, id := NewNetwork(0), &atomic.Uint64{}
 	address := echo(t, n, id.Load)
 	one, lines := caller(t, address, 0xa)
 	if !hears(one, lines, "x") {
 		t.Fatal("no echo")
 	}
 	id.Store(0xb)
-	n.set(map[[2]uint64]rule{{0xa, 0xb}: {cut: true}})
+	n.Set(WithUnnamed(Rules{{0xa, 0xb}: {Cut: true}}))
 	if hears(one, lines, "y") {
 		t.Fatal("it goes on")
 	}
 }
 
 func TestRulesAreOfOneDirection(t *testing.T) {
-	n := newNetwork()
+	n := NewNetwork(0)
 	address := echo(t, n, func() uint64 { return 0xb })
 	one, lines := caller(t, address, 0xa)
 	other, otherLines := caller(t, address, 0xc)
-	n.set(map[[2]uint64]rule{{0xa, 0xb}: {hang: true}})
+	n.Set(WithUnnamed(Rules{{0xa, 0xb}: {Hang: true}}))
 	if !hears(other, otherLines, "x") {
 		t.Fatal("another pair was hit")
 	}
 	fmt.Fprintln(one, "late")
-	n.set(nil)
+	n.Set(nil)
 	if !lines.Scan() || lines.Text() != "late" {
 		t.Fatal("what was held back did not arrive:", lines.Text())
 	}
-	n.set(map[[2]uint64]rule{{0xb, 0xa}: {cut: true}})
+	n.Set(WithUnnamed(Rules{{0xb, 0xa}: {Cut: true}}))
 	if hears(one, lines, "x") {
 		t.Fatal("a cut connection goes on")
 	}
@@ -132,8 +130,7 @@ func TestRulesAreOfOneDirection(t *testing.T) {
 }
 
 func TestDistanceDelaysEachLineOnceAndNoneWaitsForAnother(t *testing.T) {
-	n := newNetwork()
-	n.latency = 100 * time.Millisecond
+	n := NewNetwork(200 * time.Millisecond)
 	conn, lines := caller(t, echo(t, n, func() uint64 { return 2 }), 1)
 	// One after the other, they would take longer than the deadline of the connection.
 	const count = 200

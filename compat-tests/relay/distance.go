@@ -1,4 +1,6 @@
-package main
+// The time that bytes are under way.
+
+package relay
 
 import (
 	"bytes"

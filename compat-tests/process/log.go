@@ -1,0 +1,75 @@
+// The output of a process, in memory.
+
+package process
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// ReadyLine is what a server logs when it serves clients.
+const ReadyLine = "ready to serve client requests"
+
+// Log keeps the output of a process. The zero value is empty.
+type Log struct {
+	mu   sync.Mutex
+	text []byte
+	// whole is the length of the complete lines in text.
+	whole   int
+	waiting []waiter
+}
+
+type waiter struct {
+	text  []byte
+	shown chan struct{}
+}
+
+// notice tells the waiter if these lines have its text.
+func (w waiter) notice(lines []byte) bool {
+	found := bytes.Contains(lines, w.text)
+	if found {
+		close(w.shown)
+	}
+	return found
+}
+
+// Write takes a part of the output.
+func (l *Log) Write(part []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.text = append(l.text, part...)
+	lines := l.text[l.whole:]
+	lines = lines[:bytes.LastIndexByte(lines, '\n')+1]
+	l.whole += len(lines)
+	l.waiting = slices.DeleteFunc(l.waiting, func(w waiter) bool { return w.notice(lines) })
+	return len(part), nil
+}
+
+// Shows returns a channel that is closed as soon as a complete line has this text.
+func (l *Log) Shows(text string) <-chan struct{} {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	w := waiter{[]byte(text), make(chan struct{})}
+	if !w.notice(l.text[:l.whole]) {
+		l.waiting = append(l.waiting, w)
+	}
+	return w.shown
+}
+
+// String is the output so far.
+func (l *Log) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return string(l.text)
+}
+
+// Lines of the output so far.
+func (l *Log) Lines() []string { return strings.Split(strings.TrimRight(l.String(), "\n"), "\n") }
+
+// Tail is the last lines.
+func (l *Log) Tail(lines int) string {
+	all := l.Lines()
+	return strings.Join(all[max(0, len(all)-lines):], "\n")
+}
