@@ -5,7 +5,6 @@ use std::fmt::Write;
 /// The version of etcd whose place this server takes.
 pub use etched_server::ETCD_VERSION;
 
-use crate::feature_gates::GATES;
 use crate::flags::{Flag, FlagSupport, GROUPS, Group, Kind};
 
 /// How the command is called; goes to stderr, also after an argument that cannot be read.
@@ -106,8 +105,14 @@ fn describe(flag: &Flag) -> String {
     };
     let mut text = format!("  --{}{default}\n    {}{note}\n", flag.name, flag.help);
     if flag.kind == Kind::Gates {
-        for gate in GATES {
-            let _ = writeln!(text, "      {}={}: {}", gate.name, gate.default, gate.help);
+        for gate in etched_server::Gate::ALL {
+            let _ = writeln!(
+                text,
+                "      {}={}: {}",
+                gate.name(),
+                gate.is_on_by_default(),
+                gate.help()
+            );
         }
     }
     text

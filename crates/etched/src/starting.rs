@@ -15,6 +15,7 @@ use crate::settings::{AutoCompaction, Settings};
 use crate::values::{Allowed, Value, Values};
 use etched_cli::go_values::GoDuration;
 use etched_cli::urls::Url;
+use etched_server::Gate;
 
 /// Flags whose value stands in a field of another name.
 const OTHERWISE_NAMED: [(&str, &str); 3] = [
@@ -73,7 +74,7 @@ impl Fields {
             Value::Origins(Allowed::Only(names)) => self.add(name, names),
             Value::Texts(texts) => self.add(name, texts),
             Value::Gates(gates) => {
-                let gates = gates.changed().map(|(gate, on)| format!("{}={on}", gate.name));
+                let gates = gates.changed().map(|(gate, on)| format!("{}={on}", gate.name()));
                 self.add(name, gates.collect::<Vec<_>>().join(","));
             }
             Value::Nothing => {}
@@ -154,7 +155,7 @@ impl Fields {
             AutoCompaction::Periodic(period) => in_gos_words(period),
             AutoCompaction::Revision(keep) => keep.to_string(),
         };
-        self.add("initial-corrupt-check", gates.is_on("InitialCorruptCheck"));
+        self.add("initial-corrupt-check", gates.is_on(Gate::InitialCorruptCheck));
         self.flags(
             values,
             ["corrupt-check-time", "compact-hash-check-time", "auto-compaction-mode"],

@@ -13,6 +13,8 @@ use etched_tls::TlsInfo;
 
 use etched_datadir::paths::Paths;
 
+use crate::gate::Gate;
+
 /// The default quota: most bytes of the store, as in etcd.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
@@ -94,28 +96,20 @@ pub struct Feature {
     pub enabled: bool,
 }
 
-/// The gates and their defaults: first etcd's, of which CompactHashCheck is on here, and then those that only etched has.
-pub const FEATURES: &[Feature] = &[
-    Feature { name: "AllAlpha", beta: false, enabled: false },
-    Feature { name: "AllBeta", beta: true, enabled: false },
-    Feature { name: "CompactHashCheck", beta: false, enabled: true },
-    Feature { name: "FastLeaseKeepAlive", beta: true, enabled: true },
-    Feature { name: "InitialCorruptCheck", beta: false, enabled: false },
-    Feature { name: "LeaseCheckpoint", beta: false, enabled: false },
-    Feature { name: "LeaseCheckpointPersist", beta: false, enabled: false },
-    Feature { name: "PriorityRequest", beta: false, enabled: false },
-    Feature { name: "SetMemberLocalAddr", beta: false, enabled: false },
-    Feature { name: "StopGRPCServiceOnDefrag", beta: false, enabled: false },
-    Feature { name: "TxnModeWriteWithSharedBuffer", beta: true, enabled: true },
-    Feature { name: "FastFailover", beta: true, enabled: true },
-    Feature { name: "AvoidLeadership", beta: false, enabled: false },
-    Feature { name: "SelfRepair", beta: true, enabled: true },
-    Feature { name: "AutoJoin", beta: false, enabled: false },
-    Feature { name: "AutoDisarm", beta: true, enabled: true },
-    Feature { name: "AutoDefrag", beta: true, enabled: true },
-    Feature { name: "CompactNearQuota", beta: false, enabled: false },
-    Feature { name: "KeepLogForAbsentMembers", beta: true, enabled: true },
-];
+impl Feature {
+    /// The entry of [`Config::features`] that switches a gate.
+    pub const fn of(gate: Gate, enabled: bool) -> Self {
+        Self { name: gate.name(), beta: gate.is_beta(), enabled }
+    }
+
+    /// The two switches for etcd's stages, and then all gates.
+    fn defaults() -> Vec<Self> {
+        let stages = [("AllAlpha", false), ("AllBeta", true)];
+        let stages = stages.map(|(name, beta)| Self { name, beta, enabled: false });
+        let gates = Gate::ALL.iter().map(|gate| Self::of(*gate, gate.is_on_by_default()));
+        stages.into_iter().chain(gates).collect()
+    }
+}
 
 /// Distributed tracing: where spans go, and what they say about this member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -339,7 +333,7 @@ impl Default for Config {
             compact_hash_check_time: Duration::from_secs(60),
             warning_apply: Duration::from_millis(100),
             warning_request: Duration::from_millis(300),
-            features: FEATURES.to_vec(),
+            features: Feature::defaults(),
             extensive_metrics: false,
             tracing: None,
             unsafe_no_fsync: false,
@@ -414,9 +408,17 @@ impl Config {
     }
 
     /// Whether a feature gate is on.
+    pub fn has(&self, gate: Gate) -> bool {
+        self.is_on(gate.name())
+    }
+
+    /// Whether the feature gate with this name is on.
     pub fn is_on(&self, gate: &str) -> bool {
-        let last = FEATURES.iter().chain(&self.features).rfind(|feature| feature.name == gate);
-        last.is_some_and(|feature| feature.enabled)
+        let last = self.features.iter().rfind(|feature| feature.name == gate);
+        last.map_or_else(
+            || Gate::named(gate).is_some_and(Gate::is_on_by_default),
+            |feature| feature.enabled,
+        )
     }
 
     /// Largest gRPC message.

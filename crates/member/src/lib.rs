@@ -19,6 +19,7 @@ pub mod corruption;
 mod disk_state;
 mod file_sizes;
 pub mod flush;
+pub mod gate;
 pub mod leases;
 pub mod member_changes;
 pub mod member_state;

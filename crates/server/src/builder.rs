@@ -8,9 +8,9 @@ use std::time::Duration;
 use etched_audit::Audit;
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Feature};
+use etched_member::gate::Gate;
 
 use crate::error::{Error, ErrorKind};
-use crate::gate::Gate;
 use crate::run::{self, Handle};
 
 /// The longest election timeout, as in etcd.
@@ -80,7 +80,7 @@ impl Builder {
 
     /// Switches a feature gate on or off.
     pub fn gate(mut self, gate: Gate, enabled: bool) -> Self {
-        self.config.features.push(Feature { enabled, ..gate.feature() });
+        self.config.features.push(Feature::of(gate, enabled));
         self
     }
 
@@ -116,7 +116,6 @@ impl Builder {
 
 /// The checks of the command that concern a [`Config`].
 fn check(config: &Config) -> Result<(), &'static str> {
-    let is_on = |gate: Gate| config.is_on(gate.feature().name);
     if config.heartbeat_interval < Duration::from_millis(1) {
         Err("heartbeat_interval must be at least 1 ms")
     } else if config.election_timeout < config.heartbeat_interval.saturating_mul(5) {
@@ -128,7 +127,7 @@ fn check(config: &Config) -> Result<(), &'static str> {
     } else if config.tracing.as_ref().is_some_and(|tracing| tracing.samples_per_million > 1_000_000)
     {
         Err("samples_per_million must be at most a million")
-    } else if is_on(Gate::LeaseCheckpointPersist) && !is_on(Gate::LeaseCheckpoint) {
+    } else if config.has(Gate::LeaseCheckpointPersist) && !config.has(Gate::LeaseCheckpoint) {
         Err("the gate LeaseCheckpointPersist needs the gate LeaseCheckpoint")
     } else {
         Ok(())

@@ -31,7 +31,6 @@ mod error;
 mod former_names;
 #[cfg(all(test, debug_assertions))]
 mod fuzz_tests;
-mod gate;
 mod join_cluster;
 mod limits;
 mod listen;
@@ -61,6 +60,7 @@ pub use etched_datadir::error::StartError;
 pub use etched_member::config::{
     AutoCompaction, Config, Feature, Listen, ListenAddress, RootPassword, Tls, TracingConfig,
 };
+pub use etched_member::gate::Gate;
 pub use etched_tls::{TlsInfo, Version as TlsVersion};
 
 // These serve the two commands. They stay public, but a program that starts a member needs none of them.
@@ -88,5 +88,4 @@ pub use embed_cluster::start_cluster;
 pub use error::{Error, ErrorKind, MemberError};
 #[doc(hidden)]
 pub use former_names::*;
-pub use gate::Gate;
 pub use run::{Handle, run, start};

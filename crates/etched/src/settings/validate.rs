@@ -10,6 +10,7 @@ use super::{Security, Settings, Tls, TlsVersion, Token};
 use crate::flags::FlagSupport;
 use crate::values::Values;
 use etched_cli::urls::{Scheme, Url};
+use etched_server::Gate;
 
 const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
 
@@ -31,13 +32,13 @@ pub(super) fn combinations(values: &Values, settings: &Settings) -> Result<(), R
         return Err(Refused::SamplingRate(rate));
     }
     let gates = settings.member.feature_gates;
-    if gates.is_on("LeaseCheckpoint") && !gates.is_on("LeaseCheckpointPersist") {
+    if gates.is_on(Gate::LeaseCheckpoint) && !gates.is_on(Gate::LeaseCheckpointPersist) {
         warn!(
             "Detected that checkpointing is enabled without persistence. Consider enabling feature gate \
              LeaseCheckpointPersist"
         );
     }
-    if gates.is_on("LeaseCheckpointPersist") && !gates.is_on("LeaseCheckpoint") {
+    if gates.is_on(Gate::LeaseCheckpointPersist) && !gates.is_on(Gate::LeaseCheckpoint) {
         return Err(Refused::CheckpointPersist);
     }
     let check_time = values.duration("compact-hash-check-time");
@@ -68,8 +69,8 @@ pub(super) fn warn_without_effect(values: &Values, settings: &Settings) {
         }
     }
     for (gate, _) in settings.member.feature_gates.changed() {
-        if let FlagSupport::NoEffect(reason) = gate.scope {
-            warn!("feature-gate" = gate.name, reason, "a setting has no effect in etched");
+        if let Some(reason) = gate.why_without_effect() {
+            warn!("feature-gate" = gate.name(), reason, "a setting has no effect in etched");
         }
     }
 }

@@ -38,6 +38,7 @@ use crate::clock;
 use crate::config::Config;
 use crate::file_sizes::{self, FileSizes};
 use crate::flush::Flusher;
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::network_thread::wakes::StreamWakers;
 use crate::peers::ask::PeerClient;
@@ -93,7 +94,7 @@ pub fn boot<D: Disk>(
     let storage = Arc::new(storage);
     let leases = etched_lease::Options {
         min_ttl: etched_lease::min_ttl(config.heartbeat_interval, config.election_timeout),
-        checkpoints: config.is_on("LeaseCheckpoint").then_some(config.lease_checkpoint_interval),
+        checkpoints: config.has(Gate::LeaseCheckpoint).then_some(config.lease_checkpoint_interval),
     };
     // A server that has ended for damage must not serve again until it meets that page.
     let was_damaged =
@@ -198,8 +199,8 @@ pub fn boot<D: Disk>(
         id: shared.member_id,
         election_ticks: shared.config.election_ticks() as usize,
         pre_vote: shared.config.pre_vote,
-        fast_failover: shared.config.is_on("FastFailover"),
-        avoids_leadership: shared.config.is_on("AvoidLeadership"),
+        fast_failover: shared.config.has(Gate::FastFailover),
+        avoids_leadership: shared.config.has(Gate::AvoidLeadership),
         boot: now.as_nanos() as u64,
         catch_up_entries: shared.config.snapshot_catch_up_entries,
         flow: FlowLimits::default(),
@@ -210,7 +211,7 @@ pub fn boot<D: Disk>(
     let mut node = Node::new(&raft_config, log.start)?;
     node.keep_lacked_entries(shared.config.lacked_bytes_max());
     let options = applier::Options {
-        persists_checkpoints: shared.config.is_on("LeaseCheckpointPersist"),
+        persists_checkpoints: shared.config.has(Gate::LeaseCheckpointPersist),
         max_learners: shared.config.max_learners,
     };
     let applier = Applier::new(store, state, options, unswept, first_rows);

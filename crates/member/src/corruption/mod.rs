@@ -19,6 +19,7 @@ use etched_mvcc::KvHash;
 use etched_proto::etcdserverpb::AlarmType;
 use tokio::sync::{oneshot, watch};
 
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
 
@@ -30,11 +31,6 @@ pub use peer_hashes::{
     CLUSTER_ID, HASH_KV, HashResponse, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
 };
 use verdict::{Comparison, LocalHashes};
-
-/// Gate of the check before a start.
-const INITIAL: &str = "InitialCorruptCheck";
-/// Gate of the check of compactions.
-const COMPACTIONS: &str = "CompactHashCheck";
 
 /// Why a check has no result.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,7 +48,7 @@ enum CheckError {
 /// # Errors
 /// [`StartError::NoHash`]: the store cannot be read; [`StartError::Inconsistent`].
 pub async fn initial_check(shared: &MemberState) -> Result<(), StartError> {
-    if !shared.config.is_on(INITIAL) {
+    if !shared.config.has(Gate::InitialCorruptCheck) {
         return Ok(());
     }
     let own = format!("{:x}", shared.member_id);
@@ -106,7 +102,7 @@ pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<boo
 
 /// Compares the hashes of compactions every `--compact-hash-check-time`, until the server ends.
 pub async fn watch_compactions(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    if !shared.config.is_on(COMPACTIONS) {
+    if !shared.config.has(Gate::CompactHashCheck) {
         return;
     }
     let mut checked = 0;

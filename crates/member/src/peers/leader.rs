@@ -20,6 +20,7 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::peers::ask::{PeerRequest, PeerResponse};
 
@@ -168,7 +169,7 @@ impl MemberState {
     /// election timeout after the loss.
     pub async fn has_leader_soon(&self) -> bool {
         let lost = self.raft_status.leaderless_since.load(Ordering::Acquire);
-        if lost == 0 || !self.config.is_on("FastFailover") {
+        if lost == 0 || !self.config.has(Gate::FastFailover) {
             return self.leader() != 0;
         }
         let deadline = self.started + Duration::from_nanos(lost) + self.config.election_timeout;

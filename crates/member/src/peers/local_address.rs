@@ -6,11 +6,12 @@
 use std::net::IpAddr;
 
 use crate::config::Config;
+use crate::gate::Gate;
 
 /// The first address in `--initial-advertise-peer-urls` that others can reach. None when the gate is off or when there
 /// is no such address; then the system chooses.
 pub fn local_address(config: &Config) -> Option<IpAddr> {
-    if !config.is_on("SetMemberLocalAddr") {
+    if !config.has(Gate::SetMemberLocalAddr) {
         return None;
     }
     let urls = &config.advertise_peer_urls;

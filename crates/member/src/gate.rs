@@ -1,0 +1,98 @@
+//! Declares the feature gates. The flag, its help, the metrics and the library all use this one table.
+
+/// Who has introduced a gate, and at which stage etcd has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Alpha,
+    Beta,
+    /// Only etched has it.
+    Own,
+}
+
+macro_rules! gates {
+    ($($name:ident, $stage:ident, $default:literal, $help:literal;)*) => {
+        /// A feature gate, as `--feature-gates` names it.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Gate {
+            $(#[doc = $help] $name,)*
+        }
+
+        impl Gate {
+            /// All gates of etcd 3.7 by name, and then those that only etched has.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            const fn row(self) -> (&'static str, Stage, bool, &'static str) {
+                match self {
+                    $(Self::$name => (stringify!($name), Stage::$stage, $default, $help),)*
+                }
+            }
+        }
+    };
+}
+
+gates! {
+    CompactHashCheck, Alpha, true, "compare hashes with the other members at every compaction";
+    FastLeaseKeepAlive, Beta, true, "answer a keepalive of a known lease without waiting for apply";
+    InitialCorruptCheck, Alpha, false, "compare hashes with the other members before serving";
+    LeaseCheckpoint, Alpha, false, "keep the remaining time of leases over a change of leader";
+    LeaseCheckpointPersist, Alpha, false, "keep it over a restart too; needs LeaseCheckpoint";
+    PriorityRequest, Alpha, false, "let lease revokes pass when requests pile up; changes nothing here";
+    SetMemberLocalAddr, Alpha, false, "dial peers from the address in initial-advertise-peer-urls";
+    StopGRPCServiceOnDefrag, Alpha, false, "report NOT_SERVING while a defragmentation runs";
+    TxnModeWriteWithSharedBuffer, Beta, true, "share one read buffer inside a transaction; changes nothing here";
+    FastFailover, Own, true, "replace a dead leader at once, and repeat the writes it lost";
+    AvoidLeadership, Own, false, "lead only while no other member can";
+    SelfRepair, Own, true, "compare data with the other members, and replace a damaged store by theirs";
+    AutoJoin, Own, false, "join as a learner without a command, also after the loss of the log or the volume";
+    AutoDisarm, Own, true, "disarm NOSPACE when there is space again";
+    AutoDefrag, Own, true, "defragment when much of the store's file is unused";
+    CompactNearQuota, Own, false, "compact the oldest revisions near the quota";
+    KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of log in memory for them";
+}
+
+impl Gate {
+    /// The gate with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|gate| gate.name() == name)
+    }
+
+    /// Its name in the flag.
+    pub const fn name(self) -> &'static str {
+        self.row().0
+    }
+
+    /// Whether it is on unless a setting switches it off.
+    pub const fn is_on_by_default(self) -> bool {
+        self.row().2
+    }
+
+    /// What it switches.
+    pub const fn help(self) -> &'static str {
+        self.row().3
+    }
+
+    /// Whether etcd has it too. `AllAlpha` and `AllBeta` switch only these.
+    pub const fn is_of_etcd(self) -> bool {
+        !matches!(self.row().1, Stage::Own)
+    }
+
+    /// Whether it counts as beta, and not as alpha.
+    pub const fn is_beta(self) -> bool {
+        matches!(self.row(), (_, Stage::Beta, ..) | (_, Stage::Own, true, _))
+    }
+
+    /// Why this gate of etcd changes nothing in etched, if that is so.
+    pub const fn why_without_effect(self) -> Option<&'static str> {
+        match self {
+            Self::FastLeaseKeepAlive => {
+                Some("what is committed is applied already when a keepalive comes")
+            }
+            Self::PriorityRequest => Some(
+                "requests do not pile up between commit and apply here, and ended leases are revoked ahead of all",
+            ),
+            Self::TxnModeWriteWithSharedBuffer => Some("it concerns buffers of bbolt"),
+            _ => None,
+        }
+    }
+}
