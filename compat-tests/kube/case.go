@@ -6,6 +6,8 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"os"
+	"os/exec"
 	"regexp"
 	"strings"
 	"sync"
@@ -29,7 +31,24 @@ type Case struct {
 	notes []string
 }
 
-var kinds = []harness.Kind{harness.Etcd, harness.Etched}
+// kinds are the stores that each body runs on. With KUBE_ONLY_ETCHED, the tests take half the time and compare no notes.
+var kinds = func() []harness.Kind {
+	if os.Getenv("KUBE_ONLY_ETCHED") != "" {
+		return []harness.Kind{harness.Etched}
+	}
+	return []harness.Kind{harness.Etcd, harness.Etched}
+}()
+
+// needsRangeStream skips a test if the apiserver is too old to call RangeStream.
+func needsRangeStream(t *testing.T) {
+	t.Helper()
+	var minor int
+	version := need(exec.Command(program("kube-apiserver"), "--version").Output())
+	need(fmt.Sscanf(string(version), "Kubernetes v1.%d", &minor))
+	if minor < 37 {
+		t.Skip("[needs kubernetes-1.37]")
+	}
+}
 
 // OnOwn runs the body on a fresh cluster of each kind.
 func OnOwn(t *testing.T, options Options, body func(c *Case)) {

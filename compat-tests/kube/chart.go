@@ -29,7 +29,7 @@ func helm(t testing.TB, args ...string) (string, error) {
 	t.Helper()
 	path := os.Getenv("HELM_BIN")
 	if path == "" {
-		t.Skip("there is no Helm: `run` installs it if micromamba is there")
+		t.Skip("[needs micromamba]")
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), Deadline)
 	defer cancel()

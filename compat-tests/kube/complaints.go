@@ -40,12 +40,20 @@ var excused = []struct {
 		"an apiserver has closed its own client while that had a request",
 	},
 	{
+		regexp.MustCompile(`addrConn.createTransport failed.*(operation was canceled|context canceled|use of closed network connection)`),
+		"an apiserver of Kubernetes 1.34 cancels the first connection of each of its clients, also to etcd",
+	},
+	{
 		regexp.MustCompile(`Resetting endpoints for master service`),
 		"said whenever an apiserver comes or goes",
 	},
 	{
 		regexp.MustCompile(`(?:Unhandled Error|unary invoker failed).*(etcdserver: request is too large|trying to send message larger than max)`),
 		"a test writes what is too large and expects its refusal",
+	},
+	{
+		regexp.MustCompile(`v3@v3\.6\..*KV/Range".*required revision (has been compacted|is a future revision)`),
+		"tests list at such versions and expect the refusal, which the client in Kubernetes 1.34 also logs",
 	},
 	{
 		regexp.MustCompile(`watch chan error: etcdserver: mvcc: required revision has been compacted`),

@@ -6,6 +6,7 @@ import (
 )
 
 func TestWithoutRangeStreamTheApiserverReadsPages(t *testing.T) {
+	needsRangeStream(t)
 	options := Options{WithoutRangeStream: true, Flags: []string{"--etcd-count-metric-poll-period=2s"}}
 	OnOwn(t, options, func(c *Case) {
 		if c.refusing.refused.Load() == 0 {

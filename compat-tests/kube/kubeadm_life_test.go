@@ -108,7 +108,7 @@ func withKubeadm(t *testing.T, body func(first *machine)) {
 	t.Helper()
 	harness.NeedsEtched(t)
 	if os.Getenv("KUBEADM_BIN") == "" {
-		t.Skip("there is no kubeadm: `cargo xtask test kube` installs it if micromamba is there, and `run kube` builds it")
+		t.Skip("[needs micromamba]")
 	}
 	t.Parallel()
 	harness.WithNames(t, func(*harness.Names) { body(newMachine(t, 1, nil)) })

@@ -158,6 +158,7 @@ func TestManyWatchesSeeTheSame(t *testing.T) {
 }
 
 func TestListsAreReadByRangeStreamAndTheMetricsTellSizes(t *testing.T) {
+	needsRangeStream(t)
 	Plain.On(t, func(c *Case) {
 		events := resources[1]
 		before := c.StoreMetric("grpc_server_handled_total", `grpc_method="RangeStream"`, `grpc_code="OK"`)
@@ -171,17 +172,23 @@ func TestListsAreReadByRangeStreamAndTheMetricsTellSizes(t *testing.T) {
 		if after-before < 5 {
 			c.Errorf("five lists made %v calls of RangeStream", after-before)
 		}
-		store := c.StoreClient()
-		c.Eventually("the size that Status tells among the apiserver's metrics", func() bool {
-			size := float64(need(store.Status(c.Context(), c.Store.Client)).DbSize)
-			// It may have grown since the apiserver asked.
-			told := c.Metric("apiserver_storage_size_bytes")
-			return told > 0 && told <= size && told >= size/2
-		})
-		c.Eventually("the number of namespaces", func() bool {
-			counted := c.Metric("apiserver_resource_objects", `resource="namespaces"`)
-			return counted == float64(len(c.List("/api/v1/namespaces").Items))
-		})
+		expectSizes(c)
+	})
+}
+
+func TestTheMetricsOfTheApiserverTellSizes(t *testing.T) { Plain.On(t, expectSizes) }
+
+func expectSizes(c *Case) {
+	store := c.StoreClient()
+	c.Eventually("the size that Status tells among the apiserver's metrics", func() bool {
+		size := float64(need(store.Status(c.Context(), c.Store.Client)).DbSize)
+		// It may have grown since the apiserver asked.
+		told := c.Metric("apiserver_storage_size_bytes")
+		return told > 0 && told <= size && told >= size/2
+	})
+	c.Eventually("the number of namespaces", func() bool {
+		counted := c.Metric("apiserver_resource_objects", `resource="namespaces"`)
+		return counted == float64(len(c.List("/api/v1/namespaces").Items))
 	})
 }
 
