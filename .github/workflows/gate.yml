@@ -5,6 +5,11 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      stages:
+        description: The arguments of .ci/run
+        type: string
+        required: true
 
 permissions:
   contents: read
@@ -12,13 +17,16 @@ permissions:
 jobs:
   linux:
     runs-on: ubuntu-24.04
-    timeout-minutes: 100
+    timeout-minutes: ${{ inputs.stages && 300 || 100 }}
     # The tests need root and namespaces, and the images take their C library from the Debian that builds them.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
+        with:
+          # The stage `upgrades` builds earlier releases.
+          fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: ./.github/actions/tools
       - uses: actions/setup-node@v5
@@ -28,4 +36,4 @@ jobs:
         with:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
-      - run: .ci/run
+      - run: .ci/run ${{ inputs.stages }}

@@ -21,6 +21,8 @@ jobs:
   gate:
     needs: version
     uses: ./.github/workflows/gate.yml
+    with:
+      stages: all
 
   macos:
     needs: version

@@ -143,7 +143,7 @@ func TestGatewayOverTlsAsksForATokenNotForACertificate(t *testing.T) {
 func TestGatewayServesANodeClient(t *testing.T) {
 	node, err := exec.LookPath("node")
 	if err != nil {
-		t.Skip("node is not there: no node client is tested")
+		t.Skip("[needs node]")
 	}
 	files, ca := newFolder(t), root("ca", p256())
 	flags := append(files.serverPair(ca.sign("server", p256())), bothOnOne)

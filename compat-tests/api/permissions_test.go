@@ -10,7 +10,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/authpb"
@@ -122,9 +121,7 @@ func (h *hostile) Less(i, j int) bool {
 func (h *hostile) Swap(i, j int) { h.at[i], h.at[j] = h.at[j], h.at[i] }
 
 func TestPermissionsAreSortedByGosExchanges(t *testing.T) {
-	seed := time.Now().UnixNano()
-	t.Logf("seed %d", seed)
-	random := rand.New(rand.NewSource(seed))
+	random := rand.New(rand.NewSource(int64(Seed(t))))
 	var lists [][]int
 	for length := 13; length < 1000; length += 17 {
 		lists = append(lists, hostileKeys(length))
@@ -136,8 +133,8 @@ func TestPermissionsAreSortedByGosExchanges(t *testing.T) {
 	for _, keys := range lists {
 		fmt.Fprintln(&input, strings.Trim(fmt.Sprint(keys), "[]"))
 	}
-	command := exec.Command("cargo", "run", "--quiet", "--package", "etched-auth-store", "--example", "grants")
-	command.Dir, command.Stdin = "../..", &input
+	command := exec.Command(Example(t, "etched-auth-store", "grants"))
+	command.Stdin = &input
 	output, err := command.Output()
 	require.NoError(t, err)
 	lines := strings.Split(strings.TrimSpace(string(output)), "\n")

@@ -90,9 +90,7 @@ func shell(commands string) func(string) []string {
 }
 
 func needsRoot(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Skip("needs root, for mounts of its own")
-	}
+	Needs(t, "root")
 }
 
 func TestTheJournalGetsTheLog(t *testing.T) {

@@ -109,7 +109,7 @@ func mayLock(t *testing.T) bool {
 
 func TestTheSystemSaysThatMemoryIsLocked(t *testing.T) {
 	if !mayLock(t) {
-		t.Skip("needs CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK")
+		t.Skip("[needs root] for CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK")
 	}
 	OnBoth(t, func(c *Case) {
 		// The store's file and what it is kept in have grown since the start.

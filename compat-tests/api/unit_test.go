@@ -124,7 +124,7 @@ func awaitReady(t *testing.T, words, environment []string) {
 func TestSystemdKnowsAllThatTheUnitSays(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("systemd-analyze"); err != nil {
-		t.Skip("needs systemd-analyze")
+		t.Skip("[needs systemd-analyze]")
 	}
 	// It wants the program to be there.
 	unit := strings.ReplaceAll(string(need(os.ReadFile(unitFile))), "ExecStart=etched", "ExecStart="+Binary(string(Etched)))
@@ -133,7 +133,7 @@ func TestSystemdKnowsAllThatTheUnitSays(t *testing.T) {
 	case strings.Contains(string(output), unitName):
 		t.Errorf("%s", output)
 	case err != nil:
-		t.Skipf("systemd-analyze cannot look at units here: %v\n%s", err, output)
+		t.Skipf("[needs systemd-analyze] it cannot look at units here: %v\n%s", err, output)
 	}
 }
 

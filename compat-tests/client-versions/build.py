@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
 """Makes the clients of this folder, and a list of them for the test beside this file.
 
-    build.py FOLDER [--quick] PYTHON
+    build.py FOLDER PYTHON
 
-FOLDER gets the programs and `programs.json`. PYTHON is an interpreter that has etcd3. --quick leaves out the clients
-whose languages need more than Go and Python. A client whose packages or tools are not to be had is listed with the
-reason, and the test then says that it was left out.
+FOLDER gets the programs and `programs.json`. PYTHON is an interpreter that has etcd3. A client whose packages or tools
+are not to be had is listed with the reason, and the test then says that it was left out.
 
 The versions stand in each client's own manifest: go/*.mod, java/pom.xml, node/package.json, rust/Cargo.toml and,
 for Python, in ../python/etcd3.txt.
@@ -42,7 +41,7 @@ class NotToBeHad(Exception):
 def fetch(*command: str, cwd: str) -> None:
     """Runs a command that gets packages."""
     if shutil.which(command[0]) is None:
-        raise NotToBeHad(f"{command[0]} is not installed")
+        raise NotToBeHad(f"[needs {command[0]}]")
     done = subprocess.run(command, cwd=os.path.join(HERE, cwd), check=False, text=True, stdout=subprocess.PIPE,
                           stderr=subprocess.STDOUT)
     if done.returncode != 0:
@@ -106,7 +105,6 @@ def main() -> None:
     """Makes the list."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("folder")
-    parser.add_argument("--quick", action="store_true")
     parser.add_argument("python")
     options = parser.parse_args()
     folder = os.path.realpath(options.folder)
@@ -120,13 +118,12 @@ def main() -> None:
     core = version("../python/etcd3.txt", r"grpcio==(\S+)")
     command = [options.python, os.path.join(HERE, "python", "client.py")]
     programs.append({"name": f"Python etcd3 {number} (C core {core})", "command": command})
-    if not options.quick:
-        number = version("java/pom.xml", r"jetcd-core</artifactId>\s*<version>([^<]+)")
-        programs.append(listed(f"jetcd {number} (grpc-java)", java, folder))
-        number = version("node/package.json", r'"etcd3": "([^"]+)')
-        programs.append(listed(f"Node.js etcd3 {number} (grpc-js)", node, folder))
-        number = version("rust/Cargo.toml", r'etcd-client = \{ version = "=([^"]+)')
-        programs.append(listed(f"Rust etcd-client {number} (tonic)", rust, folder))
+    number = version("java/pom.xml", r"jetcd-core</artifactId>\s*<version>([^<]+)")
+    programs.append(listed(f"jetcd {number} (grpc-java)", java, folder))
+    number = version("node/package.json", r'"etcd3": "([^"]+)')
+    programs.append(listed(f"Node.js etcd3 {number} (grpc-js)", node, folder))
+    number = version("rust/Cargo.toml", r'etcd-client = \{ version = "=([^"]+)')
+    programs.append(listed(f"Rust etcd-client {number} (tonic)", rust, folder))
     with open(os.path.join(folder, "programs.json"), "w", encoding="utf-8") as file:
         json.dump(programs, file, indent=1)
 

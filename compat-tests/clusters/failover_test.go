@@ -228,7 +228,7 @@ func TestAMemberThatAvoidsTheLeadershipLeadsOnlyForAMoment(t *testing.T) {
 func TestARollingUpgradeFromAnEarlierReleaseAppliesEachWriteOnce(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("ETCHED_OLD_BIN") == "" {
-		t.Skip("ETCHED_OLD_BIN is not set")
+		t.Skip("[needs $ETCHED_OLD_BIN]")
 	}
 	const old = Kind("etched_old")
 	members := StartCluster(t, []Kind{old, old, old}).Members

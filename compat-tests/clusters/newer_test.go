@@ -15,6 +15,7 @@ const etcd38 Kind = "etcd-3.8"
 
 // A cluster has the version of its oldest member.
 func TestAClusterWithEtcd38RisesWhenTheLastOlderMemberLeavesAndTakesOneBackAfterADowngrade(t *testing.T) {
+	Needs(t, string(etcd38))
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
@@ -85,6 +86,7 @@ func TestAClusterWithEtcd38RisesWhenTheLastOlderMemberLeavesAndTakesOneBackAfter
 
 // etcd 3.8.0-alpha.0 ends on requests of etcd 3.5, also in a cluster of etcd. So it gets a snapshot instead.
 func TestAMemberOfEtcd38JoinsAClusterThatWasConvertedFromEtcd35(t *testing.T) {
+	Needs(t, string(etcd38))
 	t.Parallel()
 	NeedsEtched(t)
 	cluster := StartCluster(t, []Kind{"etcd-3.5", "etcd-3.5"})

@@ -2,7 +2,7 @@
 """Runs etcd's own black-box suite, go.etcd.io/etcd/tests/v3/common, on etched.
 
     run.py [--server PATH | --oracle] [--tls KIND] [--members N | --mixed] [--proxy] [--all] [--jobs N]
-           [--only REGEX] [--record] [-v]
+           [--only REGEX] [--record] [--build] [-v]
 
 The suite is compiled from the Go module beside this file (nothing of it is copied) and finds its
 three programs by name in one folder: `etcd` is the server under test, `etcdctl` and `etcdutl` are
@@ -339,6 +339,7 @@ def options():
     parser.add_argument("--jobs", type=int, default=4, help="tests at a time; they mostly wait")
     parser.add_argument("--only", default=".", help="regular expression over test functions")
     parser.add_argument("-v", "--verbose", action="store_true", help="also print skipped cases")
+    parser.add_argument("--build", action="store_true", help="compile the suite, and run no test")
     parser.add_argument("--built", default=os.path.join(ROOT, "target", "compat", "etcd"))
     parser.add_argument("--logs", default=os.path.join(ROOT, "target", "compat", "suite-logs"))
     return parser.parse_args()
@@ -428,6 +429,9 @@ def main():
         sys.exit("cases.txt is recorded on the suite's own clusters")
     if opts.mixed and shape.own:
         sys.exit("--mixed goes with neither --tls nor --members")
+    if opts.build:
+        build(opts.built, shape.own, shape.proxy)
+        return
     if not opts.oracle and not os.access(opts.server, os.X_OK):
         sys.exit(f"{opts.server} is not there; build it with `cargo build --release`")
     server = None if opts.oracle else os.path.realpath(opts.server)

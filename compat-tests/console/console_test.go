@@ -27,7 +27,7 @@ func tool(t *testing.T, names ...string) string {
 			return path
 		}
 	}
-	t.Skipf("this machine has no %s", names[0])
+	t.Skipf("[needs %s]", names[0])
 	return ""
 }
 

@@ -248,7 +248,7 @@ func TestABackupIsEncryptedWithPublicKeysAndCheckedWithoutAKey(t *testing.T) {
 		require.Equal(t, hashAt(t, from, last), hashAt(t, caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)), last))
 		t.Run("by the tool age", func(t *testing.T) {
 			if _, err := exec.LookPath("age"); err != nil {
-				t.Skip("the tool age is not installed")
+				t.Skip("[needs age]")
 			}
 			for _, path := range b.objects(t, "changes/*.age") {
 				object, err := exec.Command("age", "-d", "-i", identity, path).Output()

@@ -33,7 +33,7 @@ const writesPerSecond = 1000
 func TestABackupCostsNoMoreThanAWatcher(t *testing.T) {
 	seconds, _ := strconv.Atoi(os.Getenv("BACKUP_COST"))
 	if seconds == 0 {
-		t.Skip("it measures only if BACKUP_COST is set")
+		t.Skip("[needs $BACKUP_COST]")
 	}
 	for _, kind := range []harness.Kind{harness.Etcd, harness.Etched} {
 		t.Run(string(kind), func(t *testing.T) {
@@ -58,7 +58,7 @@ func TestABackupCostsNoMoreThanAWatcher(t *testing.T) {
 //	BACKUP_MILLION=1 compat-tests/run --only TestABackupOfAMillionKeys -v ctl
 func TestABackupOfAMillionKeysNeedsLittleMemoryAndIsRestoredBesideASnapshot(t *testing.T) {
 	if os.Getenv("BACKUP_MILLION") == "" {
-		t.Skip("it measures only if BACKUP_MILLION is set")
+		t.Skip("[needs $BACKUP_MILLION]")
 	}
 	from, b := sourceOf(t, harness.Etched, "--quota-backend-bytes=8000000000"), inFolder(t)
 	putAMillionKeys(from)

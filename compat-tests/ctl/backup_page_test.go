@@ -40,7 +40,7 @@ func TestTheCommandsOfTheBackupPageWork(t *testing.T) {
 		t.Run(heading, func(t *testing.T) {
 			ran++
 			if _, err := exec.LookPath("age-keygen"); err != nil && strings.Contains(block[1], "age-keygen") {
-				t.Skip("the tool age-keygen is not installed")
+				t.Skip("[needs age]")
 			}
 			folder, key := t.TempDir(), ""
 			for _, printed := range strings.Split(strings.TrimSpace(block[1]), "\n") {

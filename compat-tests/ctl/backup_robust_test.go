@@ -33,7 +33,7 @@ const restoresOfARound = 20
 func TestABackupUnderTheFaultsOfRobustHasTheHashesOfTheServer(t *testing.T) {
 	wanted, _ := strconv.Atoi(os.Getenv("BACKUP_ROBUST"))
 	if wanted == 0 {
-		t.Skip("it runs only if BACKUP_ROBUST is set")
+		t.Skip("[needs $BACKUP_ROBUST]")
 	}
 	robust := filepath.Join(t.TempDir(), "robust")
 	said, err := exec.Command("go", "build", "-o", robust, "../robust").CombinedOutput()

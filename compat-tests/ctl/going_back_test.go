@@ -103,7 +103,7 @@ func smallDisk(t *testing.T, dir, size string) (resize func(size string)) {
 	t.Helper()
 	runtime.LockOSThread() // and never unlocked: the thread ends with the goroutine, and its mounts with the thread
 	if err := syscall.Unshare(syscall.CLONE_NEWNS); err != nil {
-		t.Skip("no mounts of its own: ", err)
+		t.Skip("[needs root] ", err)
 	}
 	require.NoError(t, syscall.Mount("", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, ""))
 	require.NoError(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size="+size))

@@ -49,7 +49,7 @@ func copied(t *testing.T, data string) string {
 func needs(t *testing.T, kind harness.Kind) {
 	t.Helper()
 	if _, err := os.Stat(harness.Binary(string(kind))); err != nil {
-		t.Skip(err)
+		t.Skipf("[needs %s]", kind)
 	}
 }
 
@@ -191,7 +191,7 @@ func TestADirectoryWithABitTurnedIsTakenOrRefusedInOneLine(t *testing.T) {
 	from := source(t)
 	fill(from)
 	from.Server.Kill()
-	seed := uint64(time.Now().UnixNano())
+	seed := harness.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	for _, pattern := range []string{"snap/db", "wal/*.wal"} {
 		files, err := filepath.Glob(filepath.Join(from.Server.DataDir, "member", pattern))

@@ -33,7 +33,7 @@ func startSeaweed(t *testing.T) *seaweed {
 	t.Helper()
 	folder, program := t.TempDir(), os.Getenv("WEED_BIN")
 	if program == "" {
-		t.Skip("there is no SeaweedFS: `run` installs it if micromamba is there")
+		t.Skip("[needs micromamba]")
 	}
 	config := filepath.Join(folder, "s3.json")
 	require.NoError(t, os.WriteFile(config, []byte(credentials), 0o600))

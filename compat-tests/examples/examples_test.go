@@ -62,6 +62,12 @@ var program = sync.OnceValues(func() (string, error) {
 	return binary, nil
 })
 
+// `run --build` runs this test, so that nothing compiles beside the tests with servers.
+func TestTheExamplesCompile(t *testing.T) {
+	_, err := program()
+	require.NoError(t, err)
+}
+
 // The examples of one list of members expect three; all others pass.
 func TestTheExamplesOfClientv3EndAlike(t *testing.T) {
 	binary, err := program()

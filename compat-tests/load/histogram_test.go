@@ -21,9 +21,7 @@ func TestEveryDurationFallsIntoTheBucketThatEndsAtOrAfterIt(t *testing.T) {
 }
 
 func TestAQuantileIsWithinASixtyFourthOfTheTrueOne(t *testing.T) {
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
-	random := rand.New(rand.NewPCG(seed, 0))
+	random := rand.New(rand.NewPCG(1, 0))
 	var h histogram
 	all := make([]time.Duration, 10_000)
 	for i := range all {

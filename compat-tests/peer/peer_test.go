@@ -26,16 +26,6 @@ import (
 
 const token = "etcd-cluster"
 
-// program is the voter, built once.
-var program = sync.OnceValues(func() (string, error) {
-	build := exec.Command("cargo", "build", "--quiet", "--package", "etched-transport", "--example", "voter")
-	build.Dir = "../.."
-	if said, err := build.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("%w: %s", err, said)
-	}
-	return "../../target/debug/examples/voter", nil
-})
-
 // memberID is what etcd computes for a member of a new cluster.
 func memberID(url string) uint64 { return digest([]byte(url + token)) }
 
@@ -62,8 +52,7 @@ type voter struct {
 // startVoter starts a member with the first of these peer addresses, in a cluster of all.
 func startVoter(t *testing.T, addresses ...string) *voter {
 	t.Helper()
-	path, err := program()
-	require.NoError(t, err)
+	path := Example(t, "etched-transport", "voter")
 	var ids []uint64
 	var peers []string
 	for _, address := range addresses {

@@ -38,7 +38,8 @@ CLONE_NEWNS, CLONE_NEWNET = 0x00020000, 0x40000000
 def run_all(made: list[tuple[Stage, str, str]], skipped: int) -> int:
     """Checks each file that was made; how many checks failed. `skipped` files could not be made here."""
     if os.getuid() != 0:
-        print("SKIP all: systems and networks of their own need root", flush=True)
+        for stage, name, _ in made:
+            print(f"SKIP {name} for {stage.platform.arch}: [needs root]", flush=True)
         made, skipped = [], skipped + len(made)
     if not os.path.exists(CLIENT):
         run("go", "build", "-o", CLIENT, "go.etcd.io/etcd/etcdctl/v3", cwd=os.path.join(ROOT, "compat-tests"))

@@ -57,7 +57,7 @@ def need(*programs: str) -> None:
     """Leaves a part out if a program is missing."""
     missing = [program for program in programs if shutil.which(program) is None]
     if missing:
-        raise LeftOut(f"{' and '.join(missing)} is missing")
+        raise LeftOut(f"[needs {', '.join(missing)}]")
 
 
 def fail(reason: str) -> NoReturn:

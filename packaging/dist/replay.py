@@ -59,7 +59,7 @@ def replay_all(path: str) -> list[str]:
             write_keys(os.path.join(folder, "keys"))
         except LeftOut as reason:
             print(f"SKIP recipes: {reason}", flush=True)
-            return ["skipped"] * len(RECIPES)
+            return ["skipped"]
         root = os.path.join(folder, "etched")
         ours = Image(root, unpack_image(path, root))
         theirs = Image(os.path.join(folder, "etcd"), ours.config)

@@ -1,7 +1,7 @@
 //! The project's own commands.
 //!
 //! ```text
-//! cargo xtask test     every test, the stages named, or the `quick` ones
+//! cargo xtask test     the main tests, `all` tests, or the stages named
 //! cargo xtask compare  parts of compat-tests, or single tests, on etcd and on etched
 //! cargo xtask bench    etched beside etcd
 //! cargo xtask fuzz     decoders under libFuzzer

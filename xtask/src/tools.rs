@@ -32,27 +32,47 @@ pub(crate) struct Tool {
     advice: &'static str,
 }
 
-/// The Go toolchain, for etcd and its clients.
+/// The C compiler, for some libraries.
+pub(crate) const CC: Tool = Tool {
+    probe: &["cc", "--version"],
+    advice: "install a C compiler: `apt-get install gcc libc6-dev` or `dnf install gcc`",
+};
+/// Git, which lists the files of the project.
+pub(crate) const GIT: Tool = Tool {
+    probe: &["git", "rev-parse", "--git-dir"],
+    advice: "run this in a clone, with git installed: `apt-get install git` or `dnf install git`",
+};
+/// The Go toolchain, for etcd and its clients. Since version 1.21, it fetches the version that the module asks for.
 pub(crate) const GO: Tool = Tool {
-    probe: &["go", "version"],
-    advice: "Go 1.26 or newer builds etcd and the clients that the tests use",
+    probe: &["go", "-C", "compat-tests", "list", "-m"],
+    advice: "install Go 1.26: `snap install go --classic`, `dnf install golang`, or see https://go.dev/dl",
 };
 /// Python, for its own clients and the suite's runner.
 pub(crate) const PYTHON: Tool = Tool {
-    probe: &["python3", "-c", "import venv, ensurepip"],
-    advice: "Python 3.10 or newer with venv runs the tests (Debian: python3-venv)",
+    probe: &["python3", "-c", "import sys, venv, ensurepip; assert sys.version_info >= (3, 10)"],
+    advice: "install Python 3.10 or newer with venv: `apt-get install python3-venv` or `dnf install python3`",
 };
 /// A Python that reads TOML.
 pub(crate) const PYTHON_WITH_TOML: Tool = Tool {
     probe: &["python3", "-c", "import tomllib"],
     advice: "this command needs Python 3.11 or newer",
 };
-/// Namespaces, in which the tests have ports and mounts of their own.
-pub(crate) const UNSHARE: Tool = Tool {
-    probe: &["unshare", "--map-root-user", "--net", "--pid", "--mount", "--fork", "true"],
-    advice: "tests run in namespaces of their own (Debian: util-linux); \
-             as an ordinary user the kernel must allow user namespaces",
+/// The programs with which tests start other programs.
+pub(crate) const UTIL_LINUX: Tool = Tool {
+    probe: &["setpriv", "script", "--version"],
+    advice: "install util-linux: `apt-get install util-linux bsdutils` or `dnf install util-linux util-linux-script`",
 };
+
+/// Whether tests can have ports, processes and mounts of their own.
+pub(crate) fn has_namespaces() -> bool {
+    let probe = ["--map-root-user", "--net", "--pid", "--mount-proc", "--fork", "true"];
+    command(".", "unshare", &probe).output().is_ok_and(|output| output.status.success())
+}
+
+/// A command that counts as a test which was skipped for a missing capability.
+pub(crate) fn skip(test: &str, capability: &str) -> Command {
+    command(".", "echo", &[&format!("--- SKIP: {test}: [needs {capability}]")])
+}
 
 /// Fails with one line for every tool that does not answer.
 pub(crate) fn require(tools: &[&Tool]) -> Result<(), String> {
@@ -63,7 +83,7 @@ pub(crate) fn require(tools: &[&Tool]) -> Result<(), String> {
 impl Tool {
     fn complaint(&self) -> Option<String> {
         let (program, arguments) = self.probe.split_first().expect("a probe names its program");
-        let output = Command::new(program).args(arguments).output();
+        let output = command(".", program, arguments).output();
         match output {
             Ok(output) if output.status.success() => None,
             Ok(output) => Some(format!(
@@ -93,9 +113,6 @@ pub(crate) const ACTIONLINT: Conda =
 /// The check of `deny.toml`.
 pub(crate) const CARGO_DENY: Conda =
     Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny", parts: &[] };
-/// kubeadm, with the kube-apiserver of its version.
-pub(crate) const KUBEADM: Conda =
-    Conda { name: "kubernetes-server", version: "1.34.3", program: "kubeadm", parts: &[] };
 /// The shell zsh, for its completion script.
 pub(crate) const ZSH: Conda = Conda { name: "zsh", version: "5.9", program: "zsh", parts: &[] };
 /// The shell fish, for its completion script.
@@ -153,8 +170,7 @@ impl Conda {
     /// The commands that install the program and run it. Without micromamba, one that counts as a skipped test.
     pub(crate) fn run(&self, arguments: &[&str]) -> Vec<Command> {
         let Some(mut commands) = self.installation() else {
-            let skip = format!("--- SKIP: {}: it needs micromamba", self.program);
-            return vec![command(".", "echo", &[&skip])];
+            return vec![skip(self.program, "micromamba")];
         };
         commands.push(command(".", &self.program().to_string_lossy(), arguments));
         commands
@@ -166,6 +182,18 @@ pub(crate) fn command(folder: &str, program: &str, arguments: &[&str]) -> Comman
     let mut command = Command::new(program);
     command.args(arguments).current_dir(crate::root().join(folder));
     command
+}
+
+/// The same command as the last arguments of another one.
+pub(crate) fn through(outer: &[&str], command: &Command) -> Command {
+    let mut whole = Command::new(outer[0]);
+    whole.args(&outer[1..]);
+    whole.arg(command.get_program()).args(command.get_args());
+    whole.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    if let Some(folder) = command.get_current_dir() {
+        whole.current_dir(folder);
+    }
+    whole
 }
 
 /// `cargo`, the one that runs this.

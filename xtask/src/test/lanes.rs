@@ -3,7 +3,7 @@
 //! ```text
 //! lane ──> stage ──> command ──> line ──┬──> output, with the name of the stage if other lanes run too
 //!                                       ├──> Tally
-//!                                       ├──> skips
+//!                                       ├──> Skips
 //!                                       └──> Failures
 //! ```
 
@@ -12,21 +12,25 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::failures::Failures;
-use super::skips;
+use super::skips::{Allowed, Skip, Skips};
 use super::tally::{Tally, Totals};
 
 /// The commands of one stage.
 pub(super) struct Job {
     pub(super) name: &'static str,
     pub(super) commands: Vec<Command>,
+    pub(super) allowed: Allowed,
 }
 
 /// What one stage did.
+#[derive(Default)]
 pub(super) struct Outcome {
     pub(super) name: &'static str,
     pub(super) totals: Totals,
     pub(super) failures: Failures,
+    pub(super) skips: Vec<Skip>,
     pub(super) spent: Duration,
+    pub(super) processor: Duration,
 }
 
 /// Runs the lanes, and gives the outcomes in the order of the lanes.
@@ -46,65 +50,76 @@ impl Job {
         let name = self.name;
         println!("\n== {name}");
         let label = if alone { String::new() } else { format!("{name:8}| ") };
-        let began = Instant::now();
-        let mut failures = Failures::default();
-        let totals =
-            self.commands.into_iter().map(|command| counted(name, command, &label, &mut failures));
-        let totals = totals.fold(Totals::default(), Totals::plus);
-        let spent = began.elapsed();
-        println!("== {name}: {:.1} s", spent.as_secs_f64());
-        Outcome { name, totals, failures, spent }
-    }
-}
-
-/// Runs a command, lets its output through, and counts what it says. A command that fails without
-/// counting a failure is one failure. So is each skipped test that is not allowed.
-fn counted(stage: &str, command: Command, label: &str, failures: &mut Failures) -> Totals {
-    println!("{label}-- {}", shown(&command));
-    let (mut child, output) = match start(command, label) {
-        Ok(started) => started,
-        Err(error) => {
-            println!("{label}cannot run it: {error}");
-            return Totals { failed: 1, ..Totals::default() };
+        let mut outcome = Outcome { name, ..Outcome::default() };
+        for command in self.commands {
+            outcome.count(command, self.allowed, &label);
         }
-    };
-    let mut tally = Tally::default();
-    let mut output = BufReader::new(output);
-    let mut line = Vec::new();
-    let mut skipped = Vec::new();
-    while output.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-        let text = String::from_utf8_lossy(&line);
-        let text = text.trim_end();
-        println!("{label}{text}");
-        tally.line(text);
-        failures.line(text);
-        skipped.extend(skips::reported(text).map(str::to_owned));
-        line.clear();
+        println!("== {name}: {} failed, {} s", outcome.totals.failed, outcome.spent.as_secs());
+        outcome
     }
-    let succeeded = child.wait().is_ok_and(|status| status.success());
-    let mut totals = tally.totals();
-    if !succeeded && totals.failed == 0 {
-        totals.failed = 1;
-    }
-    for test in unlisted(stage, skipped, totals.skipped) {
-        let text = format!("FAIL {test} was skipped, and xtask/skips.txt does not allow that");
-        println!("{label}{text}");
-        failures.line(&text);
-        totals.failed += 1;
-    }
-    totals
 }
 
-/// The skipped tests that are not allowed. `count` is the runner's own number of skipped tests.
-fn unlisted(stage: &str, mut skipped: Vec<String>, count: u64) -> Vec<String> {
-    // The runner of etcd's suite prints no names. It fails by itself for a case that its lists do not name.
-    if stage != "common" && count > skipped.len() as u64 {
-        skipped.push("a test without a name".to_owned());
+impl Outcome {
+    /// Runs a command, lets its output through, and counts what it says. A command that fails without
+    /// counting a failure is one failure. So is each skipped test that is not allowed.
+    fn count(&mut self, command: Command, allowed: Allowed, label: &str) {
+        let (shown, began) = (shown(&command), Instant::now());
+        println!("{label}-- {shown}");
+        let (mut child, output) = match start(command, label) {
+            Ok(started) => started,
+            Err(error) => return self.fail(label, &format!("{shown}: {error}")),
+        };
+        let totals = self.read(output, allowed, label);
+        let processor = processor_time(&child).unwrap_or_default();
+        if !child.wait().is_ok_and(|status| status.success()) && totals.failed == 0 {
+            self.fail(label, &shown);
+        }
+        let spent = began.elapsed();
+        println!("{label}-- {spent:.1?}, processor time {processor:.1?}, for {shown}");
+        self.totals = self.totals.plus(totals);
+        self.spent += spent;
+        self.processor += processor;
     }
-    skipped.sort();
-    skipped.dedup();
-    skipped.retain(|test| !skips::is_allowed(stage, test));
-    skipped
+
+    /// Reads all output of a command, and returns the command's own totals.
+    fn read(&mut self, output: PipeReader, allowed: Allowed, label: &str) -> Totals {
+        let (mut tally, mut skips, mut named) = (Tally::default(), Skips::default(), 0);
+        for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+            let text = String::from_utf8_lossy(&line);
+            let text = text.trim_end();
+            println!("{label}{text}");
+            tally.line(text);
+            self.failures.line(text);
+            if let Some(skip) = skips.line(text) {
+                if let Some(objection) = allowed.objection(&skip) {
+                    self.fail(label, &objection);
+                }
+                self.skips.push(skip);
+                named += 1;
+            }
+        }
+        // The runner of etcd's suite prints no names. It fails by itself for a case that its lists do not name.
+        if !self.name.starts_with("common") && tally.totals().skipped > named {
+            self.fail(label, "a test without a name was skipped");
+        }
+        tally.totals()
+    }
+
+    fn fail(&mut self, label: &str, what: &str) {
+        let text = format!("FAIL {what}");
+        println!("{label}{text}");
+        self.failures.line(&text);
+        self.totals.failed += 1;
+    }
+}
+
+/// The processor time of a command and of the processes that it has waited for. Linux keeps it until `wait`.
+fn processor_time(child: &Child) -> Option<Duration> {
+    let status = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
+    // The fields utime, stime, cutime and cstime, in hundredths of a second.
+    let fields = status.rsplit_once(") ")?.1.split(' ').skip(11).take(4);
+    let ticks: Option<u64> = fields.map(|field| field.parse::<u64>().ok()).sum();
+    Some(Duration::from_millis(10 * ticks?))
 }
 
 /// Starts a command. Its errors go the same way as its output if both need a label; otherwise they go to the terminal,
@@ -128,6 +143,8 @@ fn shown(command: &Command) -> String {
 mod tests {
     use super::*;
 
+    const STRICT: Allowed = Allowed { of_machine: false, of_all: true };
+
     fn shell(script: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
@@ -135,7 +152,7 @@ mod tests {
     }
 
     fn count(command: Command) -> Totals {
-        counted("compat", command, "", &mut Failures::default())
+        Job { name: "compat", commands: vec![command], allowed: STRICT }.run(true).totals
     }
 
     #[test]
@@ -150,13 +167,12 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_test_fails_unless_the_list_names_it() {
-        let measures = std::env::var_os("BACKUP_COST").is_some();
+    fn a_skipped_test_fails_unless_its_capability_may_be_missing() {
         for (said, failed) in [
             ("--- SKIP: TestNew (0.00s)", 1),
-            ("SKIP TestNew\n--- SKIP: TestNew (0.00s)\n0 passed, 0 failed, 1 skipped", 1),
             ("0 passed, 0 failed, 1 skipped", 1),
-            ("--- SKIP: TestABackupCostsNoMoreThanAWatcher (0.00s)", u64::from(measures)),
+            ("SKIP TestNew: [needs root]\n0 passed, 0 failed, 1 skipped", 1),
+            ("SKIP TestNew: [needs $LONG]\n0 passed, 0 failed, 1 skipped", 0),
         ] {
             let totals = count(shell(&format!("echo '{said}'")));
             assert_eq!(totals, Totals { passed: 0, failed, skipped: 1 }, "{said}");
@@ -174,7 +190,7 @@ mod tests {
             command.current_dir(folder.path());
             command
         };
-        let job = |name, commands| Job { name, commands };
+        let job = |name, commands| Job { name, commands, allowed: STRICT };
         let outcomes = run(vec![
             vec![
                 job("a", vec![meets("a", "b")]),

@@ -1,11 +1,41 @@
-//! Decides whether a test may be skipped. `xtask/skips.txt` names those that may, each with a condition and a reason.
+//! Reads which tests were skipped, and decides whether that is allowed.
+//!
+//! A skipped test names what it lacks as `[needs CAPABILITY]`. Any other skip is a failure.
 
-use std::process::Command;
+use std::collections::VecDeque;
 
-const LIST: &str = include_str!("../../skips.txt");
+/// What only `cargo xtask test all` builds.
+const OF_ALL: [&str; 3] = ["etcd-3.8", "kubernetes-1.37", "$ETCHED_OLD_BIN"];
+
+/// A test that did not run.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Skip {
+    pub(super) test: String,
+    pub(super) capability: Option<String>,
+}
+
+/// Finds the skipped tests in the output of a runner.
+#[derive(Default)]
+pub(super) struct Skips {
+    /// `go test` prints the reason of a skip before the name of the test.
+    reasons: VecDeque<String>,
+}
+
+impl Skips {
+    pub(super) fn line(&mut self, line: &str) -> Option<Skip> {
+        let named = line.split_once("[needs ").and_then(|(_, rest)| rest.split_once(']'));
+        let capability = named.map(|(capability, _)| capability.to_owned());
+        let Some(test) = reported(line) else {
+            self.reasons.extend(capability);
+            return None;
+        };
+        let capability = capability.or_else(|| self.reasons.pop_front());
+        Some(Skip { test: test.to_owned(), capability })
+    }
+}
 
 /// The name of the test that this line of a runner reports as skipped.
-pub(super) fn reported(line: &str) -> Option<&str> {
+fn reported(line: &str) -> Option<&str> {
     let line = line.trim_start();
     if let Some(name) = line.strip_prefix("test ") {
         return name.split_once(" ... ignored").map(|(name, _)| name);
@@ -15,86 +45,74 @@ pub(super) fn reported(line: &str) -> Option<&str> {
     [" (", ": "].iter().fold(name, |name, end| name.split(end).next().unwrap_or(name)).into()
 }
 
-/// Whether this machine may skip this test of this stage.
-pub(super) fn is_allowed(stage: &str, test: &str) -> bool {
-    allows(LIST, stage, test, is_missing)
+/// Which capabilities may be missing. A variable that starts a long run may always be missing.
+#[derive(Clone, Copy)]
+pub(super) struct Allowed {
+    /// Root, namespaces and programs.
+    pub(super) of_machine: bool,
+    /// What only `cargo xtask test all` builds.
+    pub(super) of_all: bool,
 }
 
-fn allows(list: &str, stage: &str, test: &str, is_missing: impl Fn(&str) -> bool) -> bool {
-    rows(list).any(|[of_stage, pattern, when, _]| {
-        of_stage == stage
-            && matches(pattern, test)
-            && (when == "always" || when.strip_prefix("without ").is_some_and(&is_missing))
-    })
+impl Allowed {
+    /// Why this skip is a failure, if it is one.
+    pub(super) fn objection(self, Skip { test, capability }: &Skip) -> Option<String> {
+        let Some(capability) = capability.as_deref() else {
+            return Some(format!("{test} was skipped, and names no missing capability"));
+        };
+        let is_allowed = if OF_ALL.contains(&capability) {
+            self.of_all
+        } else {
+            self.of_machine || capability.starts_with('$')
+        };
+        (!is_allowed).then(|| format!("{test} was skipped, but this run must have {capability}"))
+    }
 }
 
-fn rows(list: &str) -> impl Iterator<Item = [&str; 4]> {
-    list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
-        let columns: Vec<&str> = line.split('|').map(str::trim).collect();
-        columns.try_into().expect("a test checks that each row of skips.txt has four columns")
-    })
-}
-
-/// `*` in a pattern stands for any text.
-fn matches(pattern: &str, name: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once('*') else { return pattern == name };
-    name.strip_prefix(start).is_some_and(|name| {
-        (0..=name.len()).filter_map(|at| name.get(at..)).any(|end| matches(rest, end))
-    })
-}
-
-/// `what` is `root`, a variable as `$NAME`, or a program.
-fn is_missing(what: &str) -> bool {
-    let probe = match what {
-        "root" => "[ $(id -u) = 0 ]".to_owned(),
-        variable if variable.starts_with('$') => format!("[ -n \"{variable}\" ]"),
-        program => format!("command -v {program}"),
-    };
-    !Command::new("sh").args(["-c", &probe]).output().is_ok_and(|output| output.status.success())
+/// How a user gets a capability.
+pub(super) fn remedy(capability: &str) -> &'static str {
+    match capability {
+        _ if OF_ALL.contains(&capability) => "other stages of `cargo xtask test all` have it",
+        _ if capability.starts_with('$') => "this variable starts a long run",
+        "root" => "run as root, with the right to mount",
+        "namespaces" => "allow user namespaces, or run as root",
+        _ => "install it",
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn each_row_has_a_stage_a_condition_and_a_reason() {
-        for [stage, _, when, reason] in rows(LIST) {
-            assert!(super::super::STAGES.iter().any(|known| known.name == stage), "{stage}");
-            assert!(when == "always" || when.starts_with("without "), "{when}");
-            assert!(!reason.is_empty());
-        }
+    fn skip(test: &str, capability: Option<&str>) -> Skip {
+        Skip { test: test.to_owned(), capability: capability.map(str::to_owned) }
     }
 
     #[test]
-    fn the_name_is_read_from_each_runner() {
-        for (line, name) in [
-            ("SKIP TestA/b", Some("TestA/b")),
-            ("    --- SKIP: TestA/b (0.00s)", Some("TestA/b")),
-            ("SKIP deb for amd64: rpm is missing (here)", Some("deb for amd64")),
-            ("test a::b ... ignored, slow", Some("a::b")),
+    fn the_name_and_the_capability_are_read_from_each_runner() {
+        let mut skips = Skips::default();
+        for (line, found) in [
+            ("SKIP TestA/b: [needs root]", Some(skip("TestA/b", Some("root")))),
+            ("    a_test.go:7: [needs nft]", None),
+            ("    --- SKIP: TestA/b (0.00s)", Some(skip("TestA/b", Some("nft")))),
+            ("--- SKIP: TestB (0.00s)", Some(skip("TestB", None))),
+            ("SKIP deb for amd64: no system (here)", Some(skip("deb for amd64", None))),
+            ("test a::b ... ignored, slow", Some(skip("a::b", None))),
             ("test a::b ... ok", None),
             ("--- PASS: TestSKIP (0.00s)", None),
         ] {
-            assert_eq!(reported(line), name, "{line}");
+            assert_eq!(skips.line(line), found, "{line}");
         }
     }
 
     #[test]
-    fn a_skip_is_allowed_only_in_its_stage_and_while_the_tool_is_missing() {
-        let list = "compat | TestLong | always | why\nkube | Test*Chart* | without helm | why";
-        assert!(allows(list, "compat", "TestLong", |_| false));
-        assert!(!allows(list, "compat", "TestLonger", |_| true));
-        assert!(!allows(list, "kube", "TestLong", |_| true));
-        assert!(allows(list, "kube", "TestTheChartRuns", |tool| tool == "helm"));
-        assert!(!allows(list, "kube", "TestTheChartRuns", |_| false));
-    }
-
-    #[test]
-    fn programs_and_variables_are_looked_for() {
-        assert_eq!(
-            ["sh", "$PATH", "no-such-program", "$NO_SUCH_VARIABLE"].map(is_missing),
-            [false, false, true, true]
-        );
+    fn a_skip_is_allowed_by_the_kind_of_its_capability() {
+        let allowed = |of_machine, of_all| {
+            [None, Some("root"), Some("etcd-3.8"), Some("$LONG")]
+                .map(|need| Allowed { of_machine, of_all }.objection(&skip("a", need)).is_none())
+        };
+        assert_eq!(allowed(true, true), [false, true, true, true]);
+        assert_eq!(allowed(false, true), [false, false, true, true]);
+        assert_eq!(allowed(false, false), [false, false, false, true]);
     }
 }

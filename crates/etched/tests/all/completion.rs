@@ -34,7 +34,7 @@ fn program(shell: &str, test: &str) -> Option<String> {
         return Some(program);
     }
     // The harness would hide what `println!` prints.
-    let report = format!("\n--- SKIP: {test}: {program} cannot be run\n");
+    let report = format!("\n--- SKIP: {test}: [needs {shell}]\n");
     std::io::stdout().write_all(report.as_bytes()).unwrap();
     None
 }

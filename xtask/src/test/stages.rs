@@ -1,0 +1,290 @@
+//! The stages of `cargo xtask test`: what each one builds, and what it runs. CONTRIBUTING.md describes them for users.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::tools::{self, through};
+
+/// The commits that were released. A cluster of each one must survive a rolling upgrade.
+const RELEASES: [&str; 3] = ["ba3c630719ff", "427ba12cdcc9", "8e1ac7e87051"];
+
+/// With the same packages and features, cargo's commands share one build. The feature adds the tests of generated sources.
+const WORKSPACE: [&str; 2] = ["--workspace", "--features=xtask/codegen"];
+
+/// One group of tests.
+pub(super) struct Stage {
+    pub(super) name: &'static str,
+    pub(super) set: Set,
+    pub(super) lane: Lane,
+    pub(super) plan: fn() -> Plan,
+}
+
+/// The commands of a stage, in order.
+pub(super) struct Plan {
+    /// They compile and install, before any stage starts a server.
+    pub(super) builds: Vec<Command>,
+    pub(super) tests: Vec<Command>,
+}
+
+/// The smallest set of stages that has a stage. Each set includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Set {
+    /// `cargo xtask test`
+    Default,
+    /// `cargo xtask test gate`
+    Gate,
+    /// `cargo xtask test all`
+    All,
+    /// The stage runs only if it is named.
+    Named,
+}
+
+/// Where a stage runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lane {
+    /// Beside the builds. It does not need the optimised server.
+    Sources,
+    /// After the builds. Some of its tests measure time, so its programs get the processors first.
+    First,
+    /// Beside `First`, with the processor time that this one leaves.
+    Second,
+    /// After all others. Tests of `common` and `kube` fail if a request takes seconds. Chromium raises its own priority,
+    /// so it would delay the tests that measure time.
+    Alone,
+}
+
+pub(super) const STAGES: &[Stage] = &[
+    stage("rust", Set::Default, Lane::Sources, rust),
+    stage("compat", Set::Default, Lane::First, compat),
+    stage("crash", Set::Default, Lane::Second, crash),
+    stage("robust", Set::Default, Lane::Second, robust),
+    stage("kube", Set::Default, Lane::Alone, || parts(&["kube-apiserver"])),
+    stage("console", Set::Default, Lane::Alone, || parts(&["console"])),
+    stage("lint", Set::Gate, Lane::Sources, lint),
+    stage("publish", Set::Gate, Lane::Sources, || only_tests(publish())),
+    stage("fixtures", Set::Gate, Lane::Alone, fixtures),
+    stage("common", Set::Gate, Lane::Alone, || common(&[])),
+    stage("systems", Set::All, Lane::Sources, || only_tests(systems())),
+    stage("macos-amd64", Set::All, Lane::Sources, || only_tests(macos_amd64())),
+    stage("common-tls", Set::All, Lane::Alone, || common(&["--tls=TLS"])),
+    stage("clients", Set::All, Lane::Alone, || parts(&["clients"])),
+    stage("etcd-newest", Set::All, Lane::Alone, etcd_newest),
+    stage("kube-newest", Set::All, Lane::Alone, || parts(&["kube"])),
+    stage("upgrades", Set::All, Lane::Alone, upgrades),
+    stage("dist", Set::All, Lane::Alone, dist),
+    stage("quick", Set::Named, Lane::Sources, quick),
+    stage("search", Set::Named, Lane::Alone, search),
+];
+
+const fn stage(name: &'static str, set: Set, lane: Lane, plan: fn() -> Plan) -> Stage {
+    Stage { name, set, lane, plan }
+}
+
+fn only_tests(tests: Vec<Command>) -> Plan {
+    Plan { builds: Vec::new(), tests }
+}
+
+fn in_workspace(arguments: &[&str]) -> Command {
+    let mut command = tools::cargo(arguments);
+    command.args(WORKSPACE);
+    command
+}
+
+fn rust() -> Plan {
+    let mut commands = vec![in_workspace(&["test", "--no-run"])];
+    let mut tests = in_workspace(&["test", "--no-fail-fast"]);
+    for (variable, shell) in [("ZSH_BIN", tools::ZSH), ("FISH_BIN", tools::FISH)] {
+        if let Some(installation) = shell.installation() {
+            commands.extend(installation);
+            tests.env(variable, shell.program());
+        }
+    }
+    commands.push(tests);
+    only_tests(commands)
+}
+
+fn lint() -> Plan {
+    let mut doc = tools::cargo(&["doc", "--workspace", "--no-deps"]);
+    // Private items have pages too, so links to them work.
+    doc.args(["--document-private-items", "--keep-going"]);
+    doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private_intra_doc_links");
+    let mut clippy = tools::cargo(&["clippy", "--workspace", "--all-targets", "--keep-going"]);
+    clippy.args(["--", "-D", "warnings"]);
+    let others = tools::command(".", "python3", &["-B", "xtask/lint"]);
+    only_tests(vec![tools::cargo(&["fmt", "--all", "--check"]), clippy, doc, others])
+}
+
+/// The unit tests, among them those of `tidy`. One test of the programs is named too, so that the same build makes them.
+/// Then the main calls of the API, on etcd and on that build.
+fn quick() -> Plan {
+    let tests = ["test", "--workspace", "--no-fail-fast", "--lib", "--test=command_line"];
+    let mut compare = tools::command("compat-tests", "./run", &["core", "--server"]);
+    compare.arg(debug_server());
+    only_tests(vec![tools::cargo(&["fmt", "--all", "--check"]), tools::cargo(&tests), compare])
+}
+
+pub(super) fn debug_server() -> PathBuf {
+    tools::target().join("debug").join("etched")
+}
+
+fn systems() -> Vec<Command> {
+    let rust = tools::RUST_FOR_OTHER_SYSTEMS;
+    let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
+    // The crate with the message. The C libraries of other crates need a compiler for Windows.
+    let windows = check_for(&rust, "etched-proto", "x86_64-pc-windows-msvc");
+    commands.push(check_for(&rust, "etched", "aarch64-apple-darwin"));
+    commands.push(through(&["sh", "xtask/src/test/windows.sh"], &windows));
+    commands
+}
+
+fn macos_amd64() -> Vec<Command> {
+    let rust = tools::RUST_FOR_MACOS_AMD64;
+    let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
+    let mut check = check_for(&rust, "etched", "x86_64-apple-darwin");
+    check.arg("--ignore-rust-version");
+    commands.push(check);
+    commands
+}
+
+/// A check links nothing. So it needs no C compiler for the other system, and `true` takes the place of one in the build
+/// scripts. It has its own folder, so that it does not lock that of the tests that run at the same time.
+fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
+    let mut check = tools::command(".", &rust.program().to_string_lossy(), &["check", "--locked"]);
+    check.args(["--package", package, "--message-format=short", "--target", target]);
+    let built = std::env::var_os("CARGO_BUILD_BUILD_DIR").map_or_else(tools::target, PathBuf::from);
+    check.env("CARGO_TARGET_DIR", tools::target().join("systems"));
+    check.env("CARGO_BUILD_BUILD_DIR", built.join("systems"));
+    check.env("RUSTC", rust.program().with_file_name("rustc"));
+    let target = target.replace('-', "_");
+    check.env(format!("CC_{target}"), "true").env(format!("AR_{target}"), "true");
+    check
+}
+
+/// The advisories are left out: their database is not in a package registry, and it changes without a commit.
+fn publish() -> Vec<Command> {
+    let deny = ["--log-level=error", "--locked", "check", "bans", "licenses", "sources"];
+    let package =
+        ["package", "--workspace", "--no-verify", "--allow-dirty", "--offline", "--quiet"];
+    // actionlint would run these two only where they are installed.
+    let mut commands = tools::ACTIONLINT.run(&["-shellcheck=", "-pyflakes="]);
+    commands.extend(tools::CARGO_DENY.run(&deny));
+    commands.push(tools::cargo(&package));
+    commands
+}
+
+/// A program in compat-tests, which knows the server under test.
+fn runner(program: &str, arguments: &[&str]) -> Command {
+    with_binary(tools::command("compat-tests", program, arguments))
+}
+
+/// The plan of a runner that has the option `--build`.
+fn built_first(program: &str, arguments: &[&str]) -> Plan {
+    let build = runner(program, &[arguments, &["--build"]].concat());
+    Plan { builds: vec![build], tests: vec![runner(program, arguments)] }
+}
+
+fn parts(arguments: &[&str]) -> Plan {
+    built_first("./run", arguments)
+}
+
+impl Plan {
+    /// Adds the tests of a Go package; `-v` prints each test, to be counted.
+    fn with_go(mut self, folder: &str, package: &str) -> Self {
+        let go = |arguments: &[&str]| with_binary(tools::command(folder, "go", arguments));
+        self.builds.push(go(&["test", "-c", "-o", "/dev/null", package]));
+        self.tests.push(go(&["test", "-v", "-count=1", package]));
+        self
+    }
+
+    fn in_namespaces(self, name: &str) -> Self {
+        if tools::has_namespaces() {
+            self
+        } else {
+            only_tests(vec![tools::skip(name, "namespaces")])
+        }
+    }
+}
+
+fn compat() -> Plan {
+    let mut plan = parts(&[]);
+    plan.builds.push(in_workspace(&["build", "--example=voter", "--example=grants"]));
+    plan.tests[0].env("ETCHED_EXAMPLES", debug_server().with_file_name("examples"));
+    plan.with_go("compat-tests/descriptors", "./...").with_go("compat-tests", "./load")
+}
+
+fn common(arguments: &[&str]) -> Plan {
+    built_first("python3", &[&["common/run.py"], arguments].concat()).in_namespaces("etcd's suite")
+}
+
+fn crashes(seed: u64) -> Plan {
+    let program = tools::target().join("compat").join("crash");
+    let run = runner(&program.to_string_lossy(), &[&format!("-seed={seed}")]);
+    Plan { builds: vec![tools::go_build("./crash", &program)], tests: vec![run] }
+        .in_namespaces("crashes")
+}
+
+fn crash() -> Plan {
+    crashes(1).with_go("compat-tests", "./crash")
+}
+
+fn robust() -> Plan {
+    let rounds = parts(&["--seed=1", "--rounds=30", "--minutes=60", "robust"]);
+    rounds.with_go("compat-tests", "./disks").with_go("compat-tests", "./robust")
+}
+
+/// The ways to start a server in a test: the fixture for pytest, from its source, and the package for Go.
+fn fixtures() -> Plan {
+    let source = tools::command(".", "python3", &["packaging/python/check.py", "--source"]);
+    only_tests(vec![with_binary(source)]).with_go("packaging/go/etched", "./...")
+}
+
+fn etcd_newest() -> Plan {
+    parts(&["--newest-etcd", "--only=Etcd38|NewerEtcd", "ctl", "clusters"])
+}
+
+fn upgrades() -> Plan {
+    let arguments = ["--only=EarlierRelease", "api", "ctl", "clusters"];
+    let folder = tools::target().join("releases");
+    let mut plan = Plan { tests: Vec::new(), ..parts(&arguments) };
+    for release in RELEASES {
+        let script = ["xtask/src/test/release.sh", release, &folder.to_string_lossy()];
+        plan.builds.push(tools::command(".", "sh", &script));
+        // With `env`, the printed command names the release.
+        let old = format!("ETCHED_OLD_BIN={}", folder.join(release).join("etched").display());
+        plan.tests.push(through(&["env", &old], &runner("./run", &arguments)));
+    }
+    plan
+}
+
+/// The wheel, its fixture for pytest, and the images. `cargo xtask dist --check` tries all ways to install.
+fn dist() -> Plan {
+    let mut files = crate::dist::program();
+    files.args(["wheel", "image", "drop-in", "--check", "--programs"]);
+    files.arg(server().with_file_name(""));
+    only_tests(vec![files, tools::command(".", "python3", &["packaging/python/check.py"])])
+}
+
+/// The random tests, with seeds that follow from the time. The printed commands name them.
+fn search() -> Plan {
+    let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let seeds = ["ETCHED_SEED", "PROPTEST_RNG_SEED"].map(|name| format!("{name}={seed}"));
+    let seeded = ["env", "ETCHED_FUZZ_SECONDS=10", &seeds[0], &seeds[1]];
+    let mut all = only_tests(vec![tools::cargo(&["xtask", "sim", "--minutes", "5"])]);
+    for plan in [rust(), compat(), crashes(seed), parts(&["--minutes=15", "robust"])] {
+        all.builds.extend(plan.builds);
+        all.tests.extend(plan.tests.iter().map(|command| through(&seeded, command)));
+    }
+    all
+}
+
+/// The server under test: `ETCHED_BIN`, or what the profile `tested` makes.
+fn server() -> PathBuf {
+    let built = || tools::target().join("tested").join("etched");
+    std::env::var_os("ETCHED_BIN").map_or_else(built, PathBuf::from)
+}
+
+/// Tells a program of compat-tests which server is under test.
+fn with_binary(mut command: Command) -> Command {
+    command.env("ETCHED_BIN", server());
+    command
+}
