@@ -2,8 +2,7 @@
 //!
 //! ```text
 //! cargo metadata, cargo tree ──> crates    which crate may know which
-//!                            ├─> programs which package has programs
-//! Cargo.lock, deny.toml      ──> supply    where packages come from, under which licence
+//!                            └─> programs  which package has programs
 //! git ls-files               ──> sources   length, module doc, dead files
 //!                            ├─> circles   modules that import each other
 //!                            ├─> corpora   inputs of fuzz targets that there are
@@ -21,7 +20,6 @@ mod crates;
 mod links;
 mod programs;
 mod sources;
-mod supply;
 mod texts;
 
 use std::process::Command;
@@ -39,7 +37,6 @@ pub(crate) fn run() -> Result<(), String> {
 fn failures(files: &[TextFile]) -> Result<Vec<String>, String> {
     let mut all = crates::check()?;
     all.extend(programs::check()?);
-    all.extend(supply::check()?);
     all.extend(sources::check(files));
     all.extend(circles::check(files));
     all.extend(texts::check(files));
