@@ -15,6 +15,9 @@ use prost::Message;
 /// The compiled descriptors, among the generated sources.
 const DESCRIPTORS: &str = "descriptors.binpb";
 
+/// It only imports other files, for users who know etcd's layout. Nothing is generated from it.
+const RPC: &str = "etcdserverpb/rpc.proto";
+
 /// Writes the generated sources next to the proto crate.
 pub(crate) fn run() -> Result<(), String> {
     generate(&generated())
@@ -26,7 +29,8 @@ fn generated() -> PathBuf {
 
 fn generate(out: &Path) -> Result<(), String> {
     let protos = crate::root().join("proto");
-    let files = proto_files(&protos)?;
+    let mut files = proto_files(&protos)?;
+    files.retain(|file| !file.ends_with(RPC));
     let mut descriptors =
         protox::compile(&files, [&protos]).map_err(|error| format!("proto files: {error}"))?;
     std::fs::create_dir_all(out).map_err(|error| format!("{}: {error}", out.display()))?;
@@ -88,6 +92,15 @@ mod tests {
         for (name, bytes) in fresh {
             assert!(committed[&name] == bytes, "{name} is stale: run `cargo codegen`");
         }
+    }
+
+    #[test]
+    fn rpc_proto_has_the_services_of_etcds_file() {
+        let all = protox::compile([RPC], [crate::root().join("proto")]).expect("it compiles");
+        let services = all.file.iter().flat_map(|file| &file.service);
+        let mut names: Vec<_> = services.map(|service| service.name()).collect();
+        names.sort_unstable();
+        assert_eq!(names, ["Auth", "Cluster", "KV", "Lease", "Maintenance", "Watch"]);
     }
 
     #[test]
