@@ -2,3 +2,4 @@
 
 mod builder;
 mod public_items;
+mod public_items_8e1ac7e8;
