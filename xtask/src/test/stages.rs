@@ -229,7 +229,8 @@ fn crash() -> Plan {
 
 fn robust() -> Plan {
     let rounds = parts(&["--seed=1", "--rounds=30", "--minutes=60", "robust"]);
-    rounds.with_go("compat-tests", "./disks").with_go("compat-tests", "./robust")
+    let packages = ["./disks", "./relay", "./robust"];
+    packages.iter().fold(rounds, |plan, package| plan.with_go("compat-tests", package))
 }
 
 /// The ways to start a server in a test: the fixture for pytest, from its source, and the package for Go.
