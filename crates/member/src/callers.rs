@@ -12,7 +12,6 @@ use etched_authentication::Credentials;
 use etched_proto::etcdserverpb::WatchCreateRequest;
 use etched_watch::{Stream, WatchCreateError};
 
-use crate::clock;
 use crate::member_state::MemberState;
 
 /// Time between two checks whether this member has applied the index of a token. Followers are some milliseconds
@@ -37,11 +36,18 @@ impl MemberState {
             && self.auth.is_ahead(credentials, applied, || self.now())
     }
 
-    /// Waits while [`Self::is_ahead`] is true, but no longer than a request may take.
+    /// Waits until this member has applied the entry of the token, or all committed entries. A token from before a
+    /// restore has an index that the log may never reach.
     pub async fn catch_up_with(&self, credentials: &Credentials) {
-        let deadline = clock::now() + self.config.request_timeout();
-        while self.is_ahead(credentials) && clock::now() < deadline {
-            tokio::time::sleep(AHEAD_PAUSE).await;
+        let applied = async {
+            while self.is_ahead(credentials) {
+                tokio::time::sleep(AHEAD_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = applied => {}
+            _ = self.wait_for_linearizable_read() => {}
         }
     }
 
