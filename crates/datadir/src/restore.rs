@@ -41,6 +41,12 @@ use crate::import::{self, ImportError, Members};
 use crate::load::{LoadedStore, OpenStore, UNSERVED};
 use crate::paths::{Paths, resolved};
 
+/// The term of a restored member is so much higher than that of the snapshot, which covers the elections since then.
+/// Clients such as Patroni ignore a member whose term has fallen.
+const TERM_BUMP: u64 = 1000;
+/// No real cluster has a higher term, and raft must be able to count on.
+const OLD_TERM_MAX: u64 = 1 << 48;
+
 /// A snapshot, and the new cluster that it is restored for.
 #[derive(Debug, Clone)]
 pub struct Restore {
@@ -211,8 +217,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let unfinished = plan.unfinished();
         let was_unfinished = is_there(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
-        let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, members)| {
-            self.publish(plan, &unfinished, &members, || Ok(()))?;
+        let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
+            self.publish(plan, &unfinished, &members_of(plan), term, || Ok(()))?;
             // Open until now: where folders cannot be locked, this is how another restore notices this one.
             drop(store);
             Ok(())
@@ -249,14 +255,14 @@ impl<D: Disk> RestoreDisk<'_, D> {
         disk.create_new_dir(dir).map_err(io("mkdir", dir))
     }
 
-    /// Makes the complete store, syncs it, and checks that a member can start from it.
+    /// Makes the complete store, syncs it, and checks that a member can start from it. Also returns the term of the snapshot.
     fn fill(
         &self,
         plan: &Restore,
         contents: &dyn RestoreSource,
         progress: &mut dyn FnMut(u64, u64),
         unfinished: &Paths,
-    ) -> Result<(Arc<Storage>, BTreeMap<u64, Member>), RestoreError> {
+    ) -> Result<(Arc<Storage>, u64), RestoreError> {
         let snap = unfinished.store.parent().expect("the store lies in a folder");
         self.disk.create_dir(snap).map_err(io("mkdir", snap))?;
         let opened = (self.open_store)(&unfinished.store, import::options());
@@ -264,11 +270,12 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let (storage, size) = (Arc::new(storage), contents.size());
         let mut read = |bytes: u64| progress(bytes.min(size), size);
         let members = members_of(plan);
-        let mut indexing = Some(IndexLoader::default());
+        let (mut indexing, mut term) = (Some(IndexLoader::default()), 0);
         import::fill(Some(&storage), Members::Others, &mut indexing, &mut read, |filling| {
             // The check at the end needs this memory anyway.
             filling.indexing_bytes_max = usize::MAX;
             contents.import_into(filling)?;
+            term = filling.said.term;
             if let Some(bump) = plan.bump_revision {
                 filling.bump(bump)?;
             }
@@ -283,7 +290,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
             return Err(RestoreError::TooHigh(opened.current_revision()));
         }
         read(size);
-        Ok((storage, members))
+        Ok((storage, term))
     }
 
     /// Creates the log, calls `last`, and then gives the folder its final name.
@@ -292,6 +299,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         plan: &Restore,
         unfinished: &Paths,
         members: &BTreeMap<u64, Member>,
+        old_term: u64,
         last: impl FnOnce() -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let (disk, from, to) = (&self.disk, &unfinished.member, plan.paths().member);
@@ -299,7 +307,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         // If the folder exists, it may be a volume. After an error, only the log in it may be removed.
         let has_log_dir = is_there(disk, log_dir).map_err(io("open", log_dir))?;
         let wal = self.create_log(plan, log_dir, members)?;
-        let mut named = write_log(wal, members)
+        let mut named = write_log(wal, members, old_term)
             .and_then(|()| last())
             .and_then(|()| disk.rename(from, &to).map_err(io("rename", from)));
         if named.is_ok() {
@@ -350,6 +358,7 @@ pub fn end_of(members: &BTreeMap<u64, Member>) -> (Applied, ConfState) {
 fn write_log<D: Disk>(
     mut wal: Wal<D>,
     members: &BTreeMap<u64, Member>,
+    old_term: u64,
 ) -> Result<(), RestoreError> {
     let entries = members.values().zip(1..).map(|(member, index)| {
         let (kind, node_id) = (ConfChangeKind::AddNode, member.id);
@@ -358,7 +367,9 @@ fn write_log<D: Disk>(
     });
     let (Applied { index, term }, conf_state) = end_of(members);
     let vote = members.keys().next().copied().unwrap_or_default();
-    let hard_state = HardState { term, vote, commit: index };
+    // The entries keep the term that etcdutl gives them. To its members, this one looks as if it had lost some elections.
+    let hard_state =
+        HardState { term: old_term.min(OLD_TERM_MAX) + TERM_BUMP, vote, commit: index };
     wal.save(Some(&hard_state), &entries.collect::<Vec<_>>(), true)?;
     wal.save_snapshot(&SnapshotMark { index, term, conf_state: Some(conf_state) })?;
     Ok(wal.close()?)

@@ -279,7 +279,7 @@ impl Target {
             let committed = self.storage().commit(&whole, Durability::Checkpoint);
             Ok(committed.map_err(ImportError::from)?)
         };
-        Ok(self.disk().publish(&self.plan, &self.unfinished, &members, last)?)
+        Ok(self.disk().publish(&self.plan, &self.unfinished, &members, 0, last)?)
     }
 
     /// Stores what a watch does not report: leases, alarms, and the compact revision. Removes a downgrade, because it
