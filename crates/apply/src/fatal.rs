@@ -17,9 +17,9 @@ pub enum Fatal {
     /// A check found that the store's file is damaged.
     #[error("the store cannot be read: {0}")]
     Unreadable(String),
-    /// The log lacks entries that this member has acknowledged. The text has the cause and the remedy.
+    /// The data do not fit those of the other members. The text has the cause.
     #[error("{0}")]
-    LostEntries(String),
+    Unfit(String),
     /// A thread has panicked, in a program that goes on after a panic.
     #[error("the thread {0} panicked")]
     Panic(&'static str),

@@ -52,7 +52,7 @@ pub enum StartError {
         reason: prost::DecodeError,
     },
     /// A store without its log.
-    #[error("the store holds data, but its write-ahead log in {} is gone: refusing to start without it", dir.display())]
+    #[error("the store holds data, but its write-ahead log in {} is gone: refusing to start without it. If the server has run with another --wal-dir, nothing is lost: give that flag again", dir.display())]
     LogMissing {
         /// The log's folder.
         dir: PathBuf,

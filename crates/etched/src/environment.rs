@@ -73,6 +73,13 @@ pub fn of_process() -> Environment {
     std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
 }
 
+/// The secret that a member needs to join by the gate `AutoJoin`. Kubernetes makes variables from files, so white space
+/// and a byte order mark around it do not count.
+pub fn join_secret(environment: &Environment) -> Option<String> {
+    let secret = environment.get("ETCHED_JOIN_SECRET")?.trim_start_matches('\u{feff}').trim();
+    (!secret.is_empty()).then(|| secret.to_owned())
+}
+
 /// The config file that the environment names.
 pub fn config_file(environment: &Environment) -> Option<&str> {
     environment.get("ETCD_CONFIG_FILE").map(String::as_str).filter(|path| !path.is_empty())

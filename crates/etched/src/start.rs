@@ -41,7 +41,9 @@ pub fn start(mut settings: Settings) -> ExitCode {
     };
     etched_server::report_damage_on_panic();
     signals::ignore();
-    match audit.into_iter().fold(Builder::new(config(settings)), Builder::audit).run() {
+    let builder = audit.into_iter().fold(Builder::new(config(settings)), Builder::audit);
+    let secret = crate::environment::join_secret(&crate::environment::of_process());
+    match secret.into_iter().fold(builder, Builder::join_secret).run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
             error!(level = "fatal", error = reason.to_string(), "the server cannot go on");

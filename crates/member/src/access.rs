@@ -5,16 +5,23 @@ use std::time::Duration;
 
 use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
+use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, Field};
 use etched_audit::Audit;
+use etched_cluster::member::Member;
 use etched_transport::Transport;
+use etched_wal::disk::Disk;
 use tokio::sync::oneshot;
 use tokio::sync::watch::Receiver;
 
 use crate::member_state::MemberState;
 use crate::network_thread;
 use crate::raft::event::{Event, Waiter};
-use crate::repair::files::PastRepair;
+use crate::raft::lost_entries;
+use crate::repair::damage::{Damage, Finding, Kind};
+use crate::repair::files::{PastRepair, RepairFiles};
+use crate::repair::history::History;
+use crate::repair::protocol::Caller;
 use crate::spans::Tracer;
 
 /// How far the log of a member is.
@@ -123,9 +130,50 @@ impl MemberState {
         self.transport.get()
     }
 
+    /// All members, by their ids.
+    pub fn members(&self) -> Vec<Member> {
+        self.cluster().members.values().cloned().collect()
+    }
+
+    pub(crate) const fn as_caller(&self) -> Caller {
+        Caller { cluster_id: self.cluster_id, member_id: self.member_id }
+    }
+
+    /// The time since 1970, by the member's clock.
+    pub(crate) fn unix_time(&self) -> Duration {
+        self.repair.unix_start + self.now()
+    }
+
+    pub(crate) fn history(&self) -> History {
+        let mut history = self.repair.history.lock().clone();
+        let cluster = self.cluster();
+        let served = cluster.members.values().filter(|member| !member.client_urls.is_empty());
+        history.served = served.map(|member| member.id).collect();
+        history
+    }
+
+    /// Stops this member, because its data do not fit those of the others.
+    pub(crate) fn stop_for(&self, finding: Finding) {
+        self.fail(Fatal::Unfit(self.repair.finding.get_or_init(|| finding).to_string()));
+    }
+
+    /// What is wrong with the data of this member, if that has caused its `failure`.
+    pub fn finding<D: Disk>(&self, files: &RepairFiles<D>, failure: &str) -> Option<Finding> {
+        if let Some(reason) = self.store_damage() {
+            files.verify_at_next_start();
+            return Some(Finding::Damage(Damage { kind: Kind::Store, reason }));
+        }
+        let is_older = lost_entries::is_recorded(&files.disk, &files.paths.wal);
+        self.repair
+            .finding
+            .get()
+            .cloned()
+            .or_else(|| is_older.then(|| Finding::OlderCopy(failure.to_owned())))
+    }
+
     /// The repairs in the history of the data directory.
     pub fn past_repairs(&self) -> &[PastRepair] {
-        self.repair.history.get().map_or(&[], Vec::as_slice)
+        &self.repair.past_repairs
     }
 
     /// The other members that have asked this one for help with their repair.
@@ -134,13 +182,7 @@ impl MemberState {
     }
 
     /// Called once, before the threads start.
-    pub fn attach(
-        &self,
-        past_repairs: Vec<PastRepair>,
-        audit: Option<Audit>,
-        tracer: Option<Tracer>,
-    ) {
-        self.repair.history.get_or_init(|| past_repairs);
+    pub fn attach(&self, audit: Option<Audit>, tracer: Option<Tracer>) {
         audit.map(|audit| self.audit.set(audit));
         tracer.map(|tracer| self.tracer.set(tracer));
     }

@@ -45,6 +45,7 @@ gates! {
     AvoidLeadership, Own, false, "lead only while no other member can";
     SelfRepair, Own, true, "compare data with the other members, and replace a damaged store by theirs";
     AutoJoin, Own, false, "join as a learner without a command, also after the loss of the log or the volume";
+    AlwaysJoin, Own, false, "with AutoJoin: also after a removal, and however many members have lost their volumes";
     AutoDisarm, Own, true, "disarm NOSPACE when there is space again";
     AutoDefrag, Own, true, "defragment when much of the store's file is unused";
     CompactNearQuota, Own, false, "compact the oldest revisions near the quota";

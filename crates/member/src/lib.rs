@@ -33,6 +33,8 @@ mod report;
 pub mod request_id;
 pub mod root_user;
 pub mod spans;
+pub mod standby;
+pub mod tasks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod upkeep;

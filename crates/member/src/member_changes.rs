@@ -6,7 +6,7 @@
 //! The check before the proposal uses this member's view of the cluster. It refuses bad changes early, and
 //! `--strict-reconfig-check=false` switches it off.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use etched_apply::answer::Answer;
@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 use crate::member_state::MemberState;
 use crate::network_thread::{self, deadlines};
-use crate::peers;
 use crate::raft::event::{Event, Waiter};
+use crate::{clock, peers};
 
 /// A member counts as healthy after it has been connected for so long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub async fn add(
     peer_urls: Vec<String>,
     is_learner: bool,
 ) -> Result<(Member, Vec<Member>), Error> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = shared.unix_time().as_secs();
     // As in etcd, the id depends on the time. In a new cluster it depends on the cluster's token instead.
     let id = id::member_id(&peer_urls, &now.to_string());
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
@@ -55,6 +55,15 @@ pub async fn add(
 /// # Errors
 /// Why the change was not made.
 pub async fn remove(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+    remove_with(shared, id, Bytes::new()).await
+}
+
+/// As [`remove`], with this context in the entry.
+pub(crate) async fn remove_with(
+    shared: &MemberState,
+    id: u64,
+    context: Bytes,
+) -> Result<Vec<Member>, Error> {
     if shared.config.strict_reconfig_check {
         check_remove(shared, id)?;
     }
@@ -68,7 +77,7 @@ pub async fn remove(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error>
             let _ = shared.wait_for_linearizable_read().await;
         }
     }
-    propose(shared, ConfChangeKind::RemoveNode, id, Bytes::new()).await
+    propose(shared, ConfChangeKind::RemoveNode, id, context).await
 }
 
 /// The member that takes over from a leader that is removed. It is this member, unless this member is removed itself.
@@ -202,7 +211,7 @@ fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
 fn connected(shared: &MemberState, ids: &[u64]) -> usize {
     let healthy = |id: &u64| {
         let since = shared.active_since(*id);
-        *id == shared.member_id || since.is_some_and(|since| since.elapsed() > HEALTHY_AFTER)
+        *id == shared.member_id || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
     };
     ids.iter().filter(|id| healthy(id)).count()
 }

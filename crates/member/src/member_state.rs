@@ -171,15 +171,6 @@ impl MemberState {
         self.received.take()
     }
 
-    /// The damage that has ended this member with `failure`, if that was the cause.
-    pub fn damage(
-        &self,
-        disk: &impl etched_wal::disk::Disk,
-        failure: &str,
-    ) -> Option<crate::repair::damage::Damage> {
-        self.repair.damage(&self.config, &self.storage, disk, failure)
-    }
-
     /// Time since the start. This is the clock of the lessor.
     pub fn now(&self) -> Duration {
         clock::since(self.started)
@@ -417,7 +408,7 @@ impl MemberState {
 
     /// The time since which another member is connected without a break.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
-        Some(self.transport.get()?.active_since(id)?.into_std())
+        self.network.get()?.active_since(id)
     }
 
     /// Ends this member, because it was removed from the cluster.

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::member_state::MemberState;
 use crate::root_user;
+use crate::version_monitor::wait_unless_stopped;
 
 /// The name and the client URLs of this member.
 pub fn attributes(shared: &MemberState) -> ClusterMemberAttrSetRequest {
@@ -34,6 +35,12 @@ pub fn may_serve_alone(shared: &MemberState) -> bool {
 /// Proposes the attributes until that succeeds or the server stops. If the user root is missing, it is created too.
 pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
     let request = attributes(&shared).encode_to_vec();
+    // A restored member that has served and has no entry of a leader would look as if it had been restored again.
+    while shared.history().restored.is_some() {
+        if !wait_unless_stopped(shared.config.heartbeat_interval / 4, &mut stopped).await {
+            return;
+        }
+    }
     loop {
         let published = tokio::select! {
             outcome = shared.propose(NoCredentials, Field::ClusterMemberAttrSet, &request) => outcome,

@@ -9,9 +9,10 @@ use etched_audit::Audit;
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Feature};
 use etched_member::gate::Gate;
+use etched_member::repair::ticket::JoinSecret;
 
 use crate::error::{Error, ErrorKind};
-use crate::run::{self, Handle};
+use crate::run::{self, Extras, Handle};
 
 /// The longest election timeout, as in etcd.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
@@ -39,6 +40,7 @@ const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
 pub struct Builder {
     config: Config,
     audit: Option<AuditLog>,
+    join_secret: Option<JoinSecret>,
 }
 
 /// The settings of an audit log: one line of JSON for each write, refusal and login.
@@ -70,12 +72,17 @@ impl fmt::Debug for AuditLog {
 impl Builder {
     /// A member with these settings.
     pub const fn new(config: Config) -> Self {
-        Self { config, audit: None }
+        Self { config, audit: None, join_secret: None }
     }
 
     /// Makes the member write an audit log.
     pub fn audit(self, audit: AuditLog) -> Self {
         Self { audit: Some(audit), ..self }
+    }
+
+    /// With [`Gate::AutoJoin`]: admits only members that have the same secret.
+    pub fn join_secret(self, secret: impl AsRef<[u8]>) -> Self {
+        Self { join_secret: Some(JoinSecret::new(secret.as_ref())), ..self }
     }
 
     /// Switches a feature gate on or off.
@@ -89,9 +96,9 @@ impl Builder {
     /// # Errors
     /// [`ErrorKind::Settings`], or [`ErrorKind::Other`] for a server that could not start or had to stop.
     pub fn run(self) -> Result<(), Error> {
-        let (config, audit) = self.open()?;
-        let end = run::run_with(config, audit.clone());
-        audit.inspect(Audit::flush);
+        let (config, extras) = self.open()?;
+        let end = run::run_with(config, extras.clone());
+        extras.audit.inspect(Audit::flush);
         end.map_err(|reason| Error::new(ErrorKind::Other, reason))
     }
 
@@ -101,16 +108,17 @@ impl Builder {
     /// Why the member cannot start.
     pub fn start(self) -> Result<Handle, Error> {
         refuse_used_directory(&self.config)?;
-        let (config, audit) = self.open()?;
-        Ok(run::start_with(config, audit)?)
+        let (config, extras) = self.open()?;
+        Ok(run::start_with(config, extras)?)
     }
 
-    fn open(self) -> Result<(Config, Option<Audit>), Error> {
+    fn open(self) -> Result<(Config, Extras), Error> {
         check(&self.config).map_err(|reason| Error::new(ErrorKind::Settings, reason))?;
         let start = |log: AuditLog| Audit::start(&self.config.name, log.excluded, log.output);
         let action = "start the audit log".to_owned();
         let audit = self.audit.map(start).transpose();
-        Ok((self.config, audit.map_err(|source| StartError::Io { action, source })?))
+        let audit = audit.map_err(|source| StartError::Io { action, source })?;
+        Ok((self.config, Extras { audit, join_secret: self.join_secret }))
     }
 }
 

@@ -209,7 +209,7 @@ impl Cluster {
                         &ports,
                         &ReceivedSnapshots::default(),
                         Default::default(),
-                        None,
+                        Default::default(),
                     )
                     .unwrap(),
                     disk,

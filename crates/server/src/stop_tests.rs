@@ -26,7 +26,7 @@ fn with_a_slow_client(folder: &tempfile::TempDir) -> (Running, TcpStream) {
         &Ports::default(),
         &ReceivedSnapshots::default(),
         Default::default(),
-        None,
+        Default::default(),
     );
     let handle = handle.expect("a member");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

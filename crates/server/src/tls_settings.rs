@@ -7,7 +7,6 @@ use std::time::Duration;
 use etched_api::http::PortKind;
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Listen, Tls};
-use etched_member::peers::ask::PeerClient;
 use etched_member::peers::local_address::local_address;
 use etched_transport::{ClientTls, Dialer};
 
@@ -52,7 +51,7 @@ impl TlsSettings {
     ///
     /// # Errors
     /// [`StartError::Tls`].
-    pub(crate) fn dialing(&self, config: &Config) -> Result<PeerClient, StartError> {
+    pub(crate) fn dialing(&self, config: &Config) -> Result<Dialer, StartError> {
         let client = match &self.peer {
             Some(side) => etched_tls::Client::new(side.acceptor.tls().info(), side.is_generated),
             None => etched_tls::Client::new(&config.peer_tls.info, false),
@@ -65,7 +64,7 @@ impl TlsSettings {
         let tls = ClientTls { config: config_now, reason: etched_tls::reason };
         let timeout = config.election_timeout + Duration::from_secs(1);
         let dialer = Dialer::new(timeout, Some(tls));
-        Ok(PeerClient::new(dialer.with_local_address(local_address(config))))
+        Ok(dialer.with_local_address(local_address(config)))
     }
 
     /// When the certificates for clients and for members expire, in seconds since 1970.

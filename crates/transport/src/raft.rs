@@ -23,6 +23,16 @@ pub trait Raft: Send + Sync + 'static {
     /// Whether a member was removed from the cluster: it is told so and not listened to.
     fn is_id_removed(&self, id: u64) -> bool;
 
+    /// A text that tells this member's log from other logs with the same cluster id. Each request has it in a header.
+    fn history(&self) -> Option<String> {
+        None
+    }
+
+    /// Whether to serve a request of the member `from` that has such a header. etcd sends none.
+    fn accepts_history(&self, _from: u64, _history: &str, _peer_urls: &str) -> bool {
+        true
+    }
+
     /// A message to `id` was lost.
     fn report_unreachable(&self, id: u64);
 

@@ -21,6 +21,8 @@ pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// The other format in which a member accepts snapshots, beside etcd's database. etcd neither sends nor reads this
 /// header.
 pub(crate) const ACCEPTS: HeaderName = HeaderName::from_static("x-etched-takes");
+/// See [`Raft::history`](crate::Raft::history).
+const HISTORY: HeaderName = HeaderName::from_static("x-etched-history");
 /// Snapshots as rows, in the format of this release. Another format gets another name.
 pub(crate) const ROWS: &str = "rows-1";
 
@@ -72,6 +74,12 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
             "request cluster ID mismatch"
         );
         return Err(MISMATCH);
+    }
+    let (sender, history) = (parse_id(from).unwrap_or_default(), text(headers, &HISTORY));
+    if !history.is_empty()
+        && !local.raft.accepts_history(sender, history, text(headers, &PEER_URLS))
+    {
+        return Err("the sender has another history than this member");
     }
     Ok(())
 }
@@ -138,6 +146,9 @@ fn request(
     headers.insert(SERVER_VERSION, local.headers.version.clone());
     headers.insert(MIN_CLUSTER_VERSION, HeaderValue::from_static(MIN_CLUSTER));
     headers.insert(CLUSTER_ID, local.headers.cluster_id.clone());
+    if let Some(Ok(history)) = local.raft.history().map(HeaderValue::try_from) {
+        headers.insert(HISTORY, history);
+    }
     if let Some(urls) = &local.headers.urls {
         headers.insert(PEER_URLS, urls.clone());
     }

@@ -10,9 +10,8 @@ use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_member::corruption::{self, CLUSTER_ID, HASH_KV, HashResponse, OTHER_CLUSTER};
 use etched_member::leases::forward::{self, NOT_APPLIED};
-use etched_member::member_changes;
-use etched_member::peers::leader::{self, LEASES, LEASES_INTERNAL, PROMOTE};
-use etched_member::repair::protocol;
+use etched_member::peers::leader::{LEASES, LEASES_INTERNAL, PROMOTE};
+use etched_member::repair::{promote, protocol};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use etched_transport::Transport;
@@ -60,7 +59,7 @@ pub(super) async fn serve(
         path if path.starts_with(protocol::PREFIX) && request.method() == Method::POST => {
             let path = path.to_owned();
             match body(request).await {
-                Ok(body) => super::repair::serve(shared.member(), &path, &body).await,
+                Ok(body) => super::repair::serve(shared.member(), remote, &path, &body).await,
                 Err(refused) => refused,
             }
         }
@@ -227,10 +226,7 @@ async fn promote_as(
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
     shared.require(&Credentials::new(token.as_ref(), None, false), Action::Admin)?;
-    match member_changes::promote(shared, id).await {
-        Err(Error::NotLeader) => leader::promote(shared, id, token).await,
-        members => members,
-    }
+    promote::for_client(shared, id, token).await
 }
 
 /// The revision in a request for a hash. 0 is the current one, and also counts if there is none.

@@ -9,7 +9,7 @@ use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_cluster::peer_urls;
 use etched_member::member_changes;
-use etched_member::peers::leader;
+use etched_member::repair::promote;
 use etched_proto::etcdserverpb as pb;
 use tonic::Status;
 
@@ -75,12 +75,7 @@ pub(super) async fn member_promote(
     _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    let members = match member_changes::promote(&shared, request.id).await {
-        Err(Error::NotLeader) => {
-            leader::promote(&shared, request.id, credentials.into_token()).await?
-        }
-        members => members?,
-    };
+    let members = promote::for_client(&shared, request.id, credentials.into_token()).await?;
     let members = protos(&members);
     reply(&pb::MemberPromoteResponse { header: Some(shared.header(0)), members })
 }

@@ -145,6 +145,7 @@ impl Apply {
             self.quietly_in_replay(entry, |apply| match apply.applier.validate(change) {
                 Ok(valid) => {
                     let conf_state = in_raft()?;
+                    Hasher::changing_members(&apply.shared, entry.index, change);
                     report::change(&apply.shared, &valid);
                     let members = apply.applier.change_members(valid.clone(), conf_state);
                     Ok(Ok((valid, Answer::Members(members))))
@@ -272,7 +273,7 @@ impl Apply {
     )]
     fn note(&mut self, entry: &Entry, error: Option<&Error>) {
         let revision = self.applier.revision();
-        self.hasher.applied(revision);
+        self.hasher.applied(&self.shared, entry, revision);
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
             journal.entries.push((entry.clone(), error.copied(), revision));

@@ -3,6 +3,7 @@
 pub mod initial_cluster;
 pub mod open_storage;
 mod passed_versions;
+pub mod running_cluster;
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -46,6 +47,10 @@ use crate::peers::message_budget::MessageBudget;
 use crate::raft::inbox::Inbox;
 use crate::raft::status::RaftStatus;
 use crate::raft::{RaftThread, lost_entries};
+use crate::repair::files::{Peers, RepairFiles};
+use crate::repair::history::{EMPTY, FIRST_TERM};
+use crate::repair::state::RepairState;
+use crate::repair::ticket::JoinSecret;
 use crate::request_id::IdGenerator;
 
 /// The parts of a member that is about to run. Each of them gets its own thread.
@@ -66,13 +71,14 @@ pub struct Process {
     pub unix_time: Duration,
     /// For the simulation: the election timeouts follow from this number.
     pub seed: Option<u64>,
+    pub join_secret: Option<JoinSecret>,
 }
 
 impl Process {
     /// For a start at the present time.
     pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { peer_client, network_threads, unix_time, seed: None }
+        Self { peer_client, network_threads, unix_time, seed: None, join_secret: None }
     }
 }
 
@@ -88,7 +94,7 @@ pub fn boot<D: Disk>(
     found: OpenedStorage,
     tokens: TokenProvider,
 ) -> Result<MemberParts<D>, StartError> {
-    let Process { peer_client, network_threads, unix_time: now, seed } = process;
+    let Process { peer_client, network_threads, unix_time: now, seed, join_secret } = process;
     let paths = config.paths();
     let OpenedStorage { storage, boot: found, indexing } = found;
     let storage = Arc::new(storage);
@@ -115,6 +121,8 @@ pub fn boot<D: Disk>(
         let _ = disk.remove(&paths.read_all_records());
     }
     lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
+    let files = RepairFiles::new(disk.clone(), &config);
+    let saved = log.check_saved(files.peers(), found.applied, store.reader().current_revision());
     if config.force_new_cluster {
         log.force_new(&config, cluster.clone())?;
     }
@@ -173,7 +181,7 @@ pub fn boot<D: Disk>(
         peers_runtime: OnceLock::new(),
         network: OnceLock::new(),
         incoming: MessageBudget::default(),
-        repair: crate::repair::state::RepairState::default(),
+        repair: RepairState::new(saved, files.past_repairs(), join_secret, now),
         received: crate::peers::received_snapshots::ReceivedSnapshots::default(),
         published: tokio::sync::watch::Sender::new(false),
         serves_early: false.into(),
@@ -231,6 +239,26 @@ struct OpenLog<D: Disk> {
 }
 
 impl<D: Disk> OpenLog<D> {
+    /// Returns what is true of this log in the file `peers`. The store is at `applied` and `revision`.
+    fn check_saved(&self, saved: Option<Peers>, applied: Applied, revision: i64) -> Peers {
+        let InitialState { hard_state, entries, .. } = &self.start;
+        let mut saved = saved.filter(|saved| saved.member_id == self.member_id).unwrap_or_default();
+        let committed = entries
+            .iter()
+            .rfind(|entry| (applied.index..=hard_state.commit).contains(&entry.index));
+        let (index, term) =
+            committed.map_or((applied.index, applied.term), |entry| (entry.index, entry.term));
+        saved.history.cut(index, term);
+        saved.removals.cut(index);
+        if applied.term == FIRST_TERM {
+            let is_restored =
+                revision > EMPTY && entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
+            (saved.history.origin, saved.history.restored) =
+                (Some(revision), is_restored.then_some(self.member_id));
+        }
+        saved
+    }
+
     /// Makes this member the only one of its cluster. Drops entries that may not be committed, and adds entries that
     /// remove all other members, as if the cluster had agreed. `cluster` is the one in the store.
     ///

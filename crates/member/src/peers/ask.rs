@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_transport::{Dialer, Download, Error};
+use etched_transport::{Dialer, Error};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
+
+use super::calls::{Calls, Pieces};
 
 /// Most requests of a member that wait for their answers at the same time. Each needs a file descriptor, and clients can
 /// cause many of them.
@@ -19,7 +21,7 @@ const WAITING_MAX: usize = 64;
 /// Connects to other members.
 #[derive(Clone)]
 pub struct PeerClient {
-    pub(super) dialer: Dialer,
+    calls: Arc<dyn Calls>,
     /// One for each request that may wait.
     turns: Arc<Semaphore>,
 }
@@ -80,8 +82,8 @@ pub struct PeerResponse {
 }
 
 impl PeerClient {
-    pub fn new(dialer: Dialer) -> Self {
-        Self { dialer, turns: Arc::new(Semaphore::new(WAITING_MAX)) }
+    pub fn new(calls: impl Calls + 'static) -> Self {
+        Self { calls: Arc::new(calls), turns: Arc::new(Semaphore::new(WAITING_MAX)) }
     }
 
     /// Lets requests use at most an eighth of this many open files.
@@ -106,10 +108,7 @@ impl PeerClient {
         let _turn =
             timeout_at(until, self.turns.acquire()).await.map_err(|_| Error::Timeout("a turn"))?;
         let wait = until.saturating_duration_since(Instant::now());
-        let answer = match question.repeatable {
-            true => self.dialer.ask_again(url, request, wait).await?,
-            false => self.dialer.ask(url, request, wait).await?,
-        };
+        let answer = self.calls.ask(url, request, question.repeatable, wait).await?;
         let (head, body) = answer.into_parts();
         Ok(PeerResponse { status: head.status, headers: head.headers, body })
     }
@@ -123,10 +122,10 @@ impl PeerClient {
         urls: &[String],
         request: &PeerRequest,
         idle: Duration,
-    ) -> Result<Response<Download>, Error> {
+    ) -> Result<Response<Pieces>, Error> {
         let mut response = Err(Error::Url("no valid URLs given".to_owned()));
         for url in urls {
-            response = self.dialer.download(url, request.to_http()?, idle).await;
+            response = self.calls.download(url, request.to_http()?, idle).await;
             if response.is_ok() {
                 break;
             }

@@ -118,7 +118,6 @@ pub(crate) async fn ask_leader<T>(
     deadline: Instant,
     judge: impl Fn(PeerResponse) -> LeaderAnswer<T>,
 ) -> Result<T, Error> {
-    let network = shared.network.get().ok_or(Error::NoLeader)?;
     let mut pause = FIRST_PAUSE;
     loop {
         let leader = timeout_at(deadline, leader_other_than(shared, 0)).await;
@@ -132,7 +131,7 @@ pub(crate) async fn ask_leader<T>(
                 biased;
                 // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
                 _ = leader_other_than(shared, leader.id), if question.repeatable => break,
-                response = network.ask(url, question.clone(), wait) => response,
+                response = shared.peer_client.ask(url, question.clone(), wait) => response.ok(),
             };
             if let Some(LeaderAnswer::Done(answer)) = response.map(&judge) {
                 return answer;

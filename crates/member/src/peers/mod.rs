@@ -6,6 +6,7 @@
 //! The transport only puts events into the inbox. The raft thread handles them.
 
 pub mod ask;
+pub mod calls;
 pub mod leader;
 pub mod local_address;
 pub mod message_budget;
@@ -18,22 +19,23 @@ pub mod versions;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_proto::raftpb::Message;
 use etched_storage::View;
 use etched_transport::{
-    Config as TransportConfig, MessageRefused, Raft, SnapshotBody, SnapshotRefused, Transport,
+    Config as TransportConfig, Dialer, MessageRefused, Raft, SnapshotBody, SnapshotRefused,
+    Transport,
 };
 use etched_wal::disk::RealDisk;
 use tokio::runtime::Handle;
 
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::raft::event::Event;
-use ask::{PeerClient, PeerRequest};
-use network::{Network, Response};
+use network::Network;
 
 /// Why messages are refused at the end.
 const STOPPING: &str = "the server is stopping";
@@ -52,11 +54,33 @@ pub fn receive(shared: &MemberState, message: Message) -> Result<(), MessageRefu
     Ok(())
 }
 
+/// The header with which this member shows its history in raft's requests.
+pub fn history_header(shared: &MemberState) -> Option<String> {
+    shared.config.has(Gate::SelfRepair).then(|| serde_json::to_string(&shared.history()).ok())?
+}
+
+/// Whether this member talks to the member `from`, which has sent this history and these peer URLs.
+pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
+    let (is_member, is_removed) = {
+        let cluster = shared.cluster();
+        (cluster.members.contains_key(&from), cluster.removed.contains(&from))
+    };
+    // A removed member must hear that, also after `--force-new-cluster`.
+    let is_apart = shared.config.has(Gate::SelfRepair)
+        && !is_removed
+        && serde_json::from_str(header).is_ok_and(|other| shared.history().contradicts(&other));
+    if is_apart && !is_member {
+        shared.repair.callers.add(peer_urls);
+    } else if !is_apart && is_member {
+        shared.repair.met.notify_one();
+    }
+    !is_apart
+}
+
 /// The transport, as the member sees it.
 struct TransportHandle {
     /// Weak, because this state owns this handle.
     shared: Weak<MemberState>,
-    client: PeerClient,
 }
 
 impl Network for TransportHandle {
@@ -77,8 +101,8 @@ impl Network for TransportHandle {
             .is_ok()
     }
 
-    fn ask<'a>(&'a self, url: &'a str, request: PeerRequest, wait: Duration) -> Response<'a> {
-        Box::pin(async move { self.client.ask(url, request, wait).await.ok() })
+    fn active_since(&self, id: u64) -> Option<Instant> {
+        Some(self.shared.upgrade()?.transport.get()?.active_since(id)?.into_std())
     }
 }
 
@@ -114,6 +138,16 @@ impl Raft for RaftHandle {
 
     fn is_id_removed(&self, id: u64) -> bool {
         self.shared.upgrade().is_some_and(|shared| shared.cluster.read().removed.contains(&id))
+    }
+
+    fn history(&self) -> Option<String> {
+        history_header(&*self.shared.upgrade()?)
+    }
+
+    fn accepts_history(&self, from: u64, history: &str, peer_urls: &str) -> bool {
+        self.shared
+            .upgrade()
+            .is_none_or(|shared| accepts_history(&shared, from, history, peer_urls))
     }
 
     fn report_unreachable(&self, id: u64) {
@@ -171,6 +205,7 @@ impl Raft for RaftHandle {
 pub fn connect(
     shared: &Arc<MemberState>,
     remotes: &[Member],
+    dialer: Dialer,
     runtime: Handle,
 ) -> Result<(), StartError> {
     let config = &shared.config;
@@ -180,7 +215,7 @@ pub fn connect(
         cluster_id: shared.cluster_id,
         urls: config.advertise_peer_urls.clone(),
         version: etched_cluster::version::ETCD_VERSION,
-        dialer: shared.peer_client.dialer.clone(),
+        dialer,
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,
         runtime,
@@ -197,10 +232,7 @@ pub fn connect(
     }
     let is_first = shared.transport.set(transport).is_ok();
     debug_assert!(is_first, "a member has one transport");
-    let client = shared.peer_client.clone();
-    shared
-        .network
-        .get_or_init(|| Box::new(TransportHandle { shared: Arc::downgrade(shared), client }));
+    shared.network.get_or_init(|| Box::new(TransportHandle { shared: Arc::downgrade(shared) }));
     Ok(())
 }
 

@@ -1,16 +1,10 @@
-//! The way to the other members. A server uses the transport, and the simulation has a network of its own.
+//! The way of raft's messages to the other members. A server uses the transport, and the simulation has a network of its own.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
 use etched_proto::raftpb::Message;
 use etched_storage::View;
-
-use crate::peers::ask::{PeerRequest, PeerResponse};
-
-/// The response of another member. None if there is none in time.
-pub type Response<'a> = Pin<Box<dyn Future<Output = Option<PeerResponse>> + Send + 'a>>;
 
 /// Sends to other members. No call blocks.
 pub trait Network: Send + Sync {
@@ -21,6 +15,6 @@ pub trait Network: Send + Sync {
     /// [`Event::SnapshotSent`](crate::raft::event::Event::SnapshotSent) later.
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool;
 
-    /// Sends an HTTP request to the member at `url`, and waits at most for `wait`.
-    fn ask<'a>(&'a self, url: &'a str, request: PeerRequest, wait: Duration) -> Response<'a>;
+    /// The time since which a member is connected without a break.
+    fn active_since(&self, id: u64) -> Option<Instant>;
 }

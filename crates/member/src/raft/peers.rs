@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use etched_cluster::conf_change::Change;
 use etched_consensus::InvalidMessage;
-use etched_datadir::error::StartError;
 use etched_failpoints::{Failpoint, hit};
 use etched_proto::raftpb::{self, MessageType};
 use etched_wal::disk::Disk;
@@ -13,6 +12,8 @@ use super::dropped::Reason;
 use super::{Fatal, RaftThread, lost_entries};
 use crate::clock;
 use crate::peers::{receive_snapshot, send_snapshot};
+use crate::repair::damage::Finding;
+use crate::repair::survey::Survey;
 
 /// The first election timeout is shortened only within so much time after the start, as in etcd.
 const SHORTEN_ELECTION_WITHIN: Duration = Duration::from_secs(5);
@@ -52,25 +53,37 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// Called before the start. `applied` is an index that another member knows this one to have applied.
+    /// Called before the start, with what the other members know this one to have applied.
     ///
     /// # Errors
-    /// The log ends before it, so it is an older copy.
-    pub fn check_log_reaches(&self, applied: u64) -> Result<(), StartError> {
-        let (dir, last) = (self.shared.config.paths().wal, self.node.last_index());
-        if applied <= last {
-            return Ok(());
+    /// The log ends before that, so it is an older copy.
+    pub fn check_log_reaches(&self, survey: &Survey) -> Result<(), Fatal> {
+        let applied = survey.applied_by(self.shared.as_caller(), &self.shared.history());
+        let last = self.node.last_index();
+        if applied <= last { Ok(()) } else { Err(self.lacks_entries(applied, last)) }
+    }
+
+    fn lacks_entries(&self, commit: u64, last: u64) -> Fatal {
+        let (shared, history) = (&self.shared, self.shared.history());
+        if history.restored.is_none() {
+            return lost_entries::record(
+                &self.disk,
+                &shared.config.paths().wal,
+                shared.member_id,
+                commit,
+                last,
+            );
         }
-        let lost = lost_entries::record(&self.disk, &dir, self.shared.member_id, applied, last);
-        Err(StartError::Bootstrap(lost.to_string()))
+        // This member has acknowledged nothing. The other one is not restored yet.
+        let finding = Finding::OtherHistory { history, others: Vec::new() };
+        Fatal::Unfit(shared.repair.finding.get_or_init(|| finding).to_string())
     }
 
     fn step_node(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
         match self.node.step(message) {
             Ok(()) => {}
             Err(InvalidMessage::CommitBeyondLog { commit, last }) => {
-                let (dir, own) = (self.shared.config.paths().wal, self.shared.member_id);
-                return Err(lost_entries::record(&self.disk, &dir, own, commit, last));
+                return Err(self.lacks_entries(commit, last));
             }
             // These are usual after a change of the leader or of the members, and the sender tries again.
             Err(

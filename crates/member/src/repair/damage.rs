@@ -7,9 +7,9 @@ use etched_wal::Error as WalError;
 use etched_wal::disk::Disk;
 use serde::{Deserialize, Serialize};
 
-use super::{AUTO_JOIN, SELF_REPAIR};
+use super::history::History;
 use crate::config::Config;
-use crate::raft::lost_entries;
+use crate::gate::Gate;
 
 /// What has to be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,9 +17,9 @@ use crate::raft::lost_entries;
 pub enum Kind {
     /// The store's file is damaged, missing or too old.
     Store,
-    /// The store has other data than those of a quorum.
+    /// The store has departed from those of a quorum, with which it has agreed before.
     Divergence,
-    /// The log is damaged, missing or too old. The member must not vote under its id again.
+    /// The log is damaged or missing. The member must not vote under its id again.
     Member,
 }
 
@@ -34,10 +34,40 @@ impl Kind {
         }
     }
 
-    /// Whether the settings allow this repair.
-    pub fn is_allowed(self, config: &Config) -> bool {
-        !config.force_new_cluster
-            && config.is_on(if self == Self::Member { AUTO_JOIN } else { SELF_REPAIR })
+    /// The gate that allows this repair.
+    pub fn gate(self) -> Gate {
+        if self == Self::Member { Gate::AutoJoin } else { Gate::SelfRepair }
+    }
+}
+
+/// Why a member cannot run with its data. Only damaged data are replaced.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Finding {
+    #[error("{}", .0.reason)]
+    Damage(Damage),
+    /// The log lacks entries that the member has acknowledged.
+    #[error("{0}")]
+    OlderCopy(String),
+    #[error(
+        "the other members have another history: one side was restored, rolled back, or has begun with empty directories"
+    )]
+    OtherHistory {
+        /// That of this member.
+        history: History,
+        /// The peer URLs of the members that it has asked.
+        others: Vec<Vec<String>>,
+    },
+    /// A quorum has other data, and nothing shows which are right.
+    #[error("{0}")]
+    Outvoted(String),
+}
+
+impl Finding {
+    /// Whether the settings let a member of a cluster wait in standby with this finding. Otherwise it exits.
+    pub fn is_handled(&self, config: &Config) -> bool {
+        let gate =
+            if let Self::Damage(damage) = self { damage.kind.gate() } else { Gate::SelfRepair };
+        config.has(gate) && !config.force_new_cluster
     }
 }
 
@@ -53,7 +83,6 @@ impl Damage {
     pub fn of_start(error: &StartError, disk: &impl Disk, paths: &Paths) -> Option<Self> {
         use etched_consensus::Error::{StoreAheadOfLog, Wal};
         let kind = match error {
-            StartError::Bootstrap(_) if lost_entries::is_recorded(disk, &paths.wal) => Kind::Member,
             StartError::Wal(error) | StartError::Consensus(Wal(error)) if is_damaged(error) => {
                 Kind::Member
             }
@@ -79,35 +108,29 @@ impl Damage {
         Some(Self { kind, reason: error.to_string() })
     }
 
-    /// The line with which a member ends that is not repaired. `member` is its id, if that is known.
+    /// The line with which a member exits that is not repaired. `member` is its id, if that is known.
     pub fn with_advice(&self, config: &Config, has_others: bool, member: Option<u64>) -> String {
         let (reason, dir) = (&self.reason, config.data_dir.display());
         if !has_others {
             return format!(
-                "{reason}. A single server cannot repair itself. Move {dir} away, and restore a snapshot or a backup: \
+                "{reason}. First check that the right volumes are mounted. A single server cannot repair itself. If the data are lost, move {dir} away, and restore a snapshot or a backup: \
                  etchedutl snapshot restore FILE --data-dir {dir}, or etchedutl backup restore --from PLACE --data-dir {dir}"
             );
         }
         let gate = match self.kind {
-            Kind::Member if !config.is_on(AUTO_JOIN) => {
+            Kind::Member if !config.has(Gate::AutoJoin) => {
                 ". With --feature-gates=AutoJoin=true on all members, that needs no command"
             }
             _ => "",
         };
-        if reason.contains(REMOVE) {
-            let gate = if reason.contains(AUTO_JOIN) { "" } else { gate };
-            return format!("{reason}{gate}");
-        }
         let id = member.map_or_else(|| "ID".to_owned(), |id| format!("{id:x}"));
         let (name, urls) = (&config.name, config.advertise_peer_urls.join(","));
         format!(
-            "{reason}. Replace this member: {REMOVE} {id}, etcdctl member add {name} --peer-urls {urls}, move {dir} \
+            "{reason}. Replace this member: etcdctl member remove {id}, etcdctl member add {name} --peer-urls {urls}, move {dir} \
              away, and start it with --initial-cluster-state existing{gate}"
         )
     }
 }
-
-const REMOVE: &str = "etcdctl member remove";
 
 const fn is_damaged(error: &WalError) -> bool {
     matches!(

@@ -1,7 +1,7 @@
 //! The files of repairs in a data directory.
 //!
 //! ```text
-//! member/peers      the members of the cluster, for the time when the store cannot tell
+//! member/peers      the members and the history of the cluster, for the time when the store cannot tell
 //! member/damage     damage whose repair has not ended
 //! member/repairs    the earlier repairs
 //! FILE.damaged-N    a file of the store or the log that repair number N has set aside
@@ -10,7 +10,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use etched_cluster::member::Member;
 use etched_datadir::paths::Paths;
@@ -19,6 +19,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::damage::{Damage, Kind};
+use super::history::History;
+use super::refusal::{REPAIRS_MAX, REPAIRS_WITHIN};
+use super::removals::Removals;
 use crate::config::Config;
 use crate::raft::lost_entries;
 
@@ -29,18 +32,24 @@ const ASIDE: &str = ".damaged-";
 
 /// A longer file is not ours.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// A member that has had so many repairs within [`REPAIRS_WITHIN`] gets no further one.
-pub const REPAIRS_MAX: usize = 5;
-pub const REPAIRS_WITHIN: Duration = Duration::from_hours(24);
-/// The history forgets older repairs.
-const HISTORY_MAX: usize = 1000;
+/// Older repairs are forgotten.
+const PAST_REPAIRS_MAX: usize = 1000;
 
 /// The cluster, as a member last knew it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Peers {
     pub cluster_id: u64,
     pub member_id: u64,
     pub members: Vec<Member>,
+    #[serde(default)]
+    pub history: History,
+    #[serde(default)]
+    pub removals: Removals,
+    /// The `--wal-dir` with which the member has run.
+    pub wal_dir: Option<PathBuf>,
+    /// Whether it has asked for its own promotion.
+    #[serde(default)]
+    pub promotes_itself: bool,
 }
 
 /// A repair that has ended.
@@ -54,8 +63,8 @@ pub struct PastRepair {
 /// These files of one member.
 #[derive(Debug, Clone)]
 pub struct RepairFiles<D> {
-    pub(super) disk: D,
-    pub(super) paths: Paths,
+    pub(crate) disk: D,
+    pub(crate) paths: Paths,
 }
 
 impl<D: Disk> RepairFiles<D> {
@@ -92,14 +101,24 @@ impl<D: Disk> RepairFiles<D> {
         }
     }
 
-    pub fn history(&self) -> Vec<PastRepair> {
+    pub fn past_repairs(&self) -> Vec<PastRepair> {
         self.read(REPAIRS).unwrap_or_default()
+    }
+
+    /// Makes the next start read and verify each record. After an error, it finds the damage by its later check.
+    pub(crate) fn verify_at_next_start(&self) {
+        let _ = self.disk.open(&self.paths.read_all_records(), OpenMode::Create);
+    }
+
+    /// Fails if a new member could not write its files.
+    pub(crate) fn check_writable(&self) -> io::Result<()> {
+        self.write(REPAIRS, &self.past_repairs())
     }
 
     /// Why there must be no further repair, if that is so.
     pub fn refusal(&self) -> Option<String> {
         let since = unix_time().saturating_sub(REPAIRS_WITHIN.as_secs());
-        let recent = self.history().iter().filter(|repair| repair.time > since).count();
+        let recent = self.past_repairs().iter().filter(|repair| repair.time > since).count();
         (recent >= REPAIRS_MAX).then(|| {
             format!(
                 "This member was repaired {recent} times within a day, so its disk or its memory may be failing. Check \
@@ -114,10 +133,10 @@ impl<D: Disk> RepairFiles<D> {
     /// # Errors
     /// Those of the disk.
     pub fn repaired(&self, kind: Kind) -> io::Result<()> {
-        let mut history = self.history();
-        history.push(PastRepair { time: unix_time(), kind });
-        history.drain(..history.len().saturating_sub(HISTORY_MAX));
-        self.write(REPAIRS, &history)?;
+        let mut past = self.past_repairs();
+        past.push(PastRepair { time: unix_time(), kind });
+        past.drain(..past.len().saturating_sub(PAST_REPAIRS_MAX));
+        self.write(REPAIRS, &past)?;
         self.clear_damage()
     }
 

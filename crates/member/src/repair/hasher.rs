@@ -1,10 +1,13 @@
-//! Makes the [rolling hashes](super::rolling) while entries are applied.
+//! Makes the [rolling hashes](super::rolling) and the [history](super::history) while entries are applied.
 
 use etched_apply::answer::Answer;
 use etched_apply::error::Error;
+use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use etched_mvcc::{Record, Revision};
 
-use super::SELF_REPAIR;
+use super::history::FIRST_TERM;
+use super::removals::Removal;
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 
 /// The part of apply that makes the hashes.
@@ -17,6 +20,8 @@ pub(crate) struct Hasher {
     users: u64,
     /// The revision and the state after each entry of the present batch.
     batch: Vec<(i64, u32)>,
+    /// The term of the last entry, and whether the history has a request of it.
+    term: (u64, bool),
 }
 
 impl Hasher {
@@ -24,8 +29,9 @@ impl Hasher {
     pub(crate) fn new(shared: &MemberState, applied: u64) -> Self {
         let ids = shared.lessor.lock().listing().ids();
         let leases = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
-        let is_on = shared.config.is_on(SELF_REPAIR);
-        let hasher = Self { is_on, leases, users: users(shared), batch: Vec::new() };
+        let is_on = shared.config.has(Gate::SelfRepair);
+        let hasher =
+            Self { is_on, leases, users: users(shared), batch: Vec::new(), term: (0, false) };
         shared
             .repair
             .hashes
@@ -52,8 +58,35 @@ impl Hasher {
     }
 
     /// Called after each entry.
-    pub(crate) fn applied(&mut self, revision: i64) {
+    pub(crate) fn applied(&mut self, shared: &MemberState, entry: &Entry, revision: i64) {
         self.batch.push((revision, self.state(revision)));
+        if self.term == (entry.term, true) {
+            return;
+        }
+        let is_request = entry.kind == EntryKind::Normal && !entry.data.is_empty();
+        let mut history = shared.repair.history.lock();
+        if entry.term == FIRST_TERM {
+            history.origin.get_or_insert(revision);
+        }
+        history.note(entry.index - 1, self.term.0, None);
+        history.note(entry.index, entry.term, is_request.then(|| crc32c::crc32c(&entry.data)));
+        self.term = (entry.term, is_request);
+        shared.repair.changed.notify_one();
+    }
+
+    /// Called before a valid change of the members is applied.
+    pub(crate) fn changing_members(shared: &MemberState, index: u64, change: &ConfChange) {
+        // `--force-new-cluster` makes removals without an id. Those members are meant to join again.
+        if change.kind != ConfChangeKind::RemoveNode || change.id == 0 {
+            return;
+        }
+        let (member_id, replaced) = (change.node_id, serde_json::from_slice(&change.context).ok());
+        let peer_urls =
+            shared.cluster().members.get(&member_id).map(|member| member.peer_urls.clone());
+        let removal =
+            Removal { index, member_id, peer_urls: peer_urls.unwrap_or_default(), replaced };
+        shared.repair.removals.lock().add(removal);
+        shared.repair.changed.notify_one();
     }
 
     /// Called with the new records of a batch that ends at `applied`.
@@ -63,6 +96,7 @@ impl Hasher {
         applied: u64,
         mut records: &[(Revision, Record)],
     ) {
+        shared.repair.history.lock().note(applied, self.term.0, None);
         let has_others = self.is_on && shared.cluster.read().members.len() > 1;
         let mut hashes = shared.repair.hashes.lock();
         if !has_others && let Some((_, state)) = self.batch.drain(..).next_back() {

@@ -1,24 +1,31 @@
-//! Repairs a damaged member with the help of the others.
+//! Finds damaged and different data, and helps other members that have some.
 //!
 //! ```text
-//! damage: a start fails, a read fails, compare ─┬─ the store: the member keeps its id and its log ──> store
-//!                                               └─ the log, or no data: it has forgotten promises ──> join
+//! damage: a start fails, a read fails, compare ─┬─ the store: the member keeps its id and its log ──> donor, store
+//!                                               └─ the log, or no data: it has forgotten promises ──> join, promote
+//! sound data that differ: history, verdict ──> the member stops, and changes no file
 //! ```
-//! The member does not run during a repair, so it neither votes nor answers. Another member helps only after a quorum has
-//! confirmed its own state. No file is moved before that, and `files` keeps the damaged ones.
+//! Data are replaced only if they are proven bad, or if there are none. The member does not run during a repair, so it
+//! neither votes nor answers. [`standby`](crate::standby) has its side.
 
-pub mod compare;
+pub mod callers;
+pub(crate) mod compare;
 pub mod damage;
+pub mod donor;
 pub mod files;
 pub(crate) mod hasher;
-pub mod join;
+pub mod history;
+pub(crate) mod join;
+pub(crate) mod monitor;
+pub mod promote;
 pub mod protocol;
+pub mod refusal;
+pub mod removals;
 mod rolling;
+mod sender;
+pub mod serve;
 pub mod state;
 pub mod store;
 pub mod survey;
-
-/// The gate for the repair of a store, and for the comparison with other members.
-pub const SELF_REPAIR: &str = "SelfRepair";
-/// The gate for changes of the membership without a login.
-pub const AUTO_JOIN: &str = "AutoJoin";
+pub mod ticket;
+mod verdict;

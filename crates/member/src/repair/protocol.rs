@@ -1,22 +1,28 @@
 //! The requests that members of etched send to each other's peer URLs for repairs. All are POSTs with JSON.
 //!
-//! etcd and older releases answer them with 404. A refusal has the status 409 and a sentence.
+//! etcd and older releases answer them with 404. A refusal has the status 409 and a sentence. Each field that the
+//! previous release does not send has a default.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use etched_cluster::member::Member;
+use etched_proto::raftpb::ConfState;
+use etched_wal::SnapshotMark;
 use http::StatusCode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::history::History;
+use super::removals::Removals;
+use super::ticket::Ticket;
 use crate::peers::ask::{PeerClient, PeerRequest};
 
 /// All paths begin with this.
 pub const PREFIX: &str = "/etched/";
 /// Takes a [`StatusRequest`], and returns a [`Status`].
 pub const STATUS: &str = "/etched/status";
-/// Takes a [`Caller`], and returns the rows of the store. Their position is in the header [`MARK`].
+/// Takes a [`StoreRequest`], and returns the rows of the store. Their position is in the header [`MARK`].
 pub const STORE: &str = "/etched/store";
 pub const MARK: &str = "x-etched-mark";
 /// Takes a [`JoinRequest`], and returns [`Joined`].
@@ -49,13 +55,21 @@ pub struct StatusRequest {
 #[serde(rename_all = "lowercase")]
 pub enum Status {
     Running(ClusterView),
-    /// It waits for a repair, or for its cluster.
-    Standby {
-        /// Its damage; None if it has no data.
-        damage: Option<String>,
-        /// A number that only this process knows. It shows who listens at the URL.
-        nonce: u64,
-    },
+    Standby(Standby),
+}
+
+/// A process that waits for a repair, or for its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Standby {
+    /// What is wrong with its data; None if it has none.
+    pub damage: Option<String>,
+    /// Tells this process from another one with the same settings.
+    pub nonce: u64,
+    /// The digest of the [`Ticket`] of its request, or an empty one. Only the previous release has None.
+    pub digest: Option<Vec<u8>>,
+    /// The index of the last entry and the history, if it has a whole log.
+    pub log: Option<(u64, History)>,
 }
 
 /// The cluster, as a running member sees it.
@@ -66,6 +80,7 @@ pub struct ClusterView {
     pub member_id: u64,
     pub members: Vec<Member>,
     pub is_leader: bool,
+    pub has_leader: bool,
     /// A quorum has just confirmed this view.
     pub is_confirmed: bool,
     /// Whether it answers at [`STORE`], and at [`JOIN`].
@@ -73,9 +88,45 @@ pub struct ClusterView {
     pub admits: bool,
     /// The highest index that each member is known to have applied.
     pub applied: BTreeMap<u64, u64>,
+    /// Whether it has asked for its own promotion.
+    pub promotes_itself: bool,
+    pub history: Option<History>,
+    /// Its log has no committed entry after this index that an older copy could lack.
+    pub last_index: u64,
+    pub removals: Removals,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoreRequest {
+    #[serde(flatten)]
+    pub caller: Caller,
+    pub ticket: Option<Ticket>,
+}
+
+/// A [`SnapshotMark`] in the header [`MARK`].
+#[derive(Serialize, Deserialize)]
+struct Position {
+    index: u64,
+    term: u64,
+    voters: Vec<u64>,
+    learners: Vec<u64>,
+}
+
+pub(crate) fn write_mark(SnapshotMark { index, term, conf_state }: SnapshotMark) -> String {
+    let ConfState { voters, learners, .. } = conf_state.unwrap_or_default();
+    serde_json::to_string(&Position { index, term, voters, learners })
+        .expect("numbers always serialize")
+}
+
+pub(crate) fn read_mark(header: &[u8]) -> Option<SnapshotMark> {
+    let Position { index, term, voters, learners } = serde_json::from_slice(header).ok()?;
+    let conf_state =
+        ConfState { voters, learners, auto_leave: Some(false), ..ConfState::default() };
+    Some(SnapshotMark { index, term, conf_state: Some(conf_state) })
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct JoinRequest {
     /// Who the sender was, if it still knows that.
     pub former: Option<Caller>,
@@ -83,8 +134,17 @@ pub struct JoinRequest {
     pub token: u64,
     pub name: String,
     pub peer_urls: Vec<String>,
-    /// See [`Status::Standby`].
+    /// See [`Standby::nonce`].
     pub nonce: u64,
+    pub ticket: Option<Ticket>,
+    /// Shows that the sender knows the secret for joining.
+    pub proof: Vec<u8>,
+    /// Whether it has a log, which it cannot use. Then no wrong mount is the cause.
+    pub has_log: bool,
+    /// Whether its settings let it join after an operator has removed it.
+    pub may_return: bool,
+    /// Whether its settings let it join however many members have lost their logs.
+    pub is_unlimited: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -95,8 +155,9 @@ pub struct Joined {
 }
 
 /// Asks for the hashes of the entries after `from`, up to `to`. The sender has applied them.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RollingRequest {
+    pub history: Option<History>,
     pub caller: Caller,
     pub from: u64,
     pub to: u64,
@@ -111,8 +172,9 @@ pub struct RollingHash {
     pub changes: Option<u32>,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StoreHashRequest {
+    pub history: Option<History>,
     pub caller: Caller,
     pub revision: i64,
 }
@@ -122,6 +184,14 @@ pub struct StoreHashRequest {
 pub struct StoreHash {
     pub hash: u32,
     pub compact_revision: i64,
+}
+
+/// A hash, and the run of the member that has computed it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Hashed<T> {
+    #[serde(flatten)]
+    pub hash: T,
+    pub nonce: Option<u64>,
 }
 
 /// Why a request has no answer.

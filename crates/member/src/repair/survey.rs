@@ -1,39 +1,17 @@
-//! Asks the other members what they are doing, before this one starts. This module has both sides.
+//! Asks the other members what they are doing.
 
 use std::time::Duration;
 
-use etched_cluster::initial::ClusterState;
 use etched_cluster::member::Member;
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 
 use super::files::Peers;
-use super::protocol::{self, CallError, Caller, ClusterView, STATUS, Status, StatusRequest};
-use super::{AUTO_JOIN, SELF_REPAIR};
-use crate::bootstrap::initial_cluster::InitialCluster;
+use super::history::History;
+use super::protocol::{
+    self, CallError, Caller, ClusterView, STATUS, Standby, Status, StatusRequest,
+};
 use crate::config::Config;
-use crate::member_state::MemberState;
 use crate::peers::ask::{PeerClient, PeerRequest};
-
-/// The status of this running member.
-pub async fn status(shared: &MemberState, request: StatusRequest) -> Status {
-    let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
-    if let Some(member) = at(&members, &request.waiting) {
-        shared.repair.note_repair_of(member.id);
-    }
-    let read =
-        tokio::time::timeout(shared.config.election_timeout, shared.wait_for_linearizable_read());
-    let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
-    Status::Running(ClusterView {
-        cluster_id: shared.cluster_id,
-        member_id: shared.member_id,
-        members: shared.cluster.read().members.values().cloned().collect(),
-        is_leader: shared.is_leader(),
-        is_confirmed,
-        sends_store: shared.config.is_on(SELF_REPAIR),
-        admits: shared.config.is_on(AUTO_JOIN),
-        applied: shared.repair.applied.lock().clone(),
-    })
-}
 
 /// The peer URLs of each other member: those that this member last knew, or else those of `--initial-cluster`.
 pub fn others(config: &Config, known: Option<&Peers>) -> Vec<Vec<String>> {
@@ -50,18 +28,7 @@ pub fn others(config: &Config, known: Option<&Peers>) -> Vec<Vec<String>> {
 
 /// The peer URLs of each other member, and its status or why it has given none.
 #[derive(Debug, Default)]
-pub struct Survey(Vec<(Vec<String>, Result<Status, CallError>)>);
-
-/// What a member without data has to do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FirstStart {
-    /// It starts as its flags say.
-    AsConfigured,
-    /// A cluster runs, and the member asks it for a new id.
-    Join,
-    /// It cannot tell yet whether it has lost its data.
-    Wait,
-}
+pub struct Survey(pub(crate) Vec<(Vec<String>, Result<Status, CallError>)>);
 
 impl Survey {
     /// Asks all `others` at the same time.
@@ -71,80 +38,80 @@ impl Survey {
         request: &StatusRequest,
         wait: Duration,
     ) -> Self {
-        let mut asking = JoinSet::new();
-        for urls in others {
-            let (client, urls, request) = (client.clone(), urls.clone(), request.clone());
-            asking.spawn(async move {
-                let status = match protocol::call(&client, &urls, STATUS, &request, wait).await {
-                    Err(CallError::Unsupported) if request.confirm => {
-                        view_of_etcd(&client, &urls, wait).await
-                    }
-                    status => status,
-                };
-                (urls, status)
-            });
-        }
-        let mut answers = asking.join_all().await;
-        answers.sort_by(|one, other| one.0.cmp(&other.0));
-        Self(answers)
+        let asking = others.iter().map(|urls| async {
+            let status = match protocol::call(client, urls, STATUS, request, wait).await {
+                Err(CallError::Unsupported) => view_of_etcd(client, urls, wait).await,
+                status => status,
+            };
+            (urls.clone(), status)
+        });
+        Self(join_all(asking).await)
     }
 
-    fn views(&self) -> impl Iterator<Item = (&[String], &ClusterView)> {
-        self.0.iter().filter_map(|(urls, status)| match status {
-            Ok(Status::Running(view)) => Some((&urls[..], view)),
+    /// The views of the members that run.
+    pub(crate) fn views(&self) -> impl Iterator<Item = &ClusterView> {
+        self.0.iter().filter_map(|(_, status)| match status {
+            Ok(Status::Running(view)) => Some(view),
             _ => None,
         })
     }
 
-    /// The URLs of the member that should help, among those that `can`. All who need help choose the same one, so that
-    /// it can help one after the other: the leader, or else the member with the lowest id.
-    pub fn helper(&self, can: impl Fn(&ClusterView) -> bool) -> Option<&[String]> {
-        let able = self.views().filter(|(_, view)| view.is_confirmed && can(view));
-        able.min_by_key(|(_, view)| (!view.is_leader, view.member_id)).map(|(urls, _)| urls)
+    /// The views of those that can be of the same cluster as the member `own` with this history.
+    pub(crate) fn of_history(
+        &self,
+        own: Caller,
+        history: &History,
+    ) -> impl Iterator<Item = &ClusterView> {
+        self.views()
+            .filter(move |view| view.cluster_id == own.cluster_id && !view.contradicts(history))
+    }
+
+    /// The URLs of those that have the same cluster id, but another history.
+    pub(crate) fn with_other_history(&self, own: Caller, history: &History) -> Vec<String> {
+        let apart = self
+            .views()
+            .filter(|view| view.cluster_id == own.cluster_id && view.contradicts(history));
+        apart.map(|view| view.peer_urls().join(",")).collect()
+    }
+
+    /// Whether a cluster with another history works, and expects a member at `urls`. etcd and the previous release would
+    /// mix both histories, so they count even without a leader.
+    pub(crate) fn leads_other_history(
+        &self,
+        own: Caller,
+        urls: &[String],
+        history: &History,
+    ) -> bool {
+        self.views().any(|view| {
+            view.cluster_id == own.cluster_id
+                && view.contradicts(history)
+                && (view.has_leader || view.history.is_none())
+                && at(&view.members, urls).is_some()
+        })
+    }
+
+    /// Whether the member `own` was replaced without a command, and the cluster still expects a member at `urls`.
+    pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &History) -> bool {
+        self.of_history(own, history).any(|view| {
+            view.removals.has_replaced(own.member_id) && at(&view.members, urls).is_some()
+        })
     }
 
     /// Whether all others run, and none of them `can` help.
-    pub fn is_hopeless(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
-        self.views().filter(|(_, view)| !can(view)).count() == self.0.len()
+    pub(crate) fn is_hopeless(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
+        self.views().filter(|view| !can(view)).count() == self.0.len()
     }
 
-    /// The highest index that any member knows this one to have applied.
-    pub fn applied_by(&self, own: Caller) -> u64 {
-        let views = self.views().filter(|(_, view)| view.cluster_id == own.cluster_id);
-        views.filter_map(|(_, view)| view.applied.get(&own.member_id).copied()).max().unwrap_or(0)
+    /// The highest index that any member of the same history knows this one to have applied.
+    pub fn applied_by(&self, own: Caller, history: &History) -> u64 {
+        let known =
+            self.of_history(own, history).filter_map(|view| view.applied.get(&own.member_id));
+        known.copied().max().unwrap_or(0)
     }
 
-    /// The id that the others have for these peer URLs.
-    pub fn id_at(&self, urls: &[String]) -> Option<u64> {
-        self.views().find_map(|(_, view)| at(&view.members, urls)).map(|member| member.id)
-    }
-
-    /// Whether the member at these URLs has served clients.
-    pub fn has_served(&self, urls: &[String]) -> bool {
-        let mut members = self.views().filter_map(|(_, view)| at(&view.members, urls));
-        members.any(|member| !member.client_urls.is_empty())
-    }
-
-    /// Decides for a member without data. It may take its configured id only if it has never served under it. Any one of
-    /// the others may be the only one that knows, so all must answer, or a quorum must confirm an answer.
-    pub fn first_start(&self, config: &Config) -> FirstStart {
-        let is_new = config.initial_cluster_state == ClusterState::New;
-        let configured = InitialCluster::of_new(config).ok().filter(|_| is_new);
-        let needs_new_id = self.views().any(|(_, view)| {
-            configured.as_ref().is_none_or(|own| {
-                let is_member = view.members.iter().any(|member| member.id == own.member_id);
-                view.cluster_id != own.cluster_id || view.is_confirmed && !is_member
-            })
-        });
-        if needs_new_id || self.has_served(&config.advertise_peer_urls) {
-            return FirstStart::Join;
-        }
-        let is_sound = |status: &Result<Status, CallError>| {
-            matches!(status, Ok(Status::Running(_) | Status::Standby { damage: None, .. }))
-        };
-        let is_certain = self.0.iter().all(|(_, status)| is_sound(status))
-            || self.views().any(|(_, view)| view.is_confirmed);
-        if is_new && is_certain { FirstStart::AsConfigured } else { FirstStart::Wait }
+    /// The member at these peer URLs, as each of the others knows it.
+    pub(crate) fn listed_at(&self, urls: &[String]) -> impl Iterator<Item = &Member> {
+        self.views().filter_map(|view| at(&view.members, urls))
     }
 
     /// One phrase for each other member.
@@ -156,8 +123,10 @@ impl Survey {
                     CallError::Unsupported.to_string()
                 }
                 Ok(Status::Running(_)) => "runs without a quorum".to_owned(),
-                Ok(Status::Standby { damage: None, .. }) => "has no data".to_owned(),
-                Ok(Status::Standby { damage: Some(damage), .. }) => format!("is damaged: {damage}"),
+                Ok(Status::Standby(Standby { damage: None, .. })) => "has no data".to_owned(),
+                Ok(Status::Standby(Standby { damage: Some(damage), .. })) => {
+                    format!("waits too: {damage}")
+                }
                 Err(error) => format!("does not answer: {error}"),
             };
             format!("{} {what}", urls.join(","))
@@ -166,8 +135,24 @@ impl Survey {
     }
 }
 
+impl ClusterView {
+    /// The peer URLs that the cluster has for this member.
+    pub(crate) fn peer_urls(&self) -> &[String] {
+        let own = self.members.iter().find(|member| member.id == self.member_id);
+        own.map_or(&[], |member| &member.peer_urls)
+    }
+
+    /// Whether this member has another history. Of etcd's, only the members that have served are known.
+    pub(crate) fn contradicts(&self, other: &History) -> bool {
+        let has_served =
+            |member: &Member| Some(member.id) == other.restored && !member.client_urls.is_empty();
+        self.members.iter().any(has_served)
+            || self.history.as_ref().is_some_and(|own| own.contradicts(other))
+    }
+}
+
 /// The member that has one of these peer URLs.
-pub(super) fn at<'m>(members: &'m [Member], urls: &[String]) -> Option<&'m Member> {
+pub(crate) fn at<'m>(members: &'m [Member], urls: &[String]) -> Option<&'m Member> {
     members.iter().find(|member| member.peer_urls.iter().any(|url| urls.contains(url)))
 }
 
@@ -187,65 +172,4 @@ async fn view_of_etcd(
         })
     });
     view.map(Status::Running).ok_or_else(|| CallError::Failed("it names no members".to_owned()))
-}
-
-#[cfg(test)]
-mod tests {
-    use etched_cluster::initial::InitialMember;
-
-    use super::*;
-
-    fn config() -> Config {
-        let member = |name: &str| InitialMember {
-            name: name.to_owned(),
-            peer_urls: vec![format!("http://{name}:1")],
-        };
-        Config {
-            name: "a".to_owned(),
-            advertise_peer_urls: member("a").peer_urls,
-            initial_cluster: ["a", "b", "c"].map(member).into(),
-            ..Config::default()
-        }
-    }
-
-    fn view(change: impl FnOnce(&mut ClusterView)) -> Result<Status, CallError> {
-        let begins = InitialCluster::of_new(&config()).expect("three members");
-        let mut view = ClusterView {
-            cluster_id: begins.cluster_id,
-            members: begins.first,
-            ..ClusterView::default()
-        };
-        change(&mut view);
-        Ok(Status::Running(view))
-    }
-
-    #[test]
-    fn a_member_without_data_takes_its_configured_id_only_if_it_surely_never_served() {
-        use FirstStart::{AsConfigured, Join, Wait};
-        let standby = |damage: Option<&str>| {
-            Ok(Status::Standby { damage: damage.map(str::to_owned), nonce: 1 })
-        };
-        let silent = || Err(CallError::Failed("refused".to_owned()));
-        let served = |view: &mut ClusterView| {
-            view.members.iter_mut().for_each(|member| member.client_urls.push("url".to_owned()));
-        };
-        let removed = |view: &mut ClusterView| {
-            view.is_confirmed = true;
-            view.members.retain(|member| member.name != "a");
-        };
-        for (statuses, wanted) in [
-            ([standby(None), standby(None)], AsConfigured),
-            ([standby(None), view(|_| ())], AsConfigured),
-            ([silent(), view(|view| view.is_confirmed = true)], AsConfigured),
-            ([standby(None), silent()], Wait),
-            ([standby(None), standby(Some("a checksum"))], Wait),
-            ([silent(), view(|_| ())], Wait),
-            ([silent(), view(served)], Join),
-            ([silent(), view(removed)], Join),
-            ([standby(None), view(|view| view.cluster_id += 1)], Join),
-        ] {
-            let survey = Survey(statuses.into_iter().map(|status| (Vec::new(), status)).collect());
-            assert_eq!(survey.first_start(&config()), wanted, "{survey:?}");
-        }
-    }
 }

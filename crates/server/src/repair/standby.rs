@@ -2,14 +2,14 @@
 //! cluster. The ports for clients are closed, so that clients go to another member at once.
 
 use std::convert::Infallible;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etched_api::http::PortKind;
 use etched_datadir::error::StartError;
 use etched_member::config::Config;
-use etched_member::repair::protocol::{STATUS, Status};
+use etched_member::repair::protocol::STATUS;
+use etched_member::standby::Pages;
 use etched_net::grpc::Body;
 use http::{Response, StatusCode};
 use hyper::server::conn::http1;
@@ -18,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::spawn_local;
 
 use crate::listen::{self, AcceptedStream, ConnectionLimits, ListenEndpoint, Ports};
 use crate::service::Service;
@@ -27,31 +27,23 @@ use crate::tls_settings::TlsSettings;
 /// A connection has one request, and is closed after this time.
 const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
-/// What is answered.
-pub(super) struct Pages {
-    pub(super) status: Status,
-    pub(super) metrics: String,
-}
-
-/// Listens as long as `tasks` run. Must be called inside a runtime.
+/// Listens as long as the present `LocalSet` runs.
 pub(super) fn listen(
-    tasks: &LocalSet,
     config: &Config,
     sides: &TlsSettings,
     ports: &Ports,
-    pages: Pages,
+    pages: &Arc<Pages>,
 ) -> Result<(), StartError> {
     let config = Config { client: Vec::new(), client_http: Vec::new(), ..config.clone() };
-    let (limits, pages) =
-        (ConnectionLimits::of(etched_net::descriptors::descriptors()), Rc::new(pages));
+    let limits = ConnectionLimits::of(etched_net::descriptors::descriptors());
     for listener in listen::bind_all(&config, sides, &limits, ports)? {
-        let pages = Rc::clone(&pages);
+        let pages = Arc::clone(pages);
         let hand_over = move |endpoint, stream, permit| {
             let serving =
-                tokio::time::timeout(CONNECTION_TIME, serve(endpoint, stream, Rc::clone(&pages)));
+                tokio::time::timeout(CONNECTION_TIME, serve(endpoint, stream, Arc::clone(&pages)));
             spawn_local(async move { (serving.await, permit) });
         };
-        tasks.spawn_local(async move {
+        spawn_local(async move {
             let (_goes_on, stop) = watch::channel(false);
             listen::accept(listener, stop, hand_over).await
         });
@@ -62,7 +54,7 @@ pub(super) fn listen(
 async fn serve(
     endpoint: Arc<ListenEndpoint>,
     stream: AcceptedStream,
-    pages: Rc<Pages>,
+    pages: Arc<Pages>,
 ) -> Option<()> {
     match stream {
         AcceptedStream::Unix(stream) => {
@@ -88,10 +80,13 @@ async fn answer(
 ) -> Option<()> {
     let is_peer = endpoint.service == Service::Http(PortKind::Peer);
     let service = service_fn(|request| {
+        if is_peer
+            && let Some(Ok(urls)) = request.headers().get("x-peerurls").map(|urls| urls.to_str())
+        {
+            pages.callers.add(urls);
+        }
         let (status, text) = match request.uri().path() {
-            STATUS if is_peer => {
-                (StatusCode::OK, serde_json::to_string(&pages.status).unwrap_or_default())
-            }
+            STATUS if is_peer => (StatusCode::OK, pages.status()),
             "/metrics" if !is_peer => (StatusCode::OK, pages.metrics.clone()),
             // A restart would only begin the repair again.
             "/livez" if !is_peer => (StatusCode::OK, "ok\n".to_owned()),

@@ -1,29 +1,17 @@
 //! A member inside another program.
 //!
-//! ```text
-//! start ──> thread "member": start_on ──> end_of ─┬─ a snapshot came ───────> stop, start_on again
-//!                                                 ├─ damage ────────────────> stop, repair, start_on again
-//!                                                 ├─ removed ───────────────> stop
-//!                                                 └─ Handle::stop, or drop ─> stop
-//! ```
 //! The member has a thread of its own, so a program may start it inside an async runtime, and the member can restart.
 
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use etched_audit::Audit;
 use etched_datadir::error::StartError;
 use etched_member::config::{Config, Listen, ListenAddress};
-use etched_wal::disk::RealDisk;
-use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::chosen_ports;
 use crate::error::MemberError;
-use crate::listen::Ports;
-use crate::repair::Repairs;
-use crate::run::{self, End, Restart, Running};
+use crate::run::{self, Exit, Extras, Phase, Supervisor};
 
 /// [`start`] waits for so long for other members that have to repair this one.
 const FIRST_START_WAIT: Duration = Duration::from_secs(30);
@@ -50,23 +38,42 @@ pub struct Handle {
 /// # Errors
 /// [`StartError`]: one line that says why the member cannot start.
 pub fn start(config: Config) -> Result<Handle, StartError> {
-    start_with(config, None)
+    start_with(config, Extras::default())
 }
 
-pub(crate) fn start_with(config: Config, audit: Option<Audit>) -> Result<Handle, StartError> {
+pub(crate) fn start_with(config: Config, extras: Extras) -> Result<Handle, StartError> {
     let io = |action: &str, source| StartError::Io { action: action.to_owned(), source };
-    let runtime = run::runtime().map_err(|error| io("start a runtime", error))?;
-    let ports = Ports::default();
-    let config = {
-        let _inside = runtime.enter();
-        chosen_ports::choose(config, &ports)
-    };
     let (stop, stopped) = watch::channel(false);
+    let mut supervisor =
+        Supervisor::new(config, extras, stopped).map_err(|error| io("start a runtime", error))?;
+    // The caller has no handle yet with which it could cancel the wait.
+    supervisor.deadline = Some(Instant::now() + FIRST_START_WAIT);
+    let config = supervisor.config.clone();
     let (ready, is_ready) = watch::channel(false);
     let (ended, end) = watch::channel(None);
+    // Only the first message is read.
     let (started, first_start) = mpsc::channel();
-    let member = Member { config: config.clone(), runtime, ports, stopped, ready, ended, started };
-    let thread = Some(run::spawn("member", move || member.live(audit)));
+    let live = move || {
+        let exit = supervisor.live(|phase| match phase {
+            Phase::Starting => {}
+            Phase::Started(running) => drop(started.send(Ok(running.addresses().to_vec()))),
+            Phase::Ready => _ = ready.send_replace(true),
+        });
+        ended.send_replace(match exit {
+            Exit::Stopped => None,
+            Exit::Removed => Some(Ok(())),
+            Exit::NotStarted(error) => {
+                let failure = MemberError(error.to_string());
+                drop(started.send(Err(error)));
+                Some(Err(failure))
+            }
+            Exit::Failed(running, failure) => {
+                running.abandon();
+                Some(Err(MemberError(failure)))
+            }
+        });
+    };
+    let thread = Some(run::spawn("member", live));
     let addresses = first_start.recv().unwrap_or_else(|_| {
         Err(io("start the member", std::io::Error::other("its thread ended")))
     })?;
@@ -147,83 +154,5 @@ impl Drop for Handle {
     fn drop(&mut self) {
         let _ = self.stop.send(true);
         self.thread.take().into_iter().for_each(run::join);
-    }
-}
-
-/// What the thread of a member has.
-struct Member {
-    config: Config,
-    runtime: Runtime,
-    ports: Ports,
-    stopped: watch::Receiver<bool>,
-    ready: watch::Sender<bool>,
-    ended: watch::Sender<Option<Result<(), MemberError>>>,
-    /// Gets the addresses, or why there are none.
-    started: mpsc::Sender<Result<Vec<String>, StartError>>,
-}
-
-impl Member {
-    fn live(mut self, audit: Option<Audit>) {
-        let mut restart = Restart::First;
-        let mut is_first = true;
-        let end = loop {
-            // The caller of the first start has no handle yet with which it could end the wait.
-            let deadline = is_first.then(|| Instant::now() + FIRST_START_WAIT);
-            let gives_up =
-                || *self.stopped.borrow() || deadline.is_some_and(|at| at < Instant::now());
-            let repairs = Repairs { config: &self.config, ports: &self.ports, gives_up: &gives_up };
-            let running = match restart.start(&repairs, audit.as_ref()) {
-                Ok(running) => running,
-                Err(error) if is_first => {
-                    self.ports.release();
-                    let _ = self.started.send(Err(error));
-                    return;
-                }
-                Err(error) => {
-                    self.ports.release();
-                    break Err(MemberError(error.to_string()));
-                }
-            };
-            if is_first {
-                let _ = self.started.send(Ok(running.addresses().to_vec()));
-                is_first = false;
-            }
-            let end = self.end_of(&running);
-            if !matches!(end, End::SnapshotReceived) {
-                // New clients are refused while the old ones' requests drain.
-                self.ports.release();
-            }
-            restart = match end {
-                End::Stop(()) => return running.stop(),
-                End::Removed => {
-                    running.stop();
-                    break Ok(());
-                }
-                End::SnapshotReceived => Restart::OnSnapshot(running),
-                End::Failure(failure) => match running.shared.damage(&RealDisk, &failure) {
-                    Some(damage) if repairs.is_possible(&damage) => {
-                        Restart::Damaged(running, damage)
-                    }
-                    _ => {
-                        running.abandon();
-                        break Err(MemberError(failure));
-                    }
-                },
-            };
-            // Done: members that have come since are not to be forced out again.
-            self.config.force_new_cluster = false;
-        };
-        self.ended.send_replace(Some(end));
-    }
-
-    fn end_of(&self, running: &Running) -> End<()> {
-        let mut stopped = self.stopped.clone();
-        let stop = async {
-            // An error says that the handle is gone.
-            let _ = stopped.wait_for(|stop| *stop).await;
-        };
-        self.runtime.block_on(run::end_of(running, stop, || {
-            self.ready.send_replace(true);
-        }))
     }
 }

@@ -17,18 +17,18 @@ use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_member::bootstrap::initial_cluster::InitialCluster;
 use etched_member::bootstrap::open_storage::open_storage;
+use etched_member::bootstrap::running_cluster::refuse_running_cluster;
 use etched_member::bootstrap::{self, MemberParts};
-use etched_member::compaction::auto;
 use etched_member::config::Config;
 use etched_member::member_state::MemberState;
+use etched_member::peers::ask::PeerClient;
 use etched_member::peers::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::event::Event;
-use etched_member::repair::compare;
-use etched_member::repair::damage::Damage;
+use etched_member::repair::damage::{Damage, Finding};
 use etched_member::repair::files::RepairFiles;
-use etched_member::repair::join::promote_self;
-use etched_member::repair::protocol::Caller;
-use etched_member::{corruption, network_thread, publish, root_user, version_monitor};
+use etched_member::repair::ticket::JoinSecret;
+use etched_member::standby::{self, Briefing};
+use etched_member::{corruption, network_thread, publish, root_user, tasks};
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
 use etched_watch::CatchUp;
@@ -40,10 +40,9 @@ use crate::bind::ListenSocket;
 use crate::listen::{
     self, AcceptedStream, ConnectionLimits, Connections, ListenEndpoint, Listener, Ports,
 };
-use crate::repair::{Briefing, Repairs};
 use crate::service::Service;
 use crate::tls_settings::TlsSettings;
-use crate::{chosen_ports, join_cluster, limits, memory_limit};
+use crate::{join_cluster, limits, memory_limit};
 use etched_net::systemd;
 
 mod embed;
@@ -52,8 +51,8 @@ mod span_exporter;
 
 pub(crate) use embed::start_with;
 pub use embed::{Handle, start};
-use restart::Restart;
 pub use restart::report_damage_on_panic;
+use restart::{Exit, Phase, Supervisor};
 use span_exporter::SpanSender;
 
 /// The reason in the log when a removed member ends, with etcd's text.
@@ -65,6 +64,13 @@ const REMOVED_DELAY: Duration = Duration::from_secs(1);
 const QUORUM_WAIT: Duration = Duration::from_millis(1500);
 /// At a stop, how long a thread waits for large reads, and for connections that are late.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The settings that [`Config`] does not have.
+#[derive(Clone, Default)]
+pub(crate) struct Extras {
+    pub(crate) audit: Option<Audit>,
+    pub(crate) join_secret: Option<JoinSecret>,
+}
 
 /// A member's threads.
 pub(crate) struct Running {
@@ -88,90 +94,56 @@ pub(crate) struct Running {
 /// # Errors
 /// Why the server could not start or had to stop, in one line.
 pub fn run(config: Config) -> Result<(), String> {
-    run_with(config, None)
+    run_with(config, Extras::default())
 }
 
-pub(crate) fn run_with(mut config: Config, audit: Option<Audit>) -> Result<(), String> {
-    let exit_by_signal = config.exit_by_signal;
-    let runtime = runtime().map_err(|error| error.to_string())?;
-    let ports = Arc::new(Ports::default());
-    let signals = {
-        let _inside = runtime.enter();
-        config = chosen_ports::choose(config, &ports);
-        Signals::new()
-    };
+pub(crate) fn run_with(config: Config, extras: Extras) -> Result<(), String> {
+    let (exit_by_signal, runtime) =
+        (config.exit_by_signal, runtime().map_err(|error| error.to_string())?);
+    let signals = runtime.block_on(async { Signals::new() });
     let mut signals = signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
-    restart::allow_after_panic(&config);
-    let (mut restart, mut has_checked_index) = (Restart::First, false);
-    loop {
-        let (config_now, ports_now) = (config.clone(), Arc::clone(&ports));
-        let repairs = Repairs { config: &config, ports: &ports, gives_up: &|| false };
-        let audit = audit.clone();
-        let begin = move || {
-            let repairs = Repairs { config: &config_now, ports: &ports_now, gives_up: &|| false };
-            restart.start(&repairs, audit.as_ref())
-        };
-        let handle = match runtime.block_on(unless_ended(begin, signals.next()))? {
-            Ok(Ok(started)) => started,
-            Ok(Err(StartError::Removed)) => {
-                report_removal();
-                return Ok(());
-            }
-            Ok(Err(error)) => {
-                let damage = Damage::of_start(&error, &RealDisk, &config.paths());
-                return Err(
-                    damage.map_or_else(|| error.to_string(), |damage| repairs.advice(&damage))
-                );
-            }
-            Err(signal) => {
-                // The start may be interrupted at any step, as by a power failure.
-                tracing::info!(signal = signal_name(signal), "received signal; not starting");
-                return end_by(signal, exit_by_signal);
-            }
-        };
-        restart = match runtime.block_on(end_of(&handle, signals.next(), systemd::ready)) {
-            End::SnapshotReceived => {
-                tracing::info!("a leader sent a snapshot; starting anew on it");
-                Restart::OnSnapshot(handle)
-            }
-            End::Stop(signal) => {
-                tracing::info!(signal = signal_name(signal), "received signal; shutting down");
-                ports.release();
-                handle.stop();
-                tracing::info!("closed etcd server");
-                return end_by(signal, exit_by_signal);
-            }
-            End::Removed => {
-                ports.release();
-                return leave(handle);
-            }
-            End::Failure(failure) => match handle.shared.damage(&RealDisk, &failure) {
-                Some(damage) if repairs.is_possible(&damage) => Restart::Damaged(handle, damage),
-                // Only once, because the start may not find this damage.
-                Some(_) if !has_checked_index && handle.shared.may_have_damaged_index() => {
-                    tracing::error!(
-                        error = failure,
-                        "the store is damaged; starting anew to check it"
-                    );
-                    has_checked_index = true;
-                    Restart::CheckIndex(handle)
-                }
-                Some(damage) => {
-                    return Err(repairs.advice(&Damage { reason: failure, ..damage }));
-                }
-                None => return Err(failure),
-            },
-        };
-        // A restart must not remove members that were added in the meantime.
-        config.force_new_cluster = false;
+    let (stop, stopped) = watch::channel(false);
+    let mut supervisor =
+        Supervisor::new(config, extras, stopped).map_err(|error| error.to_string())?;
+    supervisor.own_process();
+    let (config, (starts, mut is_starting)) = (supervisor.config.clone(), watch::channel(true));
+    let live = move || {
+        supervisor.live(|phase| match phase {
+            Phase::Ready => systemd::ready(),
+            phase => _ = starts.send_replace(matches!(phase, Phase::Starting)),
+        })
+    };
+    let mut stopped_by = None;
+    let interrupt = async {
+        let signal = *stopped_by.insert(signals.next().await);
+        let then = if *is_starting.borrow() { "not starting" } else { "shutting down" };
+        tracing::info!(signal = signal_name(signal), "received signal; {then}");
+        stop.send_replace(true);
+        // A start may be interrupted at any step, as by a power failure.
+        if is_starting.wait_for(|is_starting| *is_starting).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        signal
+    };
+    let files = RepairFiles::new(RealDisk, &config);
+    let advice = |damage| standby::advice(&config, &files, &damage);
+    match runtime.block_on(unless_ended(live, interrupt))? {
+        Err(signal) => end_by(signal, exit_by_signal),
+        Ok(Exit::Stopped) => {
+            tracing::info!("closed etcd server");
+            stopped_by.map_or(Ok(()), |signal| end_by(signal, exit_by_signal))
+        }
+        Ok(Exit::Removed | Exit::NotStarted(StartError::Removed)) => {
+            report_removal();
+            Ok(())
+        }
+        Ok(Exit::NotStarted(error)) => Err(Damage::of_start(&error, &RealDisk, &config.paths())
+            .map_or_else(|| error.to_string(), advice)),
+        Ok(Exit::Failed(running, reason)) => match running.shared.finding(&files, &reason) {
+            Some(Finding::Damage(damage)) => Err(advice(Damage { reason, ..damage })),
+            _ => Err(reason),
+        },
     }
-}
-
-/// Ends a member that was removed.
-fn leave(handle: Running) -> Result<(), String> {
-    report_removal();
-    handle.stop();
-    Ok(())
 }
 
 /// Logs why the member ends. The exit code is 0, so that an init daemon does not start the member again.
@@ -190,7 +162,7 @@ async fn unless_ended<T: Send + 'static>(
         // The receiver may be gone.
         let _ = done.send(work());
     };
-    spawn("start", work);
+    spawn("member", work);
     tokio::select! {
         worked = worked => worked.map(Ok).map_err(|_| "the server's threads ended".to_owned()),
         signal = signal => Ok(Err(signal)),
@@ -206,9 +178,9 @@ fn end_by(signal: i32, exit_by_signal: bool) -> Result<(), String> {
 }
 
 /// Why a member ends.
-enum End<S> {
+enum End {
     /// It is told to stop.
-    Stop(S),
+    Stop,
     /// The member was removed from the cluster.
     Removed,
     /// A snapshot was received, and the member has to restart on it.
@@ -217,7 +189,7 @@ enum End<S> {
 }
 
 /// Waits until the member ends, by `stop` or by itself. Calls `ready` when the member serves clients.
-async fn end_of<S>(handle: &Running, stop: impl Future<Output = S>, ready: impl Fn()) -> End<S> {
+async fn end_of(handle: &Running, stop: impl Future<Output = ()>, ready: impl Fn()) -> End {
     let shared = &handle.shared;
     let (mut failed, mut published) = (handle.failed.clone(), shared.published());
     let (mut removed, mut received) = (shared.removed(), shared.needs_restart());
@@ -225,7 +197,7 @@ async fn end_of<S>(handle: &Running, stop: impl Future<Output = S>, ready: impl 
     let mut is_ready = false;
     loop {
         tokio::select! {
-            stop = &mut stop => return End::Stop(stop),
+            () = &mut stop => return End::Stop,
             failure = failed.wait_for(Option::is_some) => return End::Failure(match failure {
                 Ok(failure) => failure.clone().unwrap_or_default(),
                 Err(_) => "the server's threads ended".to_owned(),
@@ -281,7 +253,7 @@ pub(crate) fn start_on<D: Disk>(
     ports: &Ports,
     received: &ReceivedSnapshots,
     briefing: Briefing,
-    audit: Option<Audit>,
+    Extras { audit, join_secret }: Extras,
 ) -> Result<Running, StartError> {
     let io = |action: &str| {
         let action = action.to_owned();
@@ -301,12 +273,14 @@ pub(crate) fn start_on<D: Disk>(
     let connection_limits = ConnectionLimits::of(etched_net::descriptors::descriptors());
     let first = runtime().map_err(io("start a runtime"))?;
     let tls = TlsSettings::new(&config)?;
-    let peer_client = tls.dialing(&config)?.within(etched_net::descriptors::descriptors());
+    let dialer = tls.dialing(&config)?;
+    let peer_client =
+        PeerClient::new(dialer.clone()).within(etched_net::descriptors::descriptors());
     // Before the store is made, so that a refusal leaves nothing behind. And before the ports are bound, so that members
     // which start together do not wait for each other's answers.
     let Briefing { joined, survey } = briefing;
     if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
-        let asked = first.block_on(join_cluster::refuse_running_cluster(&config, &peer_client));
+        let asked = first.block_on(refuse_running_cluster(&config, &peer_client));
         asked.map_err(|refusal| misplaced_data(&config, &disk).unwrap_or(refusal))?;
     }
     let bound = {
@@ -331,24 +305,23 @@ pub(crate) fn start_on<D: Disk>(
         );
     }
     // There is one more mailbox than network threads, because other members have a thread of their own.
-    let process = bootstrap::Process::new(peer_client, threads + 1);
-    let files = RepairFiles::new(disk.clone(), &config);
+    let process =
+        bootstrap::Process { join_secret, ..bootstrap::Process::new(peer_client, threads + 1) };
     let mut booted =
-        bootstrap::boot(config, initial_cluster.as_ref(), process, disk, storage, tokens)?;
+        bootstrap::boot(config, initial_cluster.as_ref(), process, disk.clone(), storage, tokens)?;
     // The log is locked now.
     drop(etcd_lock);
     let (failed_sender, failed) = watch::channel(None);
     let shared = Arc::clone(&booted.shared);
-    let own = Caller { cluster_id: shared.cluster_id, member_id: shared.member_id };
-    booted.raft_thread.check_log_reaches(survey.applied_by(own))?;
+    booted.raft_thread.check_log_reaches(&survey)?;
     let spans = shared.config.tracing.as_ref().and_then(SpanSender::start);
-    shared.attach(files.history(), audit, spans.as_ref().map(SpanSender::tracer));
+    shared.attach(audit, spans.as_ref().map(SpanSender::tracer));
     if initialized {
         first.block_on(corruption::initial_check(&shared))?;
     }
     let peers = runtime().map_err(io("start a runtime"))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
-    etched_member::peers::connect(&shared, &remotes, peers.handle().clone())?;
+    etched_member::peers::connect(&shared, &remotes, dialer, peers.handle().clone())?;
     let flusher = spawn_flusher(&mut booted, &failed_sender);
     if let Err(failure) = booted.raft_thread.start() {
         return Err(restart::after_failed_replay(booted, flusher, failure));
@@ -365,7 +338,7 @@ pub(crate) fn start_on<D: Disk>(
     let api = Api::new(Arc::clone(&shared)).with_certificates(move || tls.expiries());
     let api = Arc::new(api);
     let peers = spawn_peers(&api, peers, for_peers, threads, peers_stopped);
-    let network = spawn_network(&api, first, bound, threads, &stopped, (files, initialized))
+    let network = spawn_network(&api, first, bound, threads, &stopped, (disk, initialized))
         .map_err(io("start the network threads"))?;
     Ok(Running {
         shared,
@@ -604,9 +577,6 @@ fn spawn_peers(
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
         let (sender, receiver) = mpsc::unbounded_channel();
         spawn_accept(&local, bound, &[sender], &stopped);
-        if !*shared.published().borrow() {
-            local.spawn_local(publish::run(Arc::clone(shared), stopped.clone()));
-        }
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
         runtime.shutdown_timeout(THREADS_TIMEOUT);
     })
@@ -619,7 +589,7 @@ fn spawn_network<D: Disk>(
     bound: Vec<Listener>,
     threads: usize,
     stopped: &watch::Receiver<bool>,
-    (files, is_restart): (RepairFiles<D>, bool),
+    (disk, is_restart): (D, bool),
 ) -> std::io::Result<Vec<JoinHandle<()>>> {
     let mut runtimes = vec![first];
     for _ in 1..threads {
@@ -627,7 +597,7 @@ fn spawn_network<D: Disk>(
     }
     let (senders, receivers): (Vec<_>, Vec<_>) =
         (0..threads).map(|_| mpsc::unbounded_channel()).unzip();
-    let mut bound = Some((bound, senders, files));
+    let mut bound = Some((bound, senders, disk));
     let mut handles = Vec::new();
     for (number, (runtime, receiver)) in runtimes.into_iter().zip(receivers).enumerate() {
         let (api, stopped) = (Arc::clone(api), stopped.clone());
@@ -636,30 +606,14 @@ fn spawn_network<D: Disk>(
             let (local, shared) = (LocalSet::new(), api.member());
             network_thread::enter::enter(&local, shared, number);
             local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
-            if let Some((bound, senders, files)) = accepting {
+            if let Some((bound, senders, disk)) = accepting {
                 let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
                 local.spawn_local(async move {
                     accept_clients(&published, bound, &senders, stopped_too, is_restart).await;
                 });
-                local.spawn_local(compare::run(Arc::clone(shared), files, stopped.clone()));
-                local.spawn_local(promote_self(Arc::clone(shared), stopped.clone()));
+                tasks::spawn(&local, shared, disk, &stopped);
                 local.spawn_local(memory_limit::watch_keys(Arc::clone(shared), stopped.clone()));
-                local.spawn_local(auto::run(Arc::clone(shared), stopped.clone()));
-                local.spawn_local(etched_member::upkeep::run(Arc::clone(shared), stopped.clone()));
-                local.spawn_local(corruption::watch_store(Arc::clone(shared), stopped.clone()));
-                local.spawn_local(corruption::watch_compactions(
-                    Arc::clone(shared),
-                    stopped.clone(),
-                ));
                 local.spawn_local(etched_api::v3rpc::watch_leader(
-                    Arc::clone(shared),
-                    stopped.clone(),
-                ));
-                local.spawn_local(version_monitor::watch_version(
-                    Arc::clone(shared),
-                    stopped.clone(),
-                ));
-                local.spawn_local(version_monitor::watch_downgrade(
                     Arc::clone(shared),
                     stopped.clone(),
                 ));

@@ -1,23 +1,34 @@
-//! Starts a member again in the same process: on a received snapshot, or after damage.
+//! The one loop that starts a member again in the same process, for the command and for the library.
+//!
+//! ```text
+//! standby ──> start_on ──> end_of ─┬─ a snapshot has come ────────> start_on
+//!                                  ├─ its data are damaged or unfit ──> standby
+//!                                  └─ removed, stopped or failed ──> Exit
+//! ```
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use etched_audit::Audit;
 use etched_datadir::error::StartError;
 use etched_member::bootstrap::MemberParts;
 use etched_member::config::Config;
 use etched_member::peers::received_snapshots::ReceivedSnapshots;
-use etched_member::repair::damage::{Damage, Kind};
+use etched_member::repair::damage::{Damage, Finding, Kind};
 use etched_member::repair::files::RepairFiles;
+use etched_member::standby::{self, Briefing, Start};
 use etched_wal::disk::{Disk, RealDisk};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
-use super::{Running, join, start_on};
+use super::{End, Extras, Running, end_of, join, start_on};
 use crate::listen::Ports;
-use crate::repair::Repairs;
+use crate::{chosen_ports, repair};
+
+/// The variable that is set when the program has started itself again after a panic.
+const AFTER_PANIC: &str = "ETCHED_AFTER_DAMAGE";
 
 /// A damaged leader keeps its ports closed for so long. The others then take it for dead, and replace it at once.
 const CLOSED_FOR: Duration = Duration::from_millis(200);
@@ -26,67 +37,174 @@ const CLOSED_FOR: Duration = Duration::from_millis(200);
 static OWNER: OnceLock<Config> = OnceLock::new();
 
 /// Why a member starts.
-pub(super) enum Restart {
+enum Restart {
     First,
     OnSnapshot(Running),
-    Damaged(Running, Damage),
-    /// No other member can repair the store. If only its saved index is damaged, the start removes that.
-    CheckIndex(Running),
+    /// Without a finding, the start checks the files and asks the others again.
+    After(Running, Option<Finding>),
 }
 
-impl Restart {
+/// What the owner of a member hears.
+pub(super) enum Phase<'p> {
+    Starting,
+    Started(&'p Running),
+    Ready,
+}
+
+/// Why a member is not started again.
+pub(super) enum Exit {
+    Stopped,
+    Removed,
+    NotStarted(StartError),
+    /// Its threads are not stopped yet.
+    Failed(Box<Running>, String),
+}
+
+/// Runs one member, from its first start to its exit.
+pub(super) struct Supervisor {
+    pub(super) config: Config,
+    /// The first start waits for the other members only until then.
+    pub(super) deadline: Option<Instant>,
+    extras: Extras,
+    runtime: Runtime,
+    ports: Ports,
+    stopped: watch::Receiver<bool>,
+    has_panicked: bool,
+    has_checked_index: bool,
+}
+
+impl Supervisor {
+    /// Chooses the ports that `config` leaves to the system.
+    pub(super) fn new(
+        config: Config,
+        extras: Extras,
+        stopped: watch::Receiver<bool>,
+    ) -> std::io::Result<Self> {
+        let (runtime, ports) = (super::runtime()?, Ports::default());
+        let config = {
+            let _inside = runtime.enter();
+            chosen_ports::choose(config, &ports)
+        };
+        Ok(Self {
+            config,
+            deadline: None,
+            extras,
+            runtime,
+            ports,
+            stopped,
+            has_panicked: false,
+            has_checked_index: false,
+        })
+    }
+
+    /// Lets [`report_damage_on_panic`] start this program again, for a repair.
+    pub(super) fn own_process(&mut self) {
+        OWNER.get_or_init(|| self.config.clone());
+        self.has_panicked = std::env::var_os(AFTER_PANIC).is_some();
+    }
+
+    /// Blocks until the member exits.
+    pub(super) fn live(mut self, tell: impl Fn(Phase<'_>)) -> Exit {
+        let mut restart = Restart::First;
+        let exit = loop {
+            tell(Phase::Starting);
+            let running = match self.start(restart) {
+                Ok(running) => running,
+                Err(error) => break Exit::NotStarted(error),
+            };
+            tell(Phase::Started(&running));
+            // A restart must not remove members that were added in the meantime.
+            (self.config.force_new_cluster, self.deadline, self.has_panicked) =
+                (false, None, false);
+            // An error says that the owner is gone.
+            let stop = async { _ = self.stopped.wait_for(|stop| *stop).await };
+            let end = self.runtime.block_on(end_of(&running, stop, || tell(Phase::Ready)));
+            restart = match self.after(running, end) {
+                Ok(restart) => restart,
+                Err(exit) => break exit,
+            };
+        };
+        self.ports.release();
+        exit
+    }
+
+    fn after(&mut self, running: Running, end: End) -> Result<Restart, Exit> {
+        let exit = match end {
+            End::SnapshotReceived => {
+                tracing::info!("a leader sent a snapshot; starting anew on it");
+                return Ok(Restart::OnSnapshot(running));
+            }
+            End::Failure(failure) => return self.after_failure(running, failure),
+            End::Removed if self.runtime.block_on(standby::was_replaced(&running.shared)) => {
+                return Ok(Restart::After(running, None));
+            }
+            End::Removed => Exit::Removed,
+            End::Stop => Exit::Stopped,
+        };
+        // New clients are refused while the requests of the old ones drain.
+        self.ports.release();
+        running.stop();
+        Err(exit)
+    }
+
+    fn after_failure(&mut self, running: Running, failure: String) -> Result<Restart, Exit> {
+        let files = RepairFiles::new(RealDisk, &self.config);
+        match running.shared.finding(&files, &failure) {
+            Some(finding) if standby::can_wait(&self.config, &files, &finding) => {
+                Ok(Restart::After(running, Some(finding)))
+            }
+            // If only the saved index is damaged, the start removes it. Only once, because it may not find this damage.
+            Some(_) if !self.has_checked_index && running.shared.may_have_damaged_index() => {
+                tracing::error!(error = failure, "the store is damaged; starting anew to check it");
+                self.has_checked_index = true;
+                Ok(Restart::After(running, None))
+            }
+            _ => Err(Exit::Failed(Box::new(running), failure)),
+        }
+    }
+
     /// Stops the member that has run before, and starts the next one.
-    pub(super) fn start(
-        self,
-        repairs: &Repairs<'_>,
-        audit: Option<&Audit>,
-    ) -> Result<Running, StartError> {
-        let Repairs { config, ports, .. } = *repairs;
-        let start = |received: &ReceivedSnapshots, briefing| {
-            start_on(config.clone(), RealDisk, ports, received, briefing, audit.cloned())
+    fn start(&self, restart: Restart) -> Result<Running, StartError> {
+        let Self { config, ports, extras, .. } = self;
+        let start_with = |received: &ReceivedSnapshots, briefing| {
+            start_on(config.clone(), RealDisk, ports, received, briefing, extras.clone())
         };
-        let damage = match self {
-            Self::First => None,
-            Self::OnSnapshot(running) => {
-                return start(&running.stop_for_another(), Default::default());
+        let finding = match restart {
+            Restart::First => None,
+            Restart::OnSnapshot(running) => {
+                return start_with(&running.stop_for_another(), Briefing::default());
             }
-            Self::Damaged(running, damage) => {
-                stop_damaged(running, Some(&damage), ports);
-                Some(damage)
-            }
-            Self::CheckIndex(running) => {
-                stop_damaged(running, None, ports);
-                None
+            Restart::After(running, finding) => {
+                stop_at_once(running, ports);
+                finding
             }
         };
-        repairs.start(damage, |briefing| start(&ReceivedSnapshots::default(), briefing))
+        let gives_up =
+            || *self.stopped.borrow() || self.deadline.is_some_and(|at| at < Instant::now());
+        let mut start =
+            Start::new(config, extras.join_secret.as_ref(), RealDisk, finding, self.has_panicked)?;
+        loop {
+            let briefing = repair::prepare(&mut start, config, ports, &gives_up);
+            match briefing.and_then(|briefing| start_with(&ReceivedSnapshots::default(), briefing))
+            {
+                Ok(running) => return Ok(running),
+                Err(error) => start.failed(error)?,
+            }
+        }
     }
 }
 
 /// Ends all answers at once. Then waits for the threads, so that none of them touches the files during the repair.
-fn stop_damaged(running: Running, to_repair: Option<&Damage>, ports: &Ports) {
+fn stop_at_once(running: Running, ports: &Ports) {
     let has_led = running.shared.is_leader();
     ports.release();
     running.abandon();
-    if let Some(damage) = to_repair {
-        record(&running.shared.config, damage);
-    }
     let Running { shared, network, peers, catch_up, flusher, raft_thread, .. } = running;
     network.into_iter().chain([peers, catch_up, flusher, raft_thread]).for_each(join);
     shared.join_threads();
     if has_led {
         std::thread::sleep(CLOSED_FOR);
     }
-}
-
-/// A start may not find this damage again. A damaged log needs no record.
-fn record(config: &Config, damage: &Damage) -> bool {
-    let recorded = damage.kind != Kind::Member
-        && RepairFiles::new(RealDisk, config).set_damage(damage).is_ok();
-    if !recorded && damage.kind != Kind::Member {
-        tracing::warn!("cannot record the damage in the data directory");
-    }
-    recorded
 }
 
 /// The error of a start whose log could not be applied. Ends the threads that run already.
@@ -105,11 +223,6 @@ pub(super) fn after_failed_replay<D: Disk>(
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
         None => failure.into(),
     }
-}
-
-/// Lets [`report_damage_on_panic`] start this program again, for a repair.
-pub(super) fn allow_after_panic(config: &Config) {
-    OWNER.get_or_init(|| config.clone());
 }
 
 /// If a damaged store's file causes a panic, prints one line about it and ends with exit code 1. A member of a cluster that
@@ -131,14 +244,14 @@ pub fn report_damage_on_panic() {
 
 /// Returns only if there is no repair, with the line for the operator.
 fn execute_again(config: &Config, damage: &Damage) -> String {
-    let repairs = Repairs { config, ports: &Ports::default(), gives_up: &|| false };
+    let files = RepairFiles::new(RealDisk, config);
     let (mut arguments, program) = (std::env::args_os(), std::env::current_exe());
-    if repairs.is_possible(damage)
+    if standby::can_wait(config, &files, &Finding::Damage(damage.clone()))
         && let (Some(name), Ok(program)) = (arguments.next(), program)
-        && record(config, damage)
+        && files.set_damage(damage).is_ok()
     {
-        let error = Command::new(program).arg0(name).args(arguments).exec();
+        let error = Command::new(program).arg0(name).args(arguments).env(AFTER_PANIC, "1").exec();
         return format!("{}; the next start repairs this member ({error})", damage.reason);
     }
-    repairs.advice(damage)
+    standby::advice(config, &files, damage)
 }

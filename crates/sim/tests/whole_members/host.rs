@@ -149,8 +149,10 @@ impl Host {
     }
 
     fn open(&self, received: &ReceivedSnapshots, world: &World) -> Result<Running, Failed> {
+        let outbox = Outbox::default();
         let process = Process {
-            peer_client: PeerClient::default(),
+            peer_client: PeerClient::new(Link { id: self.id, outbox: outbox.clone() }),
+            join_secret: None,
             network_threads: 1,
             unix_time: world.now() + Duration::from_hours(self.lives),
             seed: Some(world.seed),
@@ -158,7 +160,7 @@ impl Host {
         let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
         let (config, begins) = (world.config.clone(), Some(&self.begins));
         let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
-        let (shared, outbox) = (Arc::clone(&parts.shared), Outbox::default());
+        let shared = Arc::clone(&parts.shared);
         shared
             .internals()
             .network

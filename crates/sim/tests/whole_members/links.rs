@@ -1,18 +1,20 @@
 //! What members send to each other: raft messages, snapshots, and HTTP requests for renewals.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use etched_member::leases::forward;
-use etched_member::peers::ask::{PeerRequest, PeerResponse};
-use etched_member::peers::network::{Network, Response};
+use etched_member::peers::calls::{Calls, Pending, Pieces};
+use etched_member::peers::network::Network;
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_member::raft::event::Event;
 use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseKeepAliveRequest};
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::cluster::Packet;
 use etched_storage::View;
-use http::{HeaderMap, StatusCode};
+use etched_transport::Error;
+use http::{Request, Response, StatusCode};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -28,15 +30,15 @@ pub(crate) struct Outbox(Arc<Mutex<Vec<Sent>>>);
 enum Sent {
     Message(Message),
     Snapshot(Message, Arc<View>),
-    Call(Call),
+    Call(Box<Call>),
 }
 
 /// An HTTP request or its response, on its way to a member.
 pub(crate) struct Call {
     pub(crate) from: u64,
     pub(crate) to: u64,
-    content: Result<PeerResponse, PeerRequest>,
-    caller: oneshot::Sender<PeerResponse>,
+    content: Result<Response<Bytes>, Request<Bytes>>,
+    caller: oneshot::Sender<Response<Bytes>>,
 }
 
 /// The network, as one member sees it.
@@ -55,11 +57,30 @@ impl Network for Link {
         true
     }
 
-    fn ask<'a>(&'a self, url: &'a str, request: PeerRequest, wait: Duration) -> Response<'a> {
+    fn active_since(&self, _: u64) -> Option<Instant> {
+        None
+    }
+}
+
+impl Calls for Link {
+    fn ask<'a>(
+        &'a self,
+        url: &'a str,
+        request: Request<Bytes>,
+        _: bool,
+        wait: Duration,
+    ) -> Pending<'a, Bytes> {
         let (caller, response) = oneshot::channel();
         let call = Call { from: self.id, to: member_id(url), content: Err(request), caller };
-        self.outbox.0.lock().push(Sent::Call(call));
-        Box::pin(async move { tokio::time::timeout(wait, response).await.ok()?.ok() })
+        self.outbox.0.lock().push(Sent::Call(Box::new(call)));
+        Box::pin(async move {
+            let response = tokio::time::timeout(wait, response).await;
+            response.ok().and_then(Result::ok).ok_or(Error::Timeout("the request"))
+        })
+    }
+
+    fn download<'a>(&'a self, _: &'a str, _: Request<Bytes>, _: Duration) -> Pending<'a, Pieces> {
+        unreachable!("only a member in standby downloads")
     }
 }
 
@@ -71,7 +92,7 @@ impl Running {
             match sent {
                 Sent::Message(message) => self.send(message, world),
                 Sent::Snapshot(message, view) => self.send_snapshot(message, &view, world)?,
-                Sent::Call(call) => calls.push(call),
+                Sent::Call(call) => calls.push(*call),
             }
         }
         for (_, to, arrived) in self.snapshots_sent.extract_if(.., |(at, ..)| *at <= world.step) {
@@ -124,7 +145,7 @@ impl Running {
         let Call { from, to, content, caller } = call;
         let mut body = match content {
             Ok(response) => return drop(caller.send(response)),
-            Err(request) => request.body,
+            Err(request) => request.into_body(),
         };
         if world.renews_singly {
             let first = LeaseKeepAliveRequest::decode(body).expect("etcd can read the request");
@@ -136,8 +157,13 @@ impl Running {
                 Ok(answer) => (StatusCode::OK, answer.into()),
                 Err((status, reason)) => (status, reason.into()),
             };
-            let content = Ok(PeerResponse { status, headers: HeaderMap::new(), body });
-            outbox.0.lock().push(Sent::Call(Call { from: to, to: from, content, caller }));
+            let content = Ok(Response::builder().status(status).body(body).expect("a status"));
+            outbox.0.lock().push(Sent::Call(Box::new(Call {
+                from: to,
+                to: from,
+                content,
+                caller,
+            })));
         });
     }
 }

@@ -1,0 +1,31 @@
+//! Collects the peer URLs of processes that take this one for a member of their cluster. Anybody can claim that, so they
+//! are only addresses to ask.
+
+use etched_cluster::peer_urls::peer_urls;
+use parking_lot::Mutex;
+
+/// Further callers are ignored until the list is taken.
+const CALLERS_MAX: usize = 8;
+/// Further URLs of a caller are ignored.
+const URLS_MAX: usize = 4;
+
+#[derive(Debug, Default)]
+pub struct Callers(Mutex<Vec<Vec<String>>>);
+
+impl Callers {
+    /// Adds the sender of a raft request with this header `X-PeerURLs`.
+    pub fn add(&self, header: &str) {
+        let urls: Vec<String> = header.split(',').take(URLS_MAX).map(str::to_owned).collect();
+        let mut callers = self.0.lock();
+        if let Some(urls) = peer_urls(&urls)
+            && callers.len() < CALLERS_MAX
+            && !callers.contains(&urls)
+        {
+            callers.push(urls);
+        }
+    }
+
+    pub(crate) fn take(&self) -> Vec<Vec<String>> {
+        std::mem::take(&mut self.0.lock())
+    }
+}

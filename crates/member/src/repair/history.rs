@@ -1,0 +1,200 @@
+//! Tells whether two members continue the same log.
+//!
+//! Ids follow from peer URLs and the token. So a cluster that was restored, rolled back or formed again has the ids of the
+//! old one, and raft would mix their logs. A [`History`] has a few facts about the committed entries of one member. Members
+//! of one cluster never have facts that contradict each other, however few of them each one knows.
+//!
+//! Each fork begins with a restart, and so with a new term. The first request of a term has the time in its id.
+
+use serde::{Deserialize, Serialize};
+
+/// The term of the entries with which a bootstrap or a restore begins a log. Each leader has a later one.
+pub(crate) const FIRST_TERM: u64 = 1;
+/// The origin of a cluster that has begun with an empty store.
+pub(crate) const EMPTY: i64 = 1;
+/// The origin of a cluster that began before any of its members kept a history.
+pub(crate) const UNRECORDED: i64 = 0;
+
+/// Of more terms than this, the two oldest and the newest ones stay.
+const TERMS_MAX: usize = 24;
+
+/// What a member knows about the committed entries of its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    /// The revision of the store with which the log began. A member that has joined learns it from the others.
+    pub origin: Option<i64>,
+    /// The id of this member, if it was restored and has no entry of a leader yet.
+    pub restored: Option<u64>,
+    /// The members that have served clients.
+    pub served: Vec<u64>,
+    /// In ascending order.
+    terms: Vec<Term>,
+}
+
+/// All entries from `first` to `last` have this term. Others may have it too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Term {
+    term: u64,
+    first: u64,
+    last: u64,
+    /// The index and the checksum of the earliest request that is known.
+    request: Option<(u64, u32)>,
+}
+
+impl Term {
+    fn contradicts(&self, other: &Self) -> bool {
+        let requests = self.request.zip(other.request);
+        self.term < other.term && self.last >= other.first
+            || other.term < self.term && other.last >= self.first
+            || requests.is_some_and(|(own, other)| own.0 == other.0 && own.1 != other.1)
+    }
+}
+
+impl History {
+    /// Whether both cannot be of one cluster.
+    pub fn contradicts(&self, other: &Self) -> bool {
+        let has_served = |of: &Self, id: Option<u64>| id.is_some_and(|id| of.served.contains(&id));
+        self.origin.zip(other.origin).is_some_and(|(own, other)| own != other)
+            || has_served(self, other.restored)
+            || has_served(other, self.restored)
+            || self.terms.iter().any(|own| other.terms.iter().any(|other| own.contradicts(other)))
+    }
+
+    /// The index and the term of the last entry that is known.
+    pub fn last(&self) -> (u64, u64) {
+        self.terms.last().map_or((0, 0), |term| (term.last, term.term))
+    }
+
+    /// Adds a committed entry, with its checksum if it is a request.
+    pub(crate) fn note(&mut self, index: u64, term: u64, checksum: Option<u32>) {
+        if term <= FIRST_TERM {
+            return;
+        }
+        self.restored = None;
+        self.add(Term {
+            term,
+            first: index,
+            last: index,
+            request: checksum.map(|sum| (index, sum)),
+        });
+    }
+
+    /// Learns how the log began from a member of the same cluster.
+    pub(crate) fn inherit(&mut self, other: &Self) {
+        assert!(!self.contradicts(other), "only facts of the same log are merged");
+        self.origin = self.origin.or(other.origin);
+        let (last, _) = self.last();
+        for term in other.terms.iter().take(2).filter(|term| term.first <= last) {
+            self.add(Term { last: term.last.min(last), ..*term });
+        }
+    }
+
+    /// Keeps what is true of a log whose last committed entry is this one. The facts were saved apart from the log, which
+    /// an operator may have replaced since then.
+    pub(crate) fn cut(&mut self, index: u64, term: u64) {
+        self.terms.retain(|known| known.first <= index);
+        for known in &mut self.terms {
+            known.last = known.last.min(index);
+            known.request.take_if(|(at, _)| *at > index);
+        }
+        let end = Term { term, first: index, last: index, request: None };
+        if term <= FIRST_TERM || self.terms.iter().any(|known| known.contradicts(&end)) {
+            *self = Self::default();
+        }
+        self.note(index, term, None);
+    }
+
+    /// The facts that are worth saving. They do not change with each entry.
+    pub(crate) fn lasting(&self) -> Self {
+        let mut lasting = self.clone();
+        if let Some(newest) = lasting.terms.last_mut() {
+            newest.last = newest.first;
+        }
+        lasting
+    }
+
+    fn add(&mut self, new: Term) {
+        match self.terms.binary_search_by_key(&new.term, |known| known.term) {
+            Ok(at) => {
+                let known = &mut self.terms[at];
+                (known.first, known.last) = (known.first.min(new.first), known.last.max(new.last));
+                known.request = known.request.into_iter().chain(new.request).min();
+            }
+            Err(at) => self.terms.insert(at, new),
+        }
+        if self.terms.len() > TERMS_MAX {
+            self.terms.remove(2);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_sim::Rng;
+
+    use super::*;
+
+    /// The history of a log with these terms and checksums, from index 4 on.
+    fn of(entries: &[(u64, u32)]) -> History {
+        let mut history = History::default();
+        for ((term, checksum), index) in entries.iter().zip(4..) {
+            history.note(index, *term, Some(*checksum));
+        }
+        history
+    }
+
+    #[test]
+    fn parts_of_one_log_never_contradict_each_other() {
+        let mut rng = Rng::new(1);
+        for _ in 0..200 {
+            let length = 1 + rng.below_u64(6);
+            let term = |index: u64| 2 + index / length;
+            let [mut one, other] = [(); 2].map(|()| {
+                let (mut history, share) = (History::default(), 1 + rng.below(9));
+                for index in (1..200).filter(|_| rng.below(share) == 0) {
+                    history.note(index, term(index), Some(index as u32));
+                }
+                let end = 1 + rng.below_u64(250);
+                history.cut(end, term(end));
+                assert_eq!(history.last(), (end, term(end)));
+                history
+            });
+            let last = one.last();
+            one.inherit(&other.lasting());
+            assert!(!one.contradicts(&other) && one.terms.len() <= TERMS_MAX);
+            assert_eq!(one.last(), last);
+        }
+    }
+
+    #[test]
+    fn each_kind_of_fork_shows_from_both_sides() {
+        let old =
+            History { origin: Some(1), served: vec![7], ..of(&[(2, 1), (2, 2), (4, 3), (4, 4)]) };
+        for (kind, new) in [
+            ("formed again, in the same term", of(&[(2, 9)])),
+            ("formed again, in another term", of(&[(3, 9)])),
+            ("rolled back into a term", of(&[(2, 1), (3, 9)])),
+            ("rolled back to the end of a term", of(&[(2, 1), (2, 2), (4, 9)])),
+            ("restored", History { origin: Some(40), ..History::default() }),
+            (
+                "restored again",
+                History { origin: Some(1), restored: Some(7), ..History::default() },
+            ),
+        ] {
+            assert!(old.contradicts(&new) && new.contradicts(&old), "{kind}");
+        }
+        let late = History { origin: Some(1), restored: Some(8), ..History::default() };
+        assert!(!old.contradicts(&late));
+    }
+
+    #[test]
+    fn saved_facts_of_another_log_are_dropped() {
+        let saved = History { origin: Some(1), ..of(&[(2, 1), (2, 2), (4, 3)]) };
+        for (index, term, origin) in [(3, 1, None), (5, 3, None), (5, 2, Some(1))] {
+            let mut history = saved.clone();
+            history.cut(index, term);
+            assert_eq!(history.origin, origin);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Why a running member does not do what another process asks of it. The other process logs the text.
+
+use std::time::Duration;
+
+use etched_apply::error::Error;
+
+/// A member that has had so many repairs within [`REPAIRS_WITHIN`] gets no further one.
+pub const REPAIRS_MAX: usize = 5;
+pub const REPAIRS_WITHIN: Duration = Duration::from_hours(24);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("404 page not found")]
+    NoSuchPath,
+    #[error("error unmarshalling request: {0}")]
+    Malformed(String),
+    #[error("cluster ID mismatch")]
+    OtherCluster,
+    #[error("the sender has another history than this cluster")]
+    OtherHistory,
+    #[error("--initial-cluster-token differs from that of the running members")]
+    OtherToken,
+    #[error("ETCHED_JOIN_SECRET differs from that of the running members")]
+    OtherSecret,
+    #[error("{0:x} is no other member of this cluster")]
+    NoMember(u64),
+    #[error("another process answers at {0}")]
+    OtherProcess(String),
+    #[error("the members cannot reach {url}: {reason}")]
+    Unreachable { url: String, reason: String },
+    #[error(
+        "the request does not come from the address of {0}. Upgrade that member, so that it can prove who it is"
+    )]
+    OtherAddress(String),
+    #[error("another member is being repaired, or is joining")]
+    Busy,
+    #[error("the other members are no quorum: {}", .0.status().1)]
+    NoQuorum(Error),
+    #[error("the alarm CORRUPT is raised, so the other members may have wrong data")]
+    Corrupt,
+    #[error(
+        "member {id:x} ({name}) has the peer URLs {urls}. If it is gone for good, run etcdctl member remove {id:x}"
+    )]
+    OtherUrls { id: u64, name: String, urls: String },
+    #[error("a process of member {0:x} is still connected")]
+    StillConnected(u64),
+    #[error("another member is a learner, and --max-learners allows no more")]
+    TooManyLearners,
+    #[error(
+        "an operator has removed the member at {0}. To let it join again, run etcdctl member add NAME --learner --peer-urls {0}"
+    )]
+    RemovedByOperator(String),
+    #[error(
+        "this member was replaced {REPAIRS_MAX} times within a day. Check that its volume keeps its data, and then run \
+         etcdctl member remove {0:x}, and etcdctl member add"
+    )]
+    ReplacedTooOften(u64),
+    #[error(
+        "too many members have started without their logs within a day. Check --data-dir, --wal-dir and the mounts. If the \
+         data are really lost, run etcdctl member remove {0:x} and etcdctl member add, or set the gate AlwaysJoin"
+    )]
+    TooManyWithoutLog(u64),
+    /// etcd's refusal of a change of the members, or the member stops.
+    #[error("{}", .0.status().1)]
+    Etcd(Error),
+    /// A failure of this member, such as a hash that it cannot compute.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Self::Etcd(error)
+    }
+}

@@ -1,0 +1,164 @@
+//! Remembers why members were removed, and decides from that whether a process may join without a command.
+//!
+//! etcd's state has only the ids of removed members. So each member notes the rest while it applies a removal. The entry
+//! of a replacement has its [`Replaced`] as context, which etcd ignores.
+
+use serde::{Deserialize, Serialize};
+
+use super::refusal::{REPAIRS_MAX, REPAIRS_WITHIN, Refusal};
+
+/// Older removals are forgotten.
+const REMOVALS_MAX: usize = 64;
+
+/// A member was removed so that the process at its URLs could join again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replaced {
+    /// Seconds since 1970.
+    pub time: u64,
+    /// Whether its log was missing. A wrong mount or flag looks the same.
+    pub without_log: bool,
+}
+
+/// The removal of a member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    pub index: u64,
+    pub member_id: u64,
+    pub peer_urls: Vec<String>,
+    /// None if an operator has removed it.
+    pub replaced: Option<Replaced>,
+}
+
+/// The last removals, oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removals(Vec<Removal>);
+
+impl Removals {
+    pub(crate) fn add(&mut self, removal: Removal) {
+        if let Err(at) = self.0.binary_search_by_key(&removal.index, |known| known.index) {
+            self.0.insert(at, removal);
+        }
+        self.0.drain(..self.0.len().saturating_sub(REMOVALS_MAX));
+    }
+
+    /// Adds what another member knows. This one may have got a snapshot in place of these entries.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        other.0.iter().for_each(|removal| self.add(removal.clone()));
+    }
+
+    /// Forgets removals that a log lacks which is committed up to `index`.
+    pub(crate) fn cut(&mut self, index: u64) {
+        self.0.retain(|removal| removal.index <= index);
+    }
+
+    pub(crate) fn has_replaced(&self, member_id: u64) -> bool {
+        self.0.iter().any(|removal| removal.member_id == member_id && removal.replaced.is_some())
+    }
+
+    pub(crate) fn has_urls(&self, urls: &[String]) -> bool {
+        self.0.iter().any(|removal| removal.is_at(urls))
+    }
+
+    /// Refuses a process that is no member, if an operator has removed the last member at its URLs.
+    pub(crate) fn check_return(&self, urls: &[String]) -> Result<(), Refusal> {
+        match self.0.iter().rfind(|removal| removal.is_at(urls)) {
+            Some(Removal { replaced: None, .. }) => Err(Refusal::RemovedByOperator(urls.join(","))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses to replace the member `id` too often.
+    pub(crate) fn check_frequency(
+        &self,
+        id: u64,
+        urls: &[String],
+        now: u64,
+    ) -> Result<(), Refusal> {
+        let count = self.recent(now).filter(|(removal, _)| removal.is_at(urls)).count();
+        if count < REPAIRS_MAX { Ok(()) } else { Err(Refusal::ReplacedTooOften(id)) }
+    }
+
+    /// Refuses to replace the voter `id` without its log, unless a quorum stays that has not lost its log lately.
+    /// `others` are the URLs of the other voters.
+    pub(crate) fn check_quorum(
+        &self,
+        id: u64,
+        others: &[&[String]],
+        now: u64,
+    ) -> Result<(), Refusal> {
+        let has_lost_log = |urls: &[String]| {
+            self.recent(now).any(|(removal, how)| how.without_log && removal.is_at(urls))
+        };
+        let (kept, voters) =
+            (others.iter().filter(|urls| !has_lost_log(urls)).count(), others.len() + 1);
+        if kept > voters / 2 { Ok(()) } else { Err(Refusal::TooManyWithoutLog(id)) }
+    }
+
+    fn recent(&self, now: u64) -> impl Iterator<Item = (&Removal, Replaced)> {
+        let replaced = self.0.iter().filter_map(|removal| Some((removal, removal.replaced?)));
+        replaced.filter(move |(_, how)| now.saturating_sub(how.time) < REPAIRS_WITHIN.as_secs())
+    }
+}
+
+impl Removal {
+    fn is_at(&self, urls: &[String]) -> bool {
+        self.peer_urls.iter().any(|url| urls.contains(url))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = REPAIRS_WITHIN.as_secs();
+
+    /// Removals at time 0: the URL, and for a replacement whether the log was missing.
+    fn of(all: &[(&str, Option<bool>)]) -> Removals {
+        let mut removals = Removals::default();
+        for ((url, without_log), index) in all.iter().zip(1..) {
+            let replaced = without_log.map(|without_log| Replaced { time: 0, without_log });
+            removals.add(Removal {
+                index,
+                member_id: index,
+                peer_urls: vec![url.to_string()],
+                replaced,
+            });
+        }
+        removals.merge(&removals.clone());
+        removals
+    }
+
+    #[test]
+    fn the_last_removal_at_a_url_decides_whether_it_may_return() {
+        let removals = of(&[("a", None), ("a", Some(true)), ("b", Some(true)), ("b", None)]);
+        let may = ["a", "b", "c"].map(|url| removals.check_return(&[url.to_owned()]).is_ok());
+        assert_eq!(may, [true, false, true]);
+    }
+
+    #[test]
+    fn missing_logs_never_reach_a_quorum_within_a_day() {
+        let urls = ["b", "c", "d", "e"].map(|url| vec![url.to_owned()]);
+        let others: Vec<&[String]> = urls.iter().map(Vec::as_slice).collect();
+        let (lost, damaged) = (Some(true), Some(false));
+        for (earlier, voters, now, may) in [
+            (&[("a", lost)][..], 3, 1, true),
+            (&[("b", lost)], 3, DAY - 1, false),
+            (&[("b", lost)], 3, DAY, true),
+            (&[("b", damaged), ("c", None)], 3, 1, true),
+            (&[("b", lost)], 4, 1, false),
+            (&[("b", lost), ("b", lost)], 5, 1, true),
+            (&[("b", lost), ("c", lost)], 5, 1, false),
+        ] {
+            let checked = of(earlier).check_quorum(1, &others[..voters - 1], now);
+            assert_eq!(checked.is_ok(), may, "{earlier:?} of {voters} at {now}");
+        }
+    }
+
+    #[test]
+    fn one_member_is_replaced_five_times_a_day() {
+        let may = |count, now| {
+            of(&vec![("a", Some(false)); count]).check_frequency(1, &["a".to_owned()], now).is_ok()
+        };
+        assert_eq!([may(4, 1), may(5, 1), may(5, DAY)], [true, false, true]);
+    }
+}

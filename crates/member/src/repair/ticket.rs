@@ -1,0 +1,63 @@
+//! Proves that a request comes from the process at a peer URL, and that this process knows the secret for joining.
+//!
+//! ```text
+//! sender ── request with a random ticket ──> helper ── asks the sender's peer URL for its status ──> the ticket's digest
+//! ```
+//! Everybody can read the digest, but cannot get the ticket from it. The digest covers the URLs to which the ticket was
+//! sent, so its receiver cannot use it at another member.
+
+use std::fmt;
+
+use aws_lc_rs::hmac::{self, HMAC_SHA256, Key};
+use serde::{Deserialize, Serialize};
+
+/// A random value for one request.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Ticket([u8; 16]);
+
+impl Ticket {
+    pub(crate) fn random() -> Self {
+        Self(random())
+    }
+
+    /// What the sender shows in its status while it asks the member with these peer URLs.
+    pub(crate) fn digest(&self, helper: &[String]) -> Vec<u8> {
+        hmac::sign(&Key::new(HMAC_SHA256, &self.0), helper.join(",").as_bytes()).as_ref().to_vec()
+    }
+}
+
+/// The secret that a process needs to join without a command. `Debug` does not show it.
+#[derive(Clone)]
+pub struct JoinSecret(Box<[u8]>);
+
+impl JoinSecret {
+    pub fn new(secret: &[u8]) -> Self {
+        Self(secret.into())
+    }
+
+    /// The proof for a process at these peer URLs. It is of no use at other URLs.
+    pub(crate) fn prove(&self, urls: &[String]) -> Vec<u8> {
+        hmac::sign(&Key::new(HMAC_SHA256, &self.0), urls.join(",").as_bytes()).as_ref().to_vec()
+    }
+
+    pub(crate) fn accepts(&self, urls: &[String], proof: &[u8]) -> bool {
+        hmac::verify(&Key::new(HMAC_SHA256, &self.0), urls.join(",").as_bytes(), proof).is_ok()
+    }
+}
+
+impl fmt::Debug for JoinSecret {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("JoinSecret(***)")
+    }
+}
+
+/// A number that tells one run of a member from all others.
+pub(crate) fn nonce() -> u64 {
+    u64::from_le_bytes(random())
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).expect("the system has random numbers");
+    bytes
+}

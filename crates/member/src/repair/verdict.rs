@@ -1,0 +1,74 @@
+//! Decides what follows when the hashes of members differ. No other module stops a member or replaces its data for that.
+//!
+//! A vote does not show which data are right: the majority may have been restored from the wrong file. So a member is
+//! repaired only if it has departed from a process with which it has agreed before. The checks that etcd has too only
+//! raise its alarm, and the verdict does not depend on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The hash of one member.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Vote {
+    pub(super) member_id: u64,
+    pub(super) hash: u32,
+    /// Whether both processes have had the same whole store since they started.
+    pub(super) has_agreed: bool,
+}
+
+/// The result of a comparison. Of several hashes, the greatest verdict counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Verdict {
+    /// A quorum has this member's hash.
+    Agreed,
+    /// Too few members have answered.
+    Unknown,
+    /// Voters differ, and no hash has a quorum. The alarm CORRUPT is raised.
+    Split,
+    /// A quorum has another hash. This member stops, and an operator decides.
+    Outvoted,
+    /// A quorum has another hash, and one of its processes has agreed with this one before. This member is repaired.
+    Departed,
+}
+
+/// `votes` begin with that of this member.
+pub(super) fn judge(votes: &[Vote], voters: &BTreeSet<u64>) -> Verdict {
+    let mut sides = BTreeMap::<u32, Vec<&Vote>>::new();
+    for vote in votes.iter().filter(|vote| voters.contains(&vote.member_id)) {
+        sides.entry(vote.hash).or_default().push(vote);
+    }
+    match sides.iter().find(|(_, side)| side.len() > voters.len() / 2) {
+        Some((hash, _)) if *hash == votes[0].hash => Verdict::Agreed,
+        Some((_, side)) if side.iter().any(|vote| vote.has_agreed) => Verdict::Departed,
+        Some(_) => Verdict::Outvoted,
+        None if sides.len() > 1 => Verdict::Split,
+        None => Verdict::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_quorum_of_voters_decides_and_only_former_agreement_repairs() {
+        use Verdict::{Agreed, Departed, Outvoted, Split, Unknown};
+        for (hashes, agreed, wanted) in [
+            (&[(1, 7), (2, 7), (3, 8)][..], 3, Agreed),
+            (&[(1, 7), (2, 8), (3, 8)], 0, Outvoted),
+            (&[(1, 7), (2, 8), (3, 8)], 3, Departed),
+            (&[(1, 7), (2, 8), (3, 9)], 3, Split),
+            (&[(1, 7), (2, 8)], 2, Split),
+            (&[(1, 7)], 0, Unknown),
+            // Member 4 is a learner.
+            (&[(1, 7), (4, 8)], 4, Unknown),
+            (&[(1, 7), (2, 8), (4, 8)], 0, Split),
+            (&[(1, 7), (2, 8), (3, 8), (4, 8)], 4, Outvoted),
+            (&[(4, 7), (2, 8), (3, 8)], 0, Outvoted),
+        ] {
+            let vote =
+                |&(member_id, hash)| Vote { member_id, hash, has_agreed: member_id == agreed };
+            let votes: Vec<Vote> = hashes.iter().map(vote).collect();
+            assert_eq!(judge(&votes, &BTreeSet::from([1, 2, 3])), wanted, "{hashes:?}");
+        }
+    }
+}
