@@ -382,7 +382,14 @@ fn reopen_log<D: Disk>(
     dir: &Path,
     found: &OpenedState,
 ) -> Result<OpenLog<D>, StartError> {
-    let marks = etched_wal::valid_snapshots(&disk, dir)?;
+    let mut marks = etched_wal::valid_snapshots(&disk, dir)?;
+    // The first entries of a restored log do not have the data of the snapshot. So a new member must get the store.
+    if marks
+        .iter()
+        .any(|mark| mark.term == FIRST_TERM && (1..=found.applied.index).contains(&mark.index))
+    {
+        marks.retain(|mark| mark.index > 0);
+    }
     let alone = found.conf_state.as_ref().is_none_or(|of| of.voters.len() + of.learners.len() < 2);
     let mark = mark_to_open_at(marks, found.applied.index, config.kept_entries(alone)).ok_or_else(
         || StartError::StoreBehindLog { dir: dir.to_path_buf(), applied: found.applied.index },
