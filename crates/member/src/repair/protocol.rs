@@ -80,6 +80,7 @@ pub struct ClusterView {
     pub member_id: u64,
     pub members: Vec<Member>,
     pub is_leader: bool,
+    /// It has a leader, and an entry of its own has been committed since its start.
     pub has_leader: bool,
     /// A quorum has just confirmed this view.
     pub is_confirmed: bool,

@@ -91,7 +91,7 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         member_id: shared.member_id,
         members,
         is_leader: shared.is_leader(),
-        has_leader: shared.leader() != 0,
+        has_leader: shared.leader() != 0 && *shared.published.borrow(),
         is_confirmed,
         sends_store: config.has(Gate::SelfRepair),
         admits: config.has(Gate::AutoJoin),
