@@ -35,8 +35,8 @@ pub fn may_serve_alone(shared: &MemberState) -> bool {
 /// Proposes the attributes until that succeeds or the server stops. If the user root is missing, it is created too.
 pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
     let request = attributes(&shared).encode_to_vec();
-    // A restored member that has served and has no entry of a leader would look as if it had been restored again.
-    while shared.history().restored.is_some() {
+    // A member that has served and has no entry of a leader would look as if it had been restored since then.
+    while shared.repair.history.lock().last() == (0, 0) {
         if !wait_unless_stopped(shared.config.heartbeat_interval / 4, &mut stopped).await {
             return;
         }
