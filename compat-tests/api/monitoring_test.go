@@ -126,7 +126,7 @@ func promtool(t *testing.T) string {
 	command := exec.Command("sh", "-c", "{ "+get+" || { apt-get update -qq && "+get+"; }; } && "+unpack)
 	command.Dir = folder
 	if output, err := command.CombinedOutput(); err != nil {
-		t.Skipf("promtool is missing, and Debian's package prometheus cannot be had: %v\n%s", err, output)
+		t.Skipf("[needs promtool] Debian's package prometheus cannot be had: %v\n%s", err, output)
 	}
 	return program
 }

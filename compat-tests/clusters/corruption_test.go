@@ -77,8 +77,7 @@ func change(ctx context.Context, c *clientv3.Client, random *rand.Rand, empties 
 
 func TestChecksOfMembersNeverAccuseASoundOne(t *testing.T) {
 	t.Parallel()
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
+	seed := Seed(t)
 	each(t, func(t *testing.T, kinds []Kind) {
 		members := StartCluster(t, kinds, "--corrupt-check-time=100ms", "--compact-hash-check-time=100ms",
 			"--feature-gates=CompactHashCheck=true,InitialCorruptCheck=true").Members

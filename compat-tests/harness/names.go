@@ -37,8 +37,9 @@ func WithNames(t *testing.T, body func(names *Names)) {
 		body(listen(t))
 		return
 	}
+	Needs(t, "namespaces")
 	command := []string{"--net", "--mount"}
-	if os.Geteuid() != 0 {
+	if !hasRoot() {
 		command = append(command, "--map-root-user")
 	}
 	command = append(command, os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
@@ -84,7 +85,7 @@ func ReplaceFile(t *testing.T, file, path string) {
 	}
 	target, err := filepath.EvalSymlinks(path)
 	if err != nil {
-		t.Skip(err)
+		t.Skipf("[needs %s] %v", path, err)
 	}
 	if err := unix.Mount(file, target, "", unix.MS_BIND, ""); err != nil {
 		t.Fatal("mount: ", err)

@@ -152,7 +152,7 @@ func merged[V any](one, other map[string]V) map[string]V {
 // by row, and asked of them: every revision's hash, keys, leases, users, roles, alarms, members.
 func TestEtcdAndWeMakeTheSameOfEveryLog(t *testing.T) {
 	t.Run("etched", func(t *testing.T) {
-		seed := setting(t, "ETCHED_SEED", uint64(time.Now().UnixNano()))
+		seed := setting(t, "ETCHED_SEED", 1)
 		t.Logf("ETCHED_SEED=%d plays it again", seed)
 		p := startPair(t)
 		entries := &Entries{Rand: rand.New(rand.NewPCG(seed, 0)), Closed: FreePort(t)}

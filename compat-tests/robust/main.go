@@ -142,6 +142,9 @@ func (s *settings) round(seed int64, all *totals) {
 		all.mu.Lock()
 		defer all.mu.Unlock()
 		all.skipped++
+		if !isEtcd {
+			fmt.Printf("SKIP seed %d: [needs root]\n", seed)
+		}
 		return
 	}
 	dir := filepath.Join(s.kept, fmt.Sprint("seed-", seed))

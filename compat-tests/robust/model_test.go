@@ -192,7 +192,7 @@ func TestWhatWatchersSawSaysWhichOfTwoLeasesEndedFirst(t *testing.T) {
 }
 
 func TestOneWrongAnswerInALongHistoryIsFound(t *testing.T) {
-	seed := time.Now().UnixNano()
+	seed := int64(1)
 	t.Log("seed", seed)
 	rng := rand.New(rand.NewSource(seed))
 	for range 50 {
