@@ -39,7 +39,7 @@ const URL_PREFIX: &str = "http://m";
 /// A member refuses a snapshot with these words if it has more than its message says.
 const IS_AHEAD: &str = "waiting for another snapshot";
 
-const THREADS: [Thread; 5] =
+pub(crate) const THREADS: [Thread; 5] =
     [Thread::Raft, Thread::Log, Thread::Apply, Thread::Flusher, Thread::Jobs];
 /// A member that needs more turns at one time never sleeps.
 const TURNS_MAX: usize = 10_000;

@@ -17,6 +17,7 @@ mod faults;
 mod full_volume;
 mod host;
 mod links;
+mod operator;
 mod plan;
 mod progress;
 mod repair;

@@ -1,0 +1,68 @@
+//! Clients that write through all members, and the record of what must survive.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_apply::raft_request::Field;
+use etched_authentication::NoCredentials;
+use etched_member::member_state::MemberState;
+use etched_proto::etcdserverpb::PutRequest;
+use prost::Message as _;
+use tokio::task::spawn_local;
+
+use super::network::Wires;
+
+#[derive(Default)]
+pub(super) struct Record {
+    /// Acknowledged keys. Each one is written once.
+    pub(super) kept: Vec<String>,
+    /// Keys that the operator wants to undo. Writes to a store that has one of them are given up.
+    pub(super) mistakes: Vec<String>,
+    /// While set, writes are not recorded, because etcd would lose them too.
+    pub(super) is_suspended: bool,
+    pub(super) faults: Vec<String>,
+}
+
+pub(super) fn has(shared: &MemberState, key: &str) -> bool {
+    shared.reader.count(key.as_bytes(), b"") > 0
+}
+
+pub(super) async fn put(shared: &MemberState, key: &str) -> bool {
+    let request = PutRequest { key: key.to_owned().into(), ..Default::default() }.encode_to_vec();
+    shared
+        .propose(NoCredentials, Field::Put, &request)
+        .await
+        .is_ok_and(|outcome| outcome.result.is_ok())
+}
+
+pub(super) async fn run(wires: Rc<Wires>, record: Rc<RefCell<Record>>) {
+    for number in 0_usize.. {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let mut members = wires.members();
+        members.retain(|peer| *peer.shared.published().borrow());
+        if let Some(peer) = members.get(number % members.len().max(1)) {
+            spawn_local(write(Arc::clone(&peer.shared), number.to_string(), Rc::clone(&record)));
+        }
+    }
+}
+
+/// A store that acknowledges a write must have the one that was last acknowledged before. Otherwise there are two sides.
+async fn write(shared: Arc<MemberState>, key: String, record: Rc<RefCell<Record>>) {
+    let before = record.borrow().kept.last().cloned();
+    if !put(&shared, &key).await || record.borrow().is_suspended {
+        return;
+    }
+    let mut record = record.borrow_mut();
+    if let Some(before) =
+        before.filter(|before| record.kept.contains(before) && !has(&shared, before))
+    {
+        record
+            .faults
+            .push(format!("{} has acknowledged {key} without {before}", shared.config.name));
+    }
+    if !record.mistakes.iter().any(|mistake| has(&shared, mistake)) {
+        record.kept.push(key);
+    }
+}

@@ -1,0 +1,59 @@
+//! An operator performs ordinary procedures on a simulated cluster, by seed, in any order of members and with usual slips.
+//!
+//! Members run with all their tasks, and start through standby, so they compare, repair and join as the server does.
+//! After each procedure, all members must serve the right data. `clients` checks each acknowledgement on the way.
+
+mod clients;
+mod network;
+mod procedures;
+mod process;
+mod site;
+
+use std::time::Duration;
+
+use etched_member::network_thread::deadlines;
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::cluster::with_clock;
+use procedures::{PROCEDURES, perform};
+use site::Site;
+
+/// Each procedure is the first one of two seeds, with `AutoJoin` and without.
+const FIXED_SEEDS: u64 = 2 * PROCEDURES.len() as u64;
+
+fn run(seed: u64) {
+    let script = async {
+        // All members share the timer of this thread, and a killed one may have armed it.
+        spawn_local(async {
+            while tokio::time::timeout(Duration::from_millis(100), deadlines::run()).await.is_err()
+            {
+            }
+        });
+        let mut site = Site::new(seed).await;
+        let first = PROCEDURES[(seed / 2) as usize % PROCEDURES.len()];
+        for procedure in [first, site.rng.pick(&PROCEDURES)] {
+            println!("ETCHED_SEED={seed}: {procedure:?}");
+            perform(&mut site, procedure).await;
+            site.expect_right_data().await;
+        }
+    };
+    with_clock(|runtime| LocalSet::new().block_on(runtime, script));
+}
+
+/// The variables are those of the other simulation.
+#[test]
+fn simulated_operators_lose_nothing() {
+    let (began, now) = (
+        std::time::Instant::now(),
+        std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
+    );
+    let seconds = crate::number("ETCHED_SIM_SECONDS");
+    let seeds = match (crate::number("ETCHED_SEED"), seconds) {
+        (Some(seed), _) => seed..=seed,
+        (None, Some(_)) => now.as_nanos() as u64..=u64::MAX,
+        (None, None) => 1..=crate::number("ETCHED_SIM_SEEDS").unwrap_or(FIXED_SEEDS),
+    };
+    for seed in seeds.take_while(|_| seconds.is_none_or(|most| began.elapsed().as_secs() < most)) {
+        assert!(std::thread::spawn(move || run(seed)).join().is_ok(), "ETCHED_SEED={seed} fails");
+    }
+}

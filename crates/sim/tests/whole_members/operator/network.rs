@@ -1,0 +1,294 @@
+//! The network between machines. Unlike `links`, it finds a process by its URL, because ids change and can repeat.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etched_cluster::version::ETCD_VERSION;
+use etched_member::member_state::MemberState;
+use etched_member::peers::calls::{Calls, Pending, Pieces};
+use etched_member::peers::network::Network;
+use etched_member::peers::send_snapshot::announced_mark;
+use etched_member::raft::event::Event;
+use etched_member::repair::protocol::{MARK, STATUS};
+use etched_member::repair::refusal::Refusal;
+use etched_member::repair::serve::{self, Answer};
+use etched_member::standby::Pages;
+use etched_member::{clock, corruption, member_changes, peers};
+use etched_proto::raftpb::Message;
+use etched_sim::SimDisk;
+use etched_storage::View;
+use etched_transport::Error;
+use http::{Request, Response};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+use crate::snapshots::{self, Body};
+
+/// What listens at a peer URL.
+#[derive(Clone)]
+pub(super) enum Listener {
+    Standby(Arc<Pages>),
+    Member(Rc<Peer>),
+}
+
+/// One run of a member.
+pub(super) struct Peer {
+    pub(super) shared: Arc<MemberState>,
+    pub(super) disk: SimDisk,
+    pub(super) streams: Streams,
+}
+
+/// The messages that a member has sent, and its connections: the URL of each peer, and since when.
+#[derive(Clone, Default)]
+pub(super) struct Streams {
+    sent: Arc<Mutex<Vec<Sent>>>,
+    open: Arc<Mutex<BTreeMap<u64, (String, Instant)>>>,
+}
+
+type Sent = (Message, Option<Arc<View>>);
+
+impl Network for Streams {
+    fn send(&self, messages: Vec<Message>) {
+        self.sent.lock().extend(messages.into_iter().map(|message| (message, None)));
+    }
+
+    fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
+        self.sent.lock().push((message, Some(view)));
+        true
+    }
+
+    fn active_since(&self, id: u64) -> Option<Instant> {
+        self.open.lock().get(&id).map(|(_, since)| *since)
+    }
+}
+
+type Call = (String, Request<Bytes>, oneshot::Sender<Response<Bytes>>);
+
+/// Sends HTTP requests into the network.
+#[derive(Clone)]
+pub(super) struct Dialer(mpsc::UnboundedSender<Call>);
+
+impl Calls for Dialer {
+    fn ask<'a>(
+        &'a self,
+        url: &'a str,
+        request: Request<Bytes>,
+        _: bool,
+        wait: Duration,
+    ) -> Pending<'a, Bytes> {
+        let (sender, response) = oneshot::channel();
+        let _ = self.0.send((url.to_owned(), request, sender));
+        Box::pin(async move {
+            timeout(wait, response)
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .ok_or(Error::Timeout("the request"))
+        })
+    }
+
+    fn download<'a>(
+        &'a self,
+        url: &'a str,
+        request: Request<Bytes>,
+        idle: Duration,
+    ) -> Pending<'a, Pieces> {
+        Box::pin(async move {
+            Ok(self.ask(url, request, false, idle).await?.map(|body| {
+                let (sender, pieces) = mpsc::channel(2);
+                sender
+                    .try_send(Some(body))
+                    .and_then(|()| sender.try_send(None))
+                    .expect("space for two");
+                pieces
+            }))
+        })
+    }
+}
+
+pub(super) struct Wires {
+    listeners: RefCell<BTreeMap<String, Listener>>,
+    /// In one direction.
+    delay: Duration,
+    pub(super) dialer: Dialer,
+    pub(super) began: Instant,
+}
+
+impl Wires {
+    pub(super) fn new(delay: Duration) -> Rc<Self> {
+        let (sender, mut calls) = mpsc::unbounded_channel();
+        let wires = Rc::new(Self {
+            listeners: RefCell::default(),
+            delay,
+            dialer: Dialer(sender),
+            began: clock::now(),
+        });
+        let network = Rc::clone(&wires);
+        spawn_local(async move {
+            while let Some(call) = calls.recv().await {
+                spawn_local(Rc::clone(&network).call(call));
+            }
+        });
+        wires
+    }
+
+    pub(super) fn listen(&self, url: &str, listener: Listener) {
+        self.listeners.borrow_mut().insert(url.to_owned(), listener);
+    }
+
+    /// Closes the port and all connections of a process.
+    pub(super) fn close(&self, url: &str) {
+        self.listeners.borrow_mut().remove(url);
+        for peer in self.members() {
+            peer.streams.open.lock().retain(|_, (at, _)| at != url);
+        }
+    }
+
+    pub(super) fn member_at(&self, url: &str) -> Option<Rc<Peer>> {
+        match self.listeners.borrow().get(url)? {
+            Listener::Member(peer) => Some(Rc::clone(peer)),
+            Listener::Standby(_) => None,
+        }
+    }
+
+    pub(super) fn members(&self) -> Vec<Rc<Peer>> {
+        self.listeners.borrow().keys().filter_map(|url| self.member_at(url)).collect()
+    }
+
+    /// Opens the streams that a member lacks, with the checks of the transport.
+    pub(super) fn dial(&self, from: &Peer) {
+        let (own, own_url) = (&from.shared, &from.shared.config.advertise_peer_urls[0]);
+        for member in own.members().into_iter().filter(|member| member.id != own.member_id) {
+            let to = match self.listeners.borrow().get(&member.peer_urls[0]) {
+                Some(Listener::Member(to)) if to.shared.cluster_id == own.cluster_id => {
+                    Rc::clone(to)
+                }
+                Some(Listener::Standby(pages)) => {
+                    pages.callers.add(own_url);
+                    continue;
+                }
+                _ => continue,
+            };
+            let accepts = |header: String| {
+                peers::accepts_history(&to.shared, own.member_id, &header, own_url)
+            };
+            if to.shared.cluster().removed.contains(&own.member_id) {
+                own.leave();
+            } else if own.active_since(member.id).is_none()
+                && peers::history_header(own).is_none_or(accepts)
+                && to.shared.member_id == member.id
+            {
+                from.streams
+                    .open
+                    .lock()
+                    .insert(member.id, (member.peer_urls[0].clone(), clock::now()));
+                to.streams.open.lock().insert(own.member_id, (own_url.clone(), clock::now()));
+            }
+        }
+    }
+
+    /// Carries the raft messages that a member has sent.
+    pub(super) fn carry(self: &Rc<Self>, from: &Peer) {
+        let url_of = |id| from.streams.open.lock().get(&id).map(|(url, _)| url.clone());
+        let addressed = from
+            .streams
+            .sent
+            .lock()
+            .drain(..)
+            .map(|(message, view)| {
+                let to = url_of(message.to()).and_then(|url| self.member_at(&url));
+                (
+                    to.as_ref().map(Rc::downgrade),
+                    message,
+                    view.map(|view| Body::new(&view, true).expect("a sound store")),
+                )
+            })
+            .collect::<Vec<_>>();
+        if addressed.is_empty() {
+            return;
+        }
+        let (sender, delay) = (Arc::clone(&from.shared), self.delay);
+        spawn_local(async move {
+            sleep(delay).await;
+            for (to, message, body) in addressed {
+                let mut to = to
+                    .and_then(|to| to.upgrade())
+                    .filter(|to| !to.shared.cluster().removed.contains(&message.from()));
+                if let Some((body, mark)) = body.zip(announced_mark(&message)) {
+                    to.take_if(|to| {
+                        let (disk, received) = (&to.disk, to.shared.internals().received);
+                        let take = || snapshots::take(disk, received, &mark, &body);
+                        std::thread::scope(|scope| scope.spawn(take).join())
+                            .expect("no panic")
+                            .is_err()
+                    });
+                    sender.tell_raft(Event::SnapshotSent(message.to(), to.is_some()));
+                }
+                match to {
+                    Some(to) => drop(peers::receive(&to.shared, message)),
+                    None => sender.tell_raft(Event::Unreachable(message.to())),
+                }
+            }
+        });
+    }
+
+    async fn call(self: Rc<Self>, (url, request, caller): Call) -> Option<()> {
+        sleep(self.delay).await;
+        let listener = self.listeners.borrow().get(&url)?.clone();
+        let response = match listener {
+            Listener::Standby(pages) if request.uri() == STATUS => {
+                Response::new(pages.status().into())
+            }
+            Listener::Standby(_) => return None,
+            Listener::Member(peer) => {
+                let (shared, alive) = (Arc::clone(&peer.shared), Rc::downgrade(&peer));
+                drop(peer);
+                answer(&shared, request).await.filter(|_| alive.strong_count() > 0)?
+            }
+        };
+        sleep(self.delay).await;
+        caller.send(response).ok()
+    }
+}
+
+async fn answer(shared: &Arc<MemberState>, request: Request<Bytes>) -> Option<Response<Bytes>> {
+    let response =
+        Response::builder().header(corruption::CLUSTER_ID, format!("{:x}", shared.cluster_id));
+    let path = request.uri().path();
+    if let Some(id) = path.strip_prefix(peers::leader::PROMOTE) {
+        return match member_changes::promote(shared, id.parse().ok()?).await {
+            Ok(members) => response.body(serde_json::to_vec(&members).ok()?.into()).ok(),
+            Err(error) => response.status(412).body(error.peer_text().into()).ok(),
+        };
+    }
+    let response = match path {
+        "/members" => response.body(serde_json::to_vec(&shared.members()).ok()?.into()),
+        "/version" => response.body(
+            format!(
+                r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{}"}}"#,
+                shared.storage_version()
+            )
+            .into(),
+        ),
+        _ => match serve::answer(shared, None, path, request.body()).await {
+            Ok(Answer::Json(json)) => response.body(json.into()),
+            Ok(Answer::Store(mut rows)) => {
+                let mut body = Vec::new();
+                while let Some(part) = rows.parts.recv().await {
+                    body.extend(part.ok()?);
+                }
+                response.header(MARK, rows.mark).body(body.into())
+            }
+            Err(refusal) => response
+                .status(if refusal == Refusal::NoSuchPath { 404 } else { 409 })
+                .body(refusal.to_string().into()),
+        },
+    };
+    response.ok()
+}

@@ -1,0 +1,340 @@
+//! What an operator does. Each procedure leaves all machines running.
+
+use std::path::Path;
+use std::time::Duration;
+
+use etched_apply::raft_request::Field;
+use etched_authentication::NoCredentials;
+use etched_bolt::Database;
+use etched_cluster::initial::ClusterState;
+use etched_datadir::restore::{Restore, RestoreDisk};
+use etched_member::repair::damage::Kind;
+use etched_proto::etcdserverpb::LeaseGrantRequest;
+use etched_sim::SimDisk;
+use etched_wal::disk::Disk as _;
+use prost::Message as _;
+use tokio::time::sleep;
+
+use super::clients::{has, put};
+use super::site::{Site, id_at, initial};
+use crate::snapshots;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Procedure {
+    Restore,
+    RestoreOnOneMember,
+    RollBack,
+    ForceNewCluster,
+    RemoveAndAdd,
+    WrongMount,
+    LoseOneVolume,
+    LoseMostVolumes,
+    DamageStores,
+    Diverge,
+    Upgrade,
+}
+
+pub(super) const PROCEDURES: [Procedure; 11] = {
+    use Procedure::*;
+    [
+        Restore,
+        RestoreOnOneMember,
+        RollBack,
+        ForceNewCluster,
+        RemoveAndAdd,
+        WrongMount,
+        LoseOneVolume,
+        LoseMostVolumes,
+        DamageStores,
+        Diverge,
+        Upgrade,
+    ]
+};
+
+/// A member that would do harm has done it after this time.
+const WHILE: Duration = Duration::from_secs(10);
+
+pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
+    let order = &site.shuffled();
+    match procedure {
+        Procedure::Restore => restore(site).await,
+        Procedure::RestoreOnOneMember => restore_on_one_member(site, order).await,
+        Procedure::RollBack => roll_back(site).await,
+        Procedure::ForceNewCluster => {
+            stop_all_at_rest(site, order).await;
+            force_new_cluster(site, order).await;
+        }
+        Procedure::RemoveAndAdd => remove_and_add(site, order[0], order[1]).await,
+        Procedure::WrongMount => wrong_mount(site, order).await,
+        Procedure::LoseOneVolume => lose_one_volume(site, order[0], order[1]).await,
+        Procedure::LoseMostVolumes => lose_most_volumes(site, order).await,
+        Procedure::DamageStores => damage_stores(site, order).await,
+        Procedure::Diverge => diverge(site, order).await,
+        Procedure::Upgrade => upgrade(site, order).await,
+    }
+}
+
+/// A snapshot, and the acknowledged keys that it surely has.
+async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
+    let (kept, mut bytes) = (site.record.borrow().kept.clone(), Vec::new());
+    let shared = site.member(0).await;
+    shared.commit_now().await.expect("it runs");
+    let written = etched_datadir::snapshot::write(&shared.store_view(), |part| {
+        bytes.extend_from_slice(&part.bytes);
+        Ok(())
+    });
+    written.expect("a sound store");
+    (bytes, kept)
+}
+
+/// Writes the key because of which the operator goes back to a state with the keys `kept`.
+async fn make_mistake(site: &Site, kept: &[String]) {
+    let key = format!("mistake {}", site.record.borrow().mistakes.len());
+    site.repeat(0, "write", async |shared| {
+        (has(&shared, &key) || put(&shared, &key).await).then_some(())
+    })
+    .await;
+    sleep(Duration::from_secs(3)).await;
+    let mut record = site.record.borrow_mut();
+    record.kept = kept.to_vec();
+    record.mistakes.push(key);
+}
+
+/// Gives all machines the flags of a new cluster.
+fn configure_new(site: &mut Site, token: &str) {
+    let all: Vec<_> = (0..site.machines.len()).map(initial).collect();
+    for config in site.machines.iter_mut().map(|machine| &mut machine.config) {
+        (config.initial_cluster, config.initial_cluster_state) = (all.clone(), ClusterState::New);
+        config.initial_cluster_token = token.to_owned();
+    }
+}
+
+fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
+    let (config, disk) = (&site.machines[at].config, SimDisk::new());
+    let plan = Restore {
+        snapshot: "snapshot".into(),
+        skip_hash_check: true,
+        data_dir: config.data_dir.clone(),
+        wal_dir: None,
+        name: config.name.clone(),
+        members: config
+            .initial_cluster
+            .iter()
+            .map(|of| (of.name.clone(), of.peer_urls.clone()))
+            .collect(),
+        token: config.initial_cluster_token.clone(),
+        bump_revision: None,
+    };
+    let open_store = |path: &Path, options| snapshots::open_store(&disk, path, options);
+    let log = etched_wal::Options {
+        segment_bytes: config.log_segment_bytes,
+        background_threads: false,
+        ..Default::default()
+    };
+    let database = Database::open(snapshot.to_vec()).expect("a snapshot");
+    RestoreDisk { disk: disk.clone(), open_store: &open_store, log }
+        .restore(&plan, &database, &mut |_, _| ())
+        .expect("an empty disk");
+    disk
+}
+
+/// Replaces the volumes one by one. Or all members stop first, and the last one returns once with its old data.
+async fn replace_volumes(site: &mut Site, volumes: &[SimDisk]) {
+    let (order, stops_all) = (site.shuffled(), site.rng.chance(40));
+    if stops_all {
+        site.stop(&order).await;
+    }
+    for at in order.iter().copied() {
+        if stops_all && Some(&at) == order.last() {
+            site.member(order[0]).await;
+            expect_to_stay_apart(site, at).await;
+        }
+        site.stop(&[at]).await;
+        site.machines[at].disk = volumes[at].clone();
+        site.start_each(&[at]).await;
+    }
+}
+
+async fn expect_to_stay_apart(site: &mut Site, at: usize) {
+    let before = site.set_aside(at);
+    site.start(at);
+    sleep(WHILE).await;
+    assert!(site.serving(at).await.is_none(), "m{at} serves with another history");
+    assert_eq!(site.set_aside(at), before, "m{at} has given up the last copy");
+}
+
+/// The second restore of a snapshot begins at the same revision as the cluster that it replaces.
+async fn restore(site: &mut Site) {
+    let (snapshot, kept) = save(site).await;
+    for _ in 0..2 {
+        make_mistake(site, &kept).await;
+        let token = site.machines[0].config.initial_cluster_token.clone()
+            + site.rng.pick(&["", "", "", "+"]);
+        configure_new(site, &token);
+        let volumes: Vec<_> =
+            (0..site.machines.len()).map(|at| restored(site, at, &snapshot)).collect();
+        replace_volumes(site, &volumes).await;
+        site.expect_right_data().await;
+    }
+}
+
+async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
+    let (snapshot, kept) = save(site).await;
+    make_mistake(site, &kept).await;
+    site.stop(order).await;
+    configure_new(site, "second");
+    site.machines.iter_mut().for_each(|machine| machine.disk = SimDisk::new());
+    site.machines[order[0]].disk = restored(site, order[0], &snapshot);
+    site.start(order[0]);
+    sleep(Duration::from_secs(1)).await;
+    site.start_each(&order[1..]).await;
+    if !site.auto_join {
+        sleep(WHILE).await;
+        // The members have exited with this advice.
+        site.stop(&order[1..]).await;
+        site.machines
+            .iter_mut()
+            .for_each(|machine| machine.config.initial_cluster_state = ClusterState::Existing);
+        site.start_each(&order[1..]).await;
+    }
+}
+
+/// All volumes are copied at one moment. Otherwise a quorum may lack what one copy has applied, also with etcd.
+async fn roll_back(site: &mut Site) {
+    let (kept, mut volumes) = (site.record.borrow().kept.clone(), Vec::new());
+    for at in 0..site.machines.len() {
+        volumes.push(SimDisk::new());
+        copy(&site.machines[at].disk, &volumes[at], Path::new("/data"));
+    }
+    make_mistake(site, &kept).await;
+    replace_volumes(site, &volumes).await;
+}
+
+fn copy(from: &SimDisk, to: &SimDisk, path: &Path) {
+    let Ok(names) = from.list(path) else {
+        return from.read(path).and_then(|bytes| to.put(path, &bytes)).expect("a file");
+    };
+    to.create_dir(path).expect("a working disk");
+    names.iter().for_each(|name| copy(from, to, &path.join(name)));
+}
+
+/// Stops all members when each of them has all recorded writes.
+async fn stop_all_at_rest(site: &mut Site, order: &[usize]) {
+    site.record.borrow_mut().is_suspended = true;
+    sleep(Duration::from_secs(2)).await;
+    site.stop(order).await;
+}
+
+async fn force_new_cluster(site: &mut Site, order: &[usize]) {
+    site.record.borrow_mut().is_suspended = false;
+    site.machines[order[0]].config.force_new_cluster = true;
+    site.start(order[0]);
+    for at in &order[1..] {
+        site.add(*at, order[0]).await;
+    }
+}
+
+/// The volume is emptied before the supervisor is switched off.
+async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
+    site.remove(at, through).await;
+    site.stop(&[at]).await;
+    site.machines[at].disk = SimDisk::new();
+    site.start(at);
+    sleep(WHILE).await;
+    assert_eq!(id_at(&*site.member(through).await, at), None, "a removed member has returned");
+    site.add(at, through).await;
+}
+
+/// A rollout stops at the first member that does not get ready, and is taken back.
+async fn wrong_mount(site: &mut Site, order: &[usize]) {
+    let volumes: Vec<_> = site.machines.iter().map(|machine| machine.disk.clone()).collect();
+    site.has_lost_volume = true;
+    for at in order.iter().copied() {
+        site.stop(&[at]).await;
+        site.machines[at].disk = SimDisk::new();
+        site.start(at);
+        if !site.serves_soon(at).await {
+            break;
+        }
+    }
+    site.stop(order).await;
+    site.machines.iter_mut().zip(volumes).for_each(|(machine, volume)| machine.disk = volume);
+    site.start_each(order).await;
+}
+
+async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
+    site.stop(&[at]).await;
+    let machine = &mut site.machines[at];
+    machine.disk = SimDisk::new();
+    if site.auto_join {
+        // It was the first member, and the cluster has grown since then.
+        (machine.config.initial_cluster, machine.config.initial_cluster_state) =
+            (vec![initial(at)], ClusterState::New);
+    }
+    site.start(at);
+    if !site.serves_soon(at).await {
+        assert!(!site.auto_join || site.has_lost_volume, "m{at} is not replaced");
+        site.remove(at, through).await;
+        site.add(at, through).await;
+    }
+    site.has_lost_volume = true;
+}
+
+/// Without `AutoJoin`, the empty members form a new cluster, as those of etcd do.
+async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
+    stop_all_at_rest(site, order).await;
+    site.record.borrow_mut().is_suspended = !site.auto_join;
+    configure_new(site, &site.machines[0].config.initial_cluster_token.clone());
+    order[1..].iter().for_each(|at| site.machines[*at].disk = SimDisk::new());
+    site.start_each(&order[1..]).await;
+    sleep(2 * WHILE).await;
+    expect_to_stay_apart(site, order[0]).await;
+    site.stop(order).await;
+    force_new_cluster(site, order).await;
+}
+
+/// One store stays sound. Or all are damaged, and that fault passes.
+async fn damage_stores(site: &mut Site, order: &[usize]) {
+    let (passes, path) = (site.rng.chance(40), site.machines[0].config.paths().store);
+    let damaged = &order[usize::from(!passes)..];
+    site.stop(damaged).await;
+    let sound: Vec<_> =
+        site.machines.iter().map(|machine| machine.disk.read(&path).expect("a store")).collect();
+    for at in damaged {
+        site.machines[*at].disk.put(&path, &sound[*at][..5000]).expect("a working disk");
+    }
+    site.start_each(damaged).await;
+    if passes {
+        sleep(WHILE).await;
+        site.machines[order[0]].disk.put(&path, &sound[order[0]]).expect("a working disk");
+    }
+}
+
+/// A fault in the memory of one member makes it apply an entry differently.
+async fn diverge(site: &mut Site, order: &[usize]) {
+    let (victim, id) = (site.member(order[0]).await, 1 + site.rng.below_u64(1 << 40) as i64);
+    let before = victim.past_repairs().len();
+    victim.internals().lessor.lock().grant(id, 9000, victim.now()).expect("a new lease");
+    let grant = LeaseGrantRequest { id, ttl: 9000 }.encode_to_vec();
+    site.repeat(order[1], "grant", async |shared| {
+        shared.propose(NoCredentials, Field::LeaseGrant, &grant).await.ok()
+    })
+    .await;
+    let repair = site
+        .repeat(order[0], "repair itself", async |shared| {
+            shared.past_repairs().get(before).cloned()
+        })
+        .await;
+    assert_eq!(repair.kind, Kind::Divergence);
+}
+
+/// The members have run a release that keeps no history.
+async fn upgrade(site: &mut Site, order: &[usize]) {
+    site.stop(order).await;
+    for machine in &site.machines {
+        machine.disk.remove(Path::new("/data/member/peers")).expect("a member of a cluster");
+    }
+    site.start_each(order).await;
+    site.expect_right_data().await;
+    restore(site).await;
+}
