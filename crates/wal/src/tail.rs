@@ -69,7 +69,7 @@ fn read_rest(file: &impl DiskFile, end: u64) -> io::Result<Vec<u8>> {
 
 /// Looks at many bytes at a time: a new segment is some 60 MB of zeros, which a start looks through.
 fn is_zeros(bytes: &[u8]) -> bool {
-    bytes.chunks(64).all(|some| some.iter().fold(0, |all, byte| all | byte) == 0)
+    bytes.chunks(4096).all(|some| *some == [0; 4096][..some.len()])
 }
 
 /// What may follow in a write that broke where `bytes` start; the file has `left` bytes from there.
