@@ -105,6 +105,19 @@ impl Error {
     pub const fn is_no_space(&self) -> bool {
         matches!(self, Self::NoSpace { .. })
     }
+
+    /// Whether the file has wrong bytes, or bytes that the disk cannot read. A failed write is no damage.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Io { action, source, .. } => *action == "read" && is_bad_sector(source),
+            other => matches!(other, Self::Damaged { .. }),
+        }
+    }
+}
+
+/// Whether a read has failed as it does at a bad sector, or at a wrong checksum of the file system.
+pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
+    rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::IO)
 }
 
 impl From<Error> for RecordsError {

@@ -114,15 +114,7 @@ impl Guard {
 
     fn noted(&self, error: Error) -> Error {
         self.first.get_or_init(|| error.to_string());
-        /// What the system returns for a bad sector.
-        const EIO: i32 = 5;
-        let is_damage = match &error {
-            Error::Io { action, source, .. } => {
-                *action == "read" && source.raw_os_error() == Some(EIO)
-            }
-            other => matches!(other, Error::Damaged { .. }),
-        };
-        if is_damage {
+        if error.is_damage() {
             self.damage.get_or_init(|| error.to_string());
         }
         error

@@ -173,6 +173,27 @@ impl Error {
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Io { source, .. } if full(source))
     }
+
+    /// Whether the log has wrong bytes, lacks a part, or has bytes that the disk cannot read. A failed write is no damage.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        /// What the system returns for a bad sector, or for a wrong checksum of the file system.
+        const EIO: i32 = 5;
+        match self {
+            Self::Io { action, source, .. } => {
+                *action == "read" && source.raw_os_error() == Some(EIO)
+            }
+            Self::Damaged { .. }
+            | Self::MissingSegment { .. }
+            | Self::NoSegmentFor { .. }
+            | Self::SnapshotNotFound { .. }
+            | Self::SnapshotMismatch { .. } => true,
+            Self::Poisoned { .. }
+            | Self::Locked { .. }
+            | Self::Exists { .. }
+            | Self::NotFound { .. } => false,
+        }
+    }
 }
 
 fn full(error: &io::Error) -> bool {
@@ -185,5 +206,18 @@ fn hint(error: &io::Error) -> &'static str {
         io::ErrorKind::ReadOnlyFilesystem => "; the file system is mounted read-only",
         io::ErrorKind::PermissionDenied => "; the server must own the directory",
         _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sector_that_cannot_be_read_is_damage_and_a_failed_write_is_not() {
+        let is_damage = |(action, code)| {
+            Error::io(action, "wal", io::Error::from_raw_os_error(code)).is_damage()
+        };
+        assert_eq!([("read", 5), ("write", 5), ("read", 13)].map(is_damage), [true, false, false]);
     }
 }

@@ -29,6 +29,7 @@ use write_behind::WriteBehind;
 
 pub(crate) use crate::trees::BLOCK;
 use crate::{
+    error::is_bad_sector,
     medium::locks_of,
     types::{CheckedPart, Options},
 };
@@ -129,6 +130,17 @@ impl CheckedPages {
             return Err(io::Error::other("a sync has failed before"));
         }
         Ok(())
+    }
+
+    /// redb also reads during an open and a commit. Only here is it known that a read has failed, and not a write.
+    fn read_medium(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.inner.read(offset, out).map_err(|error| match is_bad_sector(&error) {
+            true => {
+                let what = format!("cannot read the page at offset {offset}: {error}");
+                io::Error::new(io::ErrorKind::InvalidData, what)
+            }
+            false => error,
+        })
     }
 
     /// The first block of `bytes`, which were read at `offset`, that does not match its sum.
@@ -265,13 +277,13 @@ impl StorageBackend for CheckedPages {
         let block = offset / BLOCK as u64;
         let page = self.unchanged.at(block).filter(|_| offset.is_multiple_of(BLOCK as u64));
         if let Some(page) = page.filter(|page| page.bytes() == out.len()) {
-            self.inner.read(offset, out)?;
+            self.read_medium(offset, out)?;
             return if page.matches(out) { Ok(()) } else { Err(damaged(block)) };
         }
         self.cover((offset + out.len() as u64).div_ceil(BLOCK as u64));
         let mut bad = None;
         for _ in 0..ATTEMPTS {
-            self.inner.read(offset, out)?;
+            self.read_medium(offset, out)?;
             bad = self.first_bad(offset, out);
             if bad.is_none() {
                 return Ok(());
