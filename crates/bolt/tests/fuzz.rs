@@ -14,7 +14,7 @@ fn fuzzed_files_are_read_or_refused() {
         include_bytes!("fixtures/pages-4096.db").to_vec(),
         include_bytes!("fixtures/etcd-3.7.1.snapshot").to_vec(),
     ];
-    let target = Target::new(env!("CARGO_MANIFEST_DIR"), "files").seeds(seeds);
+    let target = Target::new(env!("CARGO_MANIFEST_DIR"), "files").inputs(500).seeds(seeds);
     target.bytes_max(1 << 20).memory(1 << 20, 64).run(|input| {
         let file = input.to_vec();
         let verified = snapshot::verify(&file).is_ok();

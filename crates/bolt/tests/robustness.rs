@@ -14,9 +14,8 @@ use common::{Contents, contents, contents_of, file_of};
 use etched_bolt::{Database, Source, snapshot};
 use etched_fuzz::Rng;
 
-/// Damaged files that are tried, and how long at most.
+/// Damaged files that are tried.
 const CASES: u64 = 3000;
-const TIME: Duration = Duration::from_secs(10);
 
 /// A file that counts what is read of it.
 #[derive(Debug)]
@@ -178,9 +177,9 @@ fn files_damaged_with_knowledge_of_the_format_are_survived() {
     ];
     let pairs = (0..3000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; (n % 900) as usize]));
     files.push((file_of(&Contents::from([(b"key".to_vec(), pairs.collect())])), 4096));
-    let (began, mut seen, mut tried) = (Instant::now(), Seen::default(), 0);
+    let (mut seen, mut tried) = (Seen::default(), 0);
     let seeds = given.map_or(0..CASES, |seed| seed..seed + 1);
-    for seed in seeds.take_while(|_| began.elapsed() < TIME) {
+    for seed in seeds {
         // Captured unless the test fails; then the last line is the one.
         println!("ETCHED_SEED={seed}");
         let mut rng = Rng::new(seed);

@@ -148,6 +148,7 @@ fn fuzzed_messages_consensus_step_never_end_the_process() {
     });
     let seeds: Vec<Vec<u8>> = seeds.collect();
     Target::new(env!("CARGO_MANIFEST_DIR"), "consensus-step")
+        .inputs(500)
         .seeds(seeds)
         .memory(1 << 20, 4096)
         .run(|input| {

@@ -6,8 +6,8 @@
 //!                     │                                │
 //!                     └────── new kind of outcome <────┘ joins the pool
 //! ```
-//! A target is an ordinary test whose name begins with `fuzzed_`. It runs for a moment with the other tests. The seed is
-//! printed and can be given as `ETCHED_SEED`; it decides all inputs. A failing input is written below `target/fuzz`. After
+//! A target is an ordinary test whose name begins with `fuzzed_`. With the other tests, it gets a fixed number of inputs. The
+//! seed is 1, or `ETCHED_SEED`; it decides all inputs. A failing input is written below `target/fuzz`. After
 //! the fix, move it into the crate's `corpus`, which each run tries first.
 //!
 //! In the ordinary test build, the driver does not see which code an input reaches. Instead the check says what happened

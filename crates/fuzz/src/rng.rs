@@ -12,14 +12,11 @@ impl Rng {
         Self(seed)
     }
 
-    /// A sequence for one run of a test, from `ETCHED_SEED` or a new seed. The seed goes to standard error directly,
+    /// A sequence for one run of a test, from `ETCHED_SEED` or else 1. The seed goes to standard error directly,
     /// because the captured output of a test is lost when the process dies.
     pub fn of_run(test: &str) -> Self {
         let given = std::env::var("ETCHED_SEED").ok().and_then(|text| text.parse().ok());
-        let seed = given.unwrap_or_else(|| {
-            let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            now.as_nanos() as u64
-        });
+        let seed = given.unwrap_or(1);
         let _ = writeln!(std::io::stderr(), "{test}: ETCHED_SEED={seed}");
         Self::new(seed)
     }

@@ -12,8 +12,8 @@ use crate::mutate::mutate;
 use crate::rng::Rng;
 use crate::{heap, libfuzzer};
 
-/// How long a target runs unless `ETCHED_FUZZ_SECONDS` says otherwise.
-const TIME: Duration = Duration::from_secs(1);
+/// How many mutated inputs a target gets, unless `ETCHED_FUZZ_SECONDS` gives it a time.
+const INPUTS: usize = 2000;
 /// One input must be through in this time. No input takes a hundredth of it; machines that do other things too do.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(30);
 /// Inputs that are kept for mutation, beside seeds and corpus. With more, one is replaced.
@@ -30,6 +30,7 @@ pub struct Target {
     words: Vec<Vec<u8>>,
     bytes_max: usize,
     memory: (u64, u64),
+    inputs: usize,
 }
 
 impl Target {
@@ -43,6 +44,7 @@ impl Target {
             words: Vec::new(),
             bytes_max: 4096,
             memory: (64 << 10, 64),
+            inputs: INPUTS,
         }
     }
 
@@ -75,7 +77,14 @@ impl Target {
         self
     }
 
-    /// Runs `check` with seeds, corpus and what is made of them, until the time is over. `check` answers with what
+    /// The number of mutated inputs, for a check that is too slow for the usual 2,000.
+    #[must_use]
+    pub fn inputs(mut self, inputs: usize) -> Self {
+        self.inputs = inputs;
+        self
+    }
+
+    /// Runs `check` with seeds, corpus and what is made of them. `check` answers with what
     /// became of the input, see [`outcome`] and [`shape`].
     ///
     /// # Panics
@@ -94,15 +103,16 @@ impl Target {
             self.one(input, &mut check, &watch);
         }
         if let Some(folder) = std::env::var_os("ETCHED_FUZZ_FOLDER") {
+            let time = time().unwrap_or(Duration::from_secs(1));
             let arguments =
-                libfuzzer::prepare(folder.as_ref(), &pool, &self.words, self.bytes_max, time());
+                libfuzzer::prepare(folder.as_ref(), &pool, &self.words, self.bytes_max, time);
             let mut check = |input: &[u8]| _ = self.one(input, &mut check, &watch);
             return libfuzzer::run(arguments.expect("a folder for libFuzzer"), &mut check);
         }
         let kept = pool.len();
         let (mut known, mut inputs) = (HashSet::new(), pool.len());
         let (began, time) = (Instant::now(), time());
-        while began.elapsed() < time {
+        while time.map_or(inputs < kept + self.inputs, |time| began.elapsed() < time) {
             let mut input = rng.one_of(&pool).clone();
             mutate(&mut input, &pool, &self.words, self.bytes_max, &mut rng);
             inputs += 1;
@@ -163,9 +173,9 @@ pub fn shape(numbers: &[usize]) -> u64 {
     hasher.finish()
 }
 
-fn time() -> Duration {
+fn time() -> Option<Duration> {
     let given = std::env::var("ETCHED_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
-    given.map_or(TIME, Duration::from_secs)
+    given.map(Duration::from_secs)
 }
 
 /// Writes an input that failed where it is found again; says where.

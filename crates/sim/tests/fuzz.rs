@@ -37,6 +37,7 @@ fn fuzzed_segments_open_for_good_or_not_at_all() {
     let seeds = seeds.into_iter().chain([[&[0][..], fixture].concat()]);
     // The disk is in memory too, and a torn segment is copied.
     Target::new(env!("CARGO_MANIFEST_DIR"), "segments")
+        .inputs(500)
         .seeds(seeds)
         .bytes_max(8192)
         .memory(4 << 20, 64)

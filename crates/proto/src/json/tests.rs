@@ -1,7 +1,5 @@
 //! Cases by hand, and messages and texts made by chance.
 
-use std::time::{Duration, Instant};
-
 use etched_fuzz::Rng;
 use prost::Message as _;
 
@@ -363,9 +361,8 @@ fn messages_by_chance_come_back_as_they_were() {
         "v3electionpb.ProclaimRequest",
         "etcdserverpb.HashKVResponse",
     ];
-    let (mut chance, end) =
-        (Rng::of_run("messages by chance"), Instant::now() + Duration::from_secs(1));
-    while Instant::now() < end {
+    let mut chance = Rng::of_run("messages by chance");
+    for _ in 0..2000 {
         let id = id(chance.pick(&names));
         let text = message_text(&mut chance, id, 4);
         let mut scanner = Scanner::default();
