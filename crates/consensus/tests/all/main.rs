@@ -1,4 +1,14 @@
 //! The integration tests of this crate that can share a process. One program builds faster than many.
 
+#[path = "../support/mod.rs"]
+mod support;
+
+mod failover;
+mod flow;
+mod members;
+mod messages;
+mod reads;
+mod removals;
+mod snapshots;
 mod sole_voter;
 mod writer;

@@ -2,10 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod support;
-
 use etched_proto::raftpb::{Message, MessageType};
-use support::Group;
+
+use crate::support::Group;
 
 #[test]
 fn a_leader_and_a_follower_answer_with_what_is_committed() {
@@ -72,7 +71,7 @@ fn a_paused_leader_does_not_answer_a_new_read_with_an_old_acknowledgement() {
     }
     let sent = group.at(1).drain();
     assert_eq!(group.at(1).reads, [], "a stale read");
-    assert!(support::of_type(&sent, MessageType::MsgReadIndexResp).is_empty());
+    assert!(crate::support::of_type(&sent, MessageType::MsgReadIndexResp).is_empty());
 }
 
 #[test]
@@ -80,7 +79,7 @@ fn no_two_attempts_and_no_two_lives_have_the_same_context() {
     let mut contexts = std::collections::BTreeSet::new();
     for boot in [1, 2] {
         let mut group = Group::new(&[1, 2, 3]);
-        let config = etched_consensus::Config { boot, ..support::config(2) };
+        let config = etched_consensus::Config { boot, ..crate::support::config(2) };
         let start = etched_consensus::InitialState {
             hard_state: Default::default(),
             mark: (0, 0),

@@ -2,14 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod support;
-
 use std::cell::Cell;
 
 use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind, EntryKind};
 use etched_proto::raftpb::{Message, MessageType};
-use support::{ELECTION_TICKS, Group, of_type};
+
+use crate::support::{ELECTION_TICKS, Group, of_type};
 
 fn remove(node_id: u64) -> ConfChange {
     ConfChange { id: 1, kind: ConfChangeKind::RemoveNode, node_id, context: Bytes::new() }

@@ -1,7 +1,5 @@
 //! Entries change the state in the order of the log, without a thread, a file or a clock.
 
-mod support;
-
 use bytes::Bytes;
 use etched_apply::answer::Answer;
 use etched_apply::applier::{FINISHED_COMPACTION, Notice, Options, SCHEDULED_COMPACTION};
@@ -14,7 +12,8 @@ use etched_proto::membershippb::ClusterVersionSetRequest;
 use etched_storage::Table;
 use pb::alarm_request::AlarmAction::{Activate, Deactivate, Get};
 use pb::request_op::Request as Op;
-use support::{Member, grant, put, revoke};
+
+use crate::support::{Member, grant, put, revoke};
 
 fn txn(success: impl IntoIterator<Item = Op>) -> pb::TxnRequest {
     let success = success.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();

@@ -2,11 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod common;
-
-use common::{Contents, contents, contents_of, file_of};
 use etched_bolt::{Builder, Database, Error};
 use etched_fuzz::Rng;
+
+use crate::common::{Contents, contents, contents_of, file_of};
 
 #[test]
 fn every_contents_come_back_as_they_were() {

@@ -2,12 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod support;
-
 use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind, Config, EntryKind};
 use etched_proto::raftpb::{EntryType, Message, MessageType};
-use support::{ELECTION_TICKS, Group, Member, of_type};
+
+use crate::support::{ELECTION_TICKS, Group, Member, of_type};
 
 fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
     ConfChange { id: 77, kind, node_id, context: Bytes::from_static(b"{\"id\":4}") }
@@ -191,7 +190,7 @@ fn only_the_sole_voter_without_learners_writes_its_log_itself() {
 
 /// The voters are 3 and 4, without pre-vote. But 3 has missed changes of members, and knows only these.
 fn with_a_member_behind(voters: &[u64], learners: &[u64]) -> Group {
-    let config = |id| Config { pre_vote: false, ..support::config(id) };
+    let config = |id| Config { pre_vote: false, ..crate::support::config(id) };
     let mut group = Group::default();
     group.members.insert(3, Member::of(&config(3), voters, learners));
     group.members.insert(4, Member::of(&config(4), &[3, 4], &[]));

@@ -2,13 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod support;
-
 use bytes::Bytes;
 use etched_consensus::{Binding, Config, Proposed};
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::Rng;
-use support::{ELECTION_TICKS, Group, Member, config};
+
+use crate::support::{ELECTION_TICKS, Group, Member, config};
 
 /// A group that member 1 leads, with these changes to the settings.
 fn group(voters: &[u64], change: impl Fn(Config) -> Config) -> Group {

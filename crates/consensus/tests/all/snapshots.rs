@@ -2,13 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod support;
-
 use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind, InvalidMessage};
 use etched_proto::raftpb::{Entry, Message, MessageType};
 use etched_wal::SnapshotMark;
-use support::{ELECTION_TICKS, Group, of_type};
+
+use crate::support::{ELECTION_TICKS, Group, of_type};
 
 /// A group whose follower 3 lags by more than the log keeps, and the leader has been asked for a snapshot.
 fn lagging() -> Group {

@@ -4,15 +4,14 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod common;
-
 use std::cell::Cell;
 use std::io;
 use std::time::{Duration, Instant};
 
-use common::{Contents, contents, contents_of, file_of};
 use etched_bolt::{Database, Source, snapshot};
 use etched_fuzz::Rng;
+
+use crate::common::{Contents, contents, contents_of, file_of};
 
 /// Damaged files that are tried.
 const CASES: u64 = 3000;
@@ -168,11 +167,11 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
 fn files_damaged_with_knowledge_of_the_format_are_survived() {
     let given = std::env::var("ETCHED_SEED").ok().map(|seed| seed.parse().unwrap());
     let mut files: Vec<(Vec<u8>, usize)> = vec![
-        (include_bytes!("fixtures/etcd-3.5.35.snapshot").to_vec(), 4096),
-        (include_bytes!("fixtures/etcd-3.7.1.snapshot").to_vec(), 4096),
-        (include_bytes!("fixtures/pages-1024.db").to_vec(), 1024),
-        (include_bytes!("fixtures/pages-4096.db").to_vec(), 4096),
-        (include_bytes!("fixtures/pages-16384.db").to_vec(), 16384),
+        (include_bytes!("../fixtures/etcd-3.5.35.snapshot").to_vec(), 4096),
+        (include_bytes!("../fixtures/etcd-3.7.1.snapshot").to_vec(), 4096),
+        (include_bytes!("../fixtures/pages-1024.db").to_vec(), 1024),
+        (include_bytes!("../fixtures/pages-4096.db").to_vec(), 4096),
+        (include_bytes!("../fixtures/pages-16384.db").to_vec(), 16384),
         (file_of(&contents(&mut Rng::new(1), 6, 500)), 4096),
     ];
     let pairs = (0..3000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; (n % 900) as usize]));

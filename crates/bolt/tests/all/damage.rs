@@ -2,18 +2,17 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod common;
-
-use common::{Contents, contents_of, file_of};
 use etched_bolt::{Database, snapshot};
 use etched_fuzz::Rng;
 
+use crate::common::{Contents, contents_of, file_of};
+
 fn fixtures() -> Vec<Vec<u8>> {
     vec![
-        include_bytes!("fixtures/etcd-3.7.1.snapshot").to_vec(),
-        include_bytes!("fixtures/pages-1024.db").to_vec(),
-        include_bytes!("fixtures/pages-4096.db").to_vec(),
-        include_bytes!("fixtures/pages-16384.db").to_vec(),
+        include_bytes!("../fixtures/etcd-3.7.1.snapshot").to_vec(),
+        include_bytes!("../fixtures/pages-1024.db").to_vec(),
+        include_bytes!("../fixtures/pages-4096.db").to_vec(),
+        include_bytes!("../fixtures/pages-16384.db").to_vec(),
     ]
 }
 

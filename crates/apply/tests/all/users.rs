@@ -1,7 +1,5 @@
 //! The permissions at an entry's place in the log decide whether it is applied.
 
-mod support;
-
 use etched_apply::answer::{Answer, AuthAnswer};
 use etched_apply::applier::Notice;
 use etched_apply::error::Error;
@@ -9,7 +7,8 @@ use etched_apply::raft_request::{AuthRequest, Request};
 use etched_auth_store::Caller;
 use etched_proto::authpb::{Permission, UserAddOptions, permission};
 use etched_proto::etcdserverpb as pb;
-use support::{Member, grant, put, revoke};
+
+use crate::support::{Member, grant, put, revoke};
 
 fn auth(request: AuthRequest) -> Request {
     Request::Auth(Box::new(request))

@@ -2,12 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod support;
-
 use bytes::Bytes;
 use etched_consensus::Config;
 use etched_proto::raftpb::{Message, MessageType};
-use support::{Group, Member, of_type};
+
+use crate::support::{Group, Member, of_type};
 
 const LARGE: usize = 1 << 20;
 
@@ -64,7 +63,7 @@ fn a_follower_whose_answers_were_lost_is_asked_again_and_answers() {
     let voters = [1, 2, 3];
     // Else the leader would look for the end of its log first, and hear of it that way.
     let member = |id| {
-        let config = Config { catch_up_entries: 5000, ..support::config(id) };
+        let config = Config { catch_up_entries: 5000, ..crate::support::config(id) };
         (id, Member::of(&config, &voters, &[]))
     };
     let mut group = Group { members: voters.map(member).into(), ..Group::default() };

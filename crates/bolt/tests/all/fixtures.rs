@@ -2,17 +2,16 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::contents_of;
 use etched_bolt::etcd::{self, Revision};
 use etched_bolt::{Database, snapshot};
 use etched_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
-const SNAPSHOT: &[u8] = include_bytes!("fixtures/etcd-3.7.1.snapshot");
+use crate::common::contents_of;
+
+const SNAPSHOT: &[u8] = include_bytes!("../fixtures/etcd-3.7.1.snapshot");
 
 fn check_pages(page_size: u32, file: &[u8]) {
     let database = Database::open(file.to_vec()).unwrap();
@@ -37,14 +36,14 @@ fn check_pages(page_size: u32, file: &[u8]) {
 
 #[test]
 fn files_of_all_page_sizes_are_read() {
-    check_pages(1024, include_bytes!("fixtures/pages-1024.db"));
-    check_pages(4096, include_bytes!("fixtures/pages-4096.db"));
-    check_pages(16384, include_bytes!("fixtures/pages-16384.db"));
+    check_pages(1024, include_bytes!("../fixtures/pages-1024.db"));
+    check_pages(4096, include_bytes!("../fixtures/pages-4096.db"));
+    check_pages(16384, include_bytes!("../fixtures/pages-16384.db"));
 }
 
 #[test]
 fn the_older_meta_page_counts_when_the_newer_one_is_damaged() {
-    let file = include_bytes!("fixtures/pages-1024.db");
+    let file = include_bytes!("../fixtures/pages-1024.db");
     for page in 0..2 {
         let mut damaged = file.to_vec();
         damaged[page * 1024 + 40] ^= 1;
@@ -56,8 +55,8 @@ fn the_older_meta_page_counts_when_the_newer_one_is_damaged() {
 
 #[test]
 fn the_status_of_a_snapshot_is_that_of_etcdutl() {
-    let of_3_5 = include_bytes!("fixtures/etcd-3.5.35.snapshot");
-    let of_3_6 = include_bytes!("fixtures/etcd-3.6.16.snapshot");
+    let of_3_5 = include_bytes!("../fixtures/etcd-3.5.35.snapshot");
+    let of_3_6 = include_bytes!("../fixtures/etcd-3.6.16.snapshot");
     for (file, hash, revision, version) in [
         (SNAPSHOT, 3_541_664_026, 14, "3.7.0"),
         (of_3_6, 1_549_245_662, 10, "3.6.0"),

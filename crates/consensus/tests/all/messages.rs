@@ -2,14 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
-mod support;
-
 use bytes::Bytes;
 use etched_consensus::InvalidMessage;
 use etched_proto::raftpb::{
     ConfState, Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata,
 };
-use support::Group;
+
+use crate::support::Group;
 
 /// A message from 2 to 1 in `term`.
 fn message(kind: MessageType, term: u64) -> Message {
