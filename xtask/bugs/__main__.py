@@ -1,10 +1,11 @@
 """Switches known bugs on in the server's code, one at a time, and checks that the tests find each of them.
 
-    cargo xtask bugs [--members] [NAME...]
+    cargo xtask bugs [--members | --gate] [NAME...]
 
 The bugs of `bugs.toml` are written into a copy of the repository, which is built once. The variable KNOWN_BUG switches
 one of them on. A test that fails runs again without the bug, and must then pass.
 With `--members`, only the simulation of whole members is built, optimised, and only its tests look for the bugs.
+With `--gate`, only the seeds of `cargo xtask test` are tried, and one finder is enough for a bug.
 The output is a table.
 """
 
@@ -29,6 +30,7 @@ SIMULATIONS = {
 }
 # A finder tries the seeds from 1 to this one.
 SEEDS_MAX = {"raft": 3000, "members": 300, "robust": 30}
+SEEDS_OF_GATE = {"raft": 200, "members": 25, "robust": 30}
 
 
 @dataclass
@@ -102,10 +104,10 @@ def failure(programs: Programs, finder: str, bug: str, seed: int) -> str | None:
     return path.read_text(encoding="utf-8", errors="replace") if ended.returncode != 0 else None
 
 
-def find(programs: Programs, finder: str, bug: dict[str, Any]) -> str | None:
+def find(programs: Programs, finder: str, bug: dict[str, Any], seeds: dict[str, int]) -> str | None:
     """How a finder has found a bug. A seed that also fails without the bug ends the run."""
     began = time.monotonic()
-    for seed in range(1, SEEDS_MAX.get(finder, 1) + 1):
+    for seed in range(1, seeds.get(finder, 1) + 1):
         output = failure(programs, finder, bug["name"], seed)
         if output is None or (finder == "robust" and bug["says"] not in output):
             continue
@@ -121,9 +123,10 @@ def main() -> None:
     bugs = tomllib.loads((HERE / "bugs.toml").read_text(encoding="utf-8"))["bug"]
     known = [bug["name"] for bug in bugs]
     only_members = sys.argv[1:2] == ["--members"]
-    names = sys.argv[1 + only_members:] or known
+    as_gate = sys.argv[1:2] == ["--gate"]
+    names = sys.argv[1 + (only_members or as_gate):] or known
     if not set(names) <= set(known):
-        sys.exit(f"usage: cargo xtask bugs [--members] [NAME...], with these names: {', '.join(known)}")
+        sys.exit(f"usage: cargo xtask bugs [--members | --gate] [NAME...], with these names: {', '.join(known)}")
     write_copy(with_bugs(bugs))
     programs, results = build(only_members), []
     print("| name | bug | found by |\n| --- | --- | --- |")
@@ -131,10 +134,14 @@ def main() -> None:
         finders = [finder for finder in bug["finders"] if not only_members or finder in ("members", *programs.tests)]
         if not finders:
             continue
-        found = {finder: find(programs, finder, bug) for finder in finders}
+        found = {}
+        for finder in sorted(finders, key=lambda finder: finder in SEEDS_MAX):
+            found[finder] = find(programs, finder, bug, SEEDS_OF_GATE if as_gate else SEEDS_MAX)
+            if as_gate and found[finder]:
+                break
         cells = "; ".join(how or f"NOT by `{finder}`" for finder, how in found.items())
         print(f"| {bug['name']} | {bug['what']} | {cells} |", flush=True)
-        results.append(all(found.values()))
+        results.append(any(found.values()) if as_gate else all(found.values()))
     print(f"{results.count(True)} passed, {results.count(False)} failed")
     sys.exit(0 if all(results) else 1)
 
