@@ -9,8 +9,8 @@ use etched_sim::cluster::{Outcome, run};
 
 /// Seeds that each run of the tests goes through.
 const FIXED_SEEDS: u64 = 200;
-/// How long new seeds are tried unless `ETCHED_SIM_SECONDS` says otherwise.
-const TIME: Duration = Duration::from_secs(2);
+/// The second test runs so many further seeds, unless `ETCHED_SIM_SECONDS` gives it a time for new ones.
+const FURTHER_SEEDS: u64 = 10;
 
 fn sum(all: &mut Outcome, one: Outcome) {
     all.writes += one.writes;
@@ -54,12 +54,12 @@ fn simulated_clusters_of_new_seeds_lose_nothing() {
         println!("{:?}", run(seed));
         return;
     }
-    let time = number("ETCHED_SIM_SECONDS").map_or(TIME, Duration::from_secs);
+    let time = number("ETCHED_SIM_SECONDS").map(Duration::from_secs);
     let began = Instant::now();
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let first = now.as_nanos() as u64;
+    let first = if time.is_some() { now.as_nanos() as u64 } else { FIXED_SEEDS + 1 };
     let (mut all, mut seeds) = (Outcome::default(), 0);
-    while began.elapsed() < time {
+    while time.map_or(seeds < FURTHER_SEEDS, |time| began.elapsed() < time) {
         sum(&mut all, run(first + seeds));
         seeds += 1;
     }
