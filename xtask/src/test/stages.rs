@@ -5,8 +5,12 @@ use std::process::Command;
 
 use crate::tools::{self, through};
 
-/// The commits that were released. A cluster of each one must survive a rolling upgrade.
-const RELEASES: [&str; 3] = ["ba3c630719ff", "427ba12cdcc9", "8e1ac7e87051"];
+/// The commits that were released, and the tests that upgrade from each one. The first two have no repairs.
+const RELEASES: [(&str, &str); 3] = [
+    ("ba3c630719ff", "EarlierReleaseApplies"),
+    ("427ba12cdcc9", "EarlierReleaseApplies"),
+    ("8e1ac7e87051", "EarlierRelease"),
+];
 
 /// With the same packages and features, cargo's commands share one build. The feature adds the tests of generated sources.
 const WORKSPACE: [&str; 2] = ["--workspace", "--features=xtask/codegen"];
@@ -244,15 +248,16 @@ fn etcd_newest() -> Plan {
 }
 
 fn upgrades() -> Plan {
-    let arguments = ["--only=EarlierRelease", "api", "ctl", "clusters"];
+    let arguments = ["api", "ctl", "clusters"];
     let folder = tools::target().join("releases");
     let mut plan = Plan { tests: Vec::new(), ..parts(&arguments) };
-    for release in RELEASES {
+    for (release, tests) in RELEASES {
         let script = ["xtask/src/test/release.sh", release, &folder.to_string_lossy()];
         plan.builds.push(tools::command(".", "sh", &script));
         // With `env`, the printed command names the release.
         let old = format!("ETCHED_OLD_BIN={}", folder.join(release).join("etched").display());
-        plan.tests.push(through(&["env", &old], &runner("./run", &arguments)));
+        let run = runner("./run", &[&["--only", tests][..], &arguments].concat());
+        plan.tests.push(through(&["env", &old], &run));
     }
     plan
 }
