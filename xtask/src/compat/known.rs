@@ -87,10 +87,12 @@ fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
     names.filter(|name| *name != "help").map(str::to_owned).collect()
 }
 
+/// The gates that etcd has too, from the rows of their table.
 fn gates(files: &[TextFile]) -> BTreeSet<String> {
-    let mut gates = quoted(files, "crates/etched/src/feature_gates.rs", "        name: \"", "");
-    gates.extend(["AllAlpha", "AllBeta"].map(str::to_owned));
-    gates
+    let lines = quoted(files, "crates/member/src/gate.rs", "    ", "");
+    let rows =
+        lines.iter().filter_map(|row| row.split_once(", Alpha,").or(row.split_once(", Beta,")));
+    rows.map(|(name, _)| name).chain(["AllAlpha", "AllBeta"]).map(str::to_owned).collect()
 }
 
 /// Names of metrics in the server's sources. A few are put together there; a test on both servers sees those.
