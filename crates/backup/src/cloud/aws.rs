@@ -1,0 +1,170 @@
+//! The settings of S3. As in the tools of AWS, a variable comes first, then the profile, then the role of the machine.
+
+use object_store::aws::AmazonS3Builder;
+use object_store::{Certificate, ClientOptions};
+use url::Url;
+
+use super::profile::read_profile;
+use super::variables::{Variables, check_name, endpoint, is_true, settings};
+
+/// The variables for the endpoint of S3. The first one that is set counts.
+pub(super) const S3_ENDPOINTS: [&str; 3] =
+    ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+/// Settings of a profile that need a program, a browser or a second login.
+const UNSUPPORTED: [&str; 7] = [
+    "sso_session",
+    "sso_start_url",
+    "sso_role_name",
+    "login_session",
+    "credential_process",
+    "source_profile",
+    "credential_source",
+];
+/// Settings of a profile that mean the same as their variable.
+const PLAIN: [&str; 6] = [
+    "ca_bundle",
+    "request_checksum_calculation",
+    "ignore_configured_endpoint_urls",
+    "use_fips_endpoint",
+    "use_dualstack_endpoint",
+    "ec2_metadata_service_endpoint",
+];
+const NO_SCHEME: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the store has no TLS";
+
+/// Also returns a text for the end of errors.
+pub(super) fn s3(mut env: Variables, url: &Url) -> Result<(AmazonS3Builder, &'static str), String> {
+    let (name, profile) = read_profile(&env)?;
+    add_settings(&mut env, &profile);
+    add_credentials(&mut env, &name, &profile)?;
+    check_credentials(&env)?;
+    let (mut options, mut hint) = (ClientOptions::new(), "");
+    if let Some(path) = env.get("AWS_CA_BUNDLE") {
+        let wrong = |reason: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE: {path}: {reason}");
+        let text = std::fs::read(path).map_err(|error| wrong(&error))?;
+        let certificates = Certificate::from_pem_bundle(&text).ok().filter(|all| !all.is_empty());
+        let certificates = certificates.ok_or_else(|| wrong(&"it has no certificate"))?;
+        options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
+    }
+    let endpoints = S3_ENDPOINTS.map(|name| env.remove_entry(name));
+    if let Some((name, value)) = endpoints.into_iter().flatten().next() {
+        hint = if value.contains("://") { "" } else { NO_SCHEME };
+        let endpoint = endpoint(&name, &value)?;
+        options = options.with_allow_http(endpoint.starts_with("http://"));
+        env.insert("AWS_ENDPOINT".to_owned(), endpoint);
+    }
+    if let Some(value) = env.get("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
+        let value = endpoint("AWS_EC2_METADATA_SERVICE_ENDPOINT", value)?;
+        env.entry("AWS_METADATA_ENDPOINT".to_owned()).or_insert(value);
+    }
+    // A bucket with Object Lock refuses an object without a checksum. The tools of AWS leave it out by this setting.
+    let checksums = env.get("AWS_REQUEST_CHECKSUM_CALCULATION");
+    if !checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
+        env.entry("AWS_CHECKSUM_ALGORITHM".to_owned()).or_insert("sha256".to_owned());
+    }
+    for name in ["AWS_REGION", "AWS_DEFAULT_REGION"] {
+        check_name(&env, name)?;
+    }
+    if let Some(bucket) = url.host_str().filter(|_| url.scheme() != "https") {
+        let is_virtual = profile.get("s3.addressing_style").is_some_and(|style| style == "virtual");
+        choose_host(&mut env, bucket, is_virtual);
+    }
+    let builder = AmazonS3Builder::new().with_client_options(options);
+    let builder =
+        settings(&env, "AWS_")?.fold(builder, |all, (key, value)| all.with_config(key, value));
+    Ok((builder, hint))
+}
+
+fn variable_of(setting: &str) -> String {
+    format!("AWS_{}", setting.trim_start_matches("aws_").to_uppercase())
+}
+
+/// Sets a variable unless it has a value.
+fn fill(env: &mut Variables, variable: &str, value: Option<&String>) {
+    if let Some(value) = value {
+        env.entry(variable.to_owned()).or_insert_with(|| value.clone());
+    }
+}
+
+/// Adds what a profile says about the place of the store.
+fn add_settings(env: &mut Variables, profile: &Variables) {
+    let of_s3 = |key: &str| profile.get(&format!("s3.{key}")).or(profile.get(key));
+    for key in PLAIN {
+        fill(env, &variable_of(key), of_s3(key));
+    }
+    fill(env, "AWS_DEFAULT_REGION", of_s3("region"));
+    if is_true(env, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") {
+        env.retain(|name, _| !name.starts_with("AWS_ENDPOINT_URL"));
+    } else {
+        fill(env, "AWS_ENDPOINT", of_s3("endpoint_url"));
+        fill(env, "AWS_ENDPOINT_URL_STS", profile.get("sts.endpoint_url"));
+    }
+}
+
+/// Adds the credentials of a profile, unless the variables have some.
+fn add_credentials(env: &mut Variables, name: &str, profile: &Variables) -> Result<(), String> {
+    if env.contains_key("AWS_ACCESS_KEY_ID") {
+        return Ok(());
+    }
+    for key in ["web_identity_token_file", "role_arn", "role_session_name"] {
+        fill(env, &variable_of(key), profile.get(key));
+    }
+    if env.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE") {
+        return Ok(());
+    }
+    if let Some(key) =
+        UNSUPPORTED.iter().chain(&["role_arn"]).find(|key| profile.contains_key(**key))
+    {
+        return Err(format!(
+            "the profile {name:?} uses {key}, which is not supported: set the variables that \"aws configure export-credentials --format env\" prints"
+        ));
+    }
+    for key in ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"] {
+        fill(env, &variable_of(key), profile.get(key));
+    }
+    fill(env, "AWS_SESSION_TOKEN", profile.get("aws_security_token"));
+    Ok(())
+}
+
+/// Refuses settings that `object_store` would ignore, to use the role of the machine instead.
+fn check_credentials(env: &Variables) -> Result<(), String> {
+    let sources = [
+        ("AWS_ACCESS_KEY_ID", None),
+        ("AWS_SKIP_SIGNATURE", None),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", Some("AWS_ROLE_ARN")),
+        ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", None),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", Some("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")),
+    ];
+    match sources.into_iter().find(|(name, _)| env.contains_key(*name)) {
+        Some((name, Some(needed))) if !env.contains_key(needed) => Err(format!("{name} needs {needed}")),
+        None if is_true(env, "AWS_EC2_METADATA_DISABLED") => {
+            Err("AWS_EC2_METADATA_DISABLED is set, and neither a variable nor the profile has credentials".to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Sets the endpoints that `object_store` does not know. With `is_virtual`, the bucket is a part of the host name.
+fn choose_host(env: &mut Variables, bucket: &str, mut is_virtual: bool) {
+    const VIRTUAL: &str = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST";
+    let region =
+        env.get("AWS_REGION").or(env.get("AWS_DEFAULT_REGION")).map_or("us-east-1", String::as_str);
+    let fips = if is_true(env, "AWS_USE_FIPS_ENDPOINT") { "-fips" } else { "" };
+    let dual = if is_true(env, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
+    let china = if region.starts_with("cn-") { ".cn" } else { "" };
+    let mut endpoint = match env.get("AWS_ENDPOINT") {
+        // With this variable, the endpoint already has the bucket.
+        Some(_) if env.contains_key(VIRTUAL) => return,
+        Some(given) => given.clone(),
+        None if [fips, dual, china] == [""; 3] => return,
+        None => {
+            is_virtual |= !fips.is_empty() || is_true(env, VIRTUAL);
+            format!("https://s3{fips}{dual}.{region}.amazonaws.com{china}")
+        }
+    };
+    is_virtual &= Url::parse(&endpoint).is_ok_and(|url| url.domain().is_some());
+    if is_virtual {
+        endpoint = endpoint.replacen("://", &format!("://{bucket}."), 1);
+    }
+    env.insert(VIRTUAL.to_owned(), is_virtual.to_string());
+    env.insert("AWS_ENDPOINT".to_owned(), endpoint);
+}

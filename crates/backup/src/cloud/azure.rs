@@ -1,0 +1,104 @@
+//! The settings of Azure's Blob Storage, by the names that Azure's own tools use.
+
+use object_store::azure::MicrosoftAzureBuilder;
+use url::Url;
+
+use super::variables::{Variables, check_name, endpoint, settings};
+
+const CONNECTION: &str = "AZURE_STORAGE_CONNECTION_STRING";
+const ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
+/// The variable of `object_store`, that of Azure's tools, and the field of a connection string.
+const NAMES: [(&str, &str, &str); 5] = [
+    (ACCOUNT, "AZURE_STORAGE_ACCOUNT", "accountname"),
+    ("AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_KEY", "accountkey"),
+    ("AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_SAS_TOKEN", "sharedaccesssignature"),
+    ("AZURE_STORAGE_ENDPOINT", "AZURE_STORAGE_SERVICE_ENDPOINT", "blobendpoint"),
+    ("AZURE_STORAGE_USE_EMULATOR", "AZURE_STORAGE_USE_EMULATOR", "usedevelopmentstorage"),
+];
+/// The other fields of a connection string, except for secondary endpoints.
+const OTHER_FIELDS: [&str; 5] = [
+    "defaultendpointsprotocol",
+    "endpointsuffix",
+    "queueendpoint",
+    "tableendpoint",
+    "fileendpoint",
+];
+
+pub(super) fn azure(mut env: Variables, url: &str) -> Result<MicrosoftAzureBuilder, String> {
+    add_connection(&mut env)?;
+    check_name(&env, ACCOUNT)?;
+    let mut builder = MicrosoftAzureBuilder::new();
+    for name in ["AZURE_ENDPOINT", "AZURE_STORAGE_ENDPOINT"] {
+        if let Some(value) = env.get_mut(name) {
+            *value = endpoint(name, value)?;
+            builder = builder.with_allow_http(value.starts_with("http://"));
+        }
+    }
+    let is_named = url.contains('@')
+        || url.starts_with("https:")
+        || env.contains_key("AZURE_STORAGE_USE_EMULATOR");
+    if !env.contains_key(ACCOUNT) && !is_named {
+        let account = env.get("AZURE_STORAGE_ENDPOINT").and_then(|endpoint| account_in(endpoint));
+        let account =
+            account.ok_or("set AZURE_STORAGE_ACCOUNT to the name of the storage account")?;
+        env.insert(ACCOUNT.to_owned(), account);
+    }
+    if let Some(endpoint) = env.get("IDENTITY_ENDPOINT") {
+        builder = builder.with_msi_endpoint(endpoint);
+    }
+    Ok(settings(&env, "AZURE_")?.fold(builder, |all, (key, value)| all.with_config(key, value)))
+}
+
+/// An emulator has the account in its path, and Azure in its host name. A signature works with any name.
+fn account_in(endpoint: &str) -> Option<String> {
+    let url = Url::parse(endpoint).ok()?;
+    let in_path = url.path_segments()?.find(|part| !part.is_empty());
+    in_path.or(url.host_str()?.split('.').next()).map(str::to_owned)
+}
+
+/// Sets the variables of `object_store` from those of Azure's tools.
+fn add_connection(env: &mut Variables) -> Result<(), String> {
+    let fields = fields(&env.remove(CONNECTION).unwrap_or_default())?;
+    for (variable, usual, field) in NAMES {
+        let given = env.get_key_value(variable).or(env.get_key_value(usual));
+        let value = match (given, fields.get(field)) {
+            (Some((name, one)), Some(other))
+                if one.trim_matches(['/', '?']) != other.trim_matches(['/', '?']) =>
+            {
+                return Err(format!("{name} contradicts {CONNECTION}: set only one of them"));
+            }
+            (Some((_, value)), _) | (None, Some(value)) => value.clone(),
+            (None, None) => continue,
+        };
+        env.insert(variable.to_owned(), value);
+    }
+    if let Some((account, suffix)) = env.get(ACCOUNT).zip(fields.get("endpointsuffix")) {
+        let scheme = fields.get("defaultendpointsprotocol").map_or("https", String::as_str);
+        let endpoint = format!("{scheme}://{account}.blob.{suffix}");
+        env.entry("AZURE_STORAGE_ENDPOINT".to_owned()).or_insert(endpoint);
+    }
+    Ok(())
+}
+
+/// The fields of a connection string, by their names in lower case.
+fn fields(connection: &str) -> Result<Variables, String> {
+    let is_known = |(name, _): &(String, String)| {
+        NAMES.iter().any(|(_, _, field)| field == name)
+            || OTHER_FIELDS.contains(&&**name)
+            || name.ends_with("secondaryendpoint")
+    };
+    let field = |(number, text): (usize, &str)| {
+        let field = text
+            .split_once('=')
+            .map(|(name, value)| (name.trim().to_lowercase(), value.trim().to_owned()));
+        // The text may be a key.
+        field
+            .filter(is_known)
+            .ok_or_else(|| format!("{CONNECTION}: its field number {number} is not supported"))
+    };
+    (1..)
+        .zip(connection.split(';'))
+        .filter(|(_, text)| !text.trim().is_empty())
+        .map(field)
+        .collect()
+}

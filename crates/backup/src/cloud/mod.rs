@@ -1,0 +1,77 @@
+//! Opens an object store with the settings that the tools of its provider use.
+//!
+//! The crate `object_store` knows most variables. This adds the profiles of AWS and the names of Azure's own tools, and
+//! refuses values on which that crate would panic. A setting that names another place or login is used or refused.
+
+mod aws;
+mod azure;
+mod profile;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::{ObjectStore, ObjectStoreScheme, RetryConfig};
+use url::Url;
+
+use aws::s3;
+use azure::azure;
+use variables::Variables;
+
+/// An object store that does not answer is reported after about this time. A running backup tries again later.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Variables with which Google's tools use another place or login, and the variable of `object_store` for each.
+const OF_GOOGLE: [(&str, &str); 4] = [
+    ("STORAGE_EMULATOR_HOST", "GOOGLE_BASE_URL"),
+    ("CLOUDSDK_API_ENDPOINT_OVERRIDES_STORAGE", "GOOGLE_BASE_URL"),
+    ("CLOUDSDK_AUTH_CREDENTIAL_FILE_OVERRIDE", "GOOGLE_APPLICATION_CREDENTIALS"),
+    ("CLOUDSDK_AUTH_IMPERSONATE_SERVICE_ACCOUNT", "GOOGLE_APPLICATION_CREDENTIALS"),
+];
+
+/// Returns the store, and a text for the end of its errors.
+///
+/// # Errors
+/// The setting that cannot work.
+pub(crate) fn open(
+    location: &Url,
+    scheme: &ObjectStoreScheme,
+) -> Result<(Arc<dyn ObjectStore>, &'static str), String> {
+    let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+        // A value from a file often ends with a line break.
+        Some((name.into_string().ok()?, value.to_str()?.trim().to_owned()))
+    };
+    let mut env: Variables =
+        std::env::vars_os().filter_map(text).filter(|(_, value)| !value.is_empty()).collect();
+    env.extend(std::env::home_dir().and_then(|home| text(("HOME".into(), home.into()))));
+    let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let (url, failed) = (location.as_str(), |error: object_store::Error| error.to_string());
+    Ok(match scheme {
+        ObjectStoreScheme::GoogleCloudStorage => {
+            check_google(&env)?;
+            let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry);
+            (Arc::new(builder.build().map_err(failed)?), "")
+        }
+        ObjectStoreScheme::MicrosoftAzure => {
+            let builder = azure(env, url)?.with_url(url).with_retry(retry);
+            (Arc::new(builder.build().map_err(failed)?), "")
+        }
+        _ => {
+            let (builder, hint) = s3(env, location)?;
+            (Arc::new(builder.with_url(url).with_retry(retry).build().map_err(failed)?), hint)
+        }
+    })
+}
+
+fn check_google(env: &Variables) -> Result<(), String> {
+    match OF_GOOGLE
+        .iter()
+        .find(|(name, instead)| env.contains_key(*name) && !env.contains_key(*instead))
+    {
+        Some((name, instead)) => Err(format!("{name} is not supported: set {instead}")),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads a profile from the two files of AWS.
+//!
+//! The syntax is that of Python's `configparser`, with one level of indented settings. A line that cannot be read is an
+//! error, because it may name the place of the backup. The parser of AWS for Rust comes only with large parts of its SDK.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::variables::Variables;
+
+/// A larger file is refused.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Settings by the titles of their sections. An indented setting has a name such as `s3.endpoint_url`.
+type Sections = BTreeMap<String, Variables>;
+
+/// The name and the settings of the chosen profile, with those of its services. Only `default` may be absent.
+pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), String> {
+    let name =
+        env.get("AWS_PROFILE").or(env.get("AWS_DEFAULT_PROFILE")).map_or("default", String::as_str);
+    let home = env.get("HOME").map_or("", String::as_str);
+    let file = |variable, usual| {
+        let path = env.get(variable).map_or(usual, String::as_str);
+        path.strip_prefix("~/").map_or(path.to_owned(), |rest| format!("{home}/{rest}"))
+    };
+    let files = [
+        file("AWS_CONFIG_FILE", "~/.aws/config"),
+        file("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
+    ];
+    let (mut profile, mut others) = (None::<Variables>, Sections::new());
+    for path in &files {
+        let mut sections = read_file(Path::new(path))
+            .map_err(|reason| format!("cannot read the profile {name:?}: {path}: {reason}"))?;
+        for found in [name, &format!("profile {name}")]
+            .into_iter()
+            .filter_map(|title| sections.remove(title))
+        {
+            profile.get_or_insert_default().extend(found);
+        }
+        others.extend(sections);
+    }
+    if profile.is_none() && name != "default" {
+        return Err(format!("AWS_PROFILE: there is no profile {name:?} in {}", files.join(" or ")));
+    }
+    let mut profile = profile.unwrap_or_default();
+    if let Some(services) = profile.remove("services") {
+        let section = others.remove(&format!("services {services}"));
+        profile.extend(section.ok_or_else(|| {
+            format!("the profile {name:?} needs the section [services {services}]")
+        })?);
+    }
+    Ok((name.to_owned(), profile))
+}
+
+fn read_file(path: &Path) -> Result<Sections, String> {
+    // A service may not even look into its home folder. For the tools of AWS, there is no file then.
+    let Ok(file) = path.metadata() else { return Ok(Sections::new()) };
+    if file.len() > FILE_BYTES_MAX {
+        return Err("it is too large".to_owned());
+    }
+    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+    // The line itself may have a secret.
+    sections(&String::from_utf8_lossy(&bytes))
+        .map_err(|line| format!("line {line} is neither a [section] nor a setting in one"))
+}
+
+/// The error is the number of a line.
+fn sections(text: &str) -> Result<Sections, usize> {
+    let (mut all, mut title) = (Sections::new(), None);
+    // The last setting without a value, and its indent.
+    let mut parent: Option<(String, usize)> = None;
+    for (number, whole) in (1usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        let (line, indent) = (whole.trim(), whole.len() - whole.trim_start().len());
+        if line.is_empty() || line.starts_with(['#', ';']) {
+            continue;
+        }
+        if let Some(rest) = line.strip_prefix('[') {
+            let words = rest.split_once(']').ok_or(number)?.0.replace(['"', '\''], "");
+            let name = words.split_whitespace().collect::<Vec<_>>().join(" ");
+            all.entry(name.clone()).or_default();
+            (title, parent) = (Some(name), None);
+            continue;
+        }
+        let section = title.as_ref().and_then(|title| all.get_mut(title)).ok_or(number)?;
+        let (key, value) = line.split_once(['=', ':']).ok_or(number)?;
+        let (key, value) = (key.trim().to_lowercase(), value.trim().to_owned());
+        if key.contains(char::is_whitespace) {
+            return Err(number);
+        }
+        parent = parent.filter(|(_, outer)| indent > *outer);
+        match &parent {
+            None if value.is_empty() => parent = Some((key, indent)),
+            None => drop(section.insert(key, value)),
+            Some(_) if value.is_empty() => {}
+            Some((service, _)) => drop(section.insert(format!("{service}.{key}"), value)),
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,181 @@
+//! What the settings give. No test builds a client, so none can send a request.
+
+use super::aws::S3_ENDPOINTS;
+use super::*;
+
+fn env(pairs: &[(&str, &str)]) -> Variables {
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+fn of_s3(pairs: &[(&str, &str)], key: &str) -> Result<Option<String>, String> {
+    Ok(s3(env(pairs), &Url::parse("s3://b").unwrap())?.0.get_config_value(&key.parse().unwrap()))
+}
+
+#[test]
+fn each_variable_for_an_endpoint_works_and_only_http_allows_plain_text() {
+    for name in S3_ENDPOINTS {
+        for (value, url, plain) in [
+            ("http://127.0.0.1:9000/", "http://127.0.0.1:9000", "true"),
+            ("https://127.0.0.1:9000", "https://127.0.0.1:9000", "false"),
+            ("localhost:9000", "https://localhost:9000", "false"),
+        ] {
+            let pairs = [(name, value), ("AWS_ACCESS_KEY_ID", "a")];
+            assert_eq!(of_s3(&pairs, "endpoint").unwrap().unwrap(), url);
+            assert_eq!(of_s3(&pairs, "allow_http").unwrap().unwrap(), plain);
+        }
+    }
+}
+
+#[test]
+fn a_setting_that_cannot_work_is_named() {
+    for (name, value) in [
+        ("AWS_ENDPOINT", "ftp://a"),
+        ("AWS_ENDPOINT_URL", "a b"),
+        ("AWS_REGION", "eu west"),
+        ("AWS_SESSION_TOKEN", "a\nb"),
+        ("AWS_CA_BUNDLE", "missing.pem"),
+        ("AWS_PROFILE", "missing"),
+    ] {
+        let said = of_s3(&[(name, value), ("AWS_ACCESS_KEY_ID", "a")], "region").unwrap_err();
+        assert!(said.starts_with(name), "{said}");
+    }
+    assert!(azure(env(&[]), "az://c").unwrap_err().contains("AZURE_STORAGE_ACCOUNT"));
+}
+
+#[test]
+fn a_profile_gives_what_the_environment_lacks() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::create_dir(folder.path().join(".aws")).unwrap();
+    let write = |name, text| std::fs::write(folder.path().join(".aws").join(name), text).unwrap();
+    write(
+        "credentials",
+        "[default]\naws_access_key_id=usual\n[b]\n; a note\naws_access_key_id = of-b\n",
+    );
+    write(
+        "config",
+        "[profile b]\nregion = eu-1\nservices = own\n[services own]\ns3 =\n  endpoint_url = http://s3\nsts =\n  endpoint_url = http://sts\n[profile c]\nsso_session = x\n",
+    );
+    let (home, b) = (("HOME", folder.path().to_str().unwrap()), ("AWS_PROFILE", "b"));
+    for (pairs, key, value) in [
+        (&[home][..], "access_key_id", "usual"),
+        (&[home, b], "access_key_id", "of-b"),
+        (&[home, b], "region", "eu-1"),
+        (&[home, b], "endpoint", "http://s3"),
+        (&[home, b, ("AWS_ACCESS_KEY_ID", "own")], "access_key_id", "own"),
+    ] {
+        assert_eq!(of_s3(pairs, key).unwrap().unwrap(), value);
+    }
+    assert!(of_s3(&[home, ("AWS_PROFILE", "c")], "region").unwrap_err().contains("sso_session"));
+}
+
+#[test]
+fn the_variables_of_azures_own_tools_work() {
+    for pairs in [
+        &[("AZURE_STORAGE_ACCOUNT", "one"), ("AZURE_STORAGE_KEY", "a2V5==")][..],
+        &[("AZURE_STORAGE_CONNECTION_STRING", "AccountName=one;AccountKey=a2V5==")],
+    ] {
+        let builder = azure(env(pairs), "az://c").unwrap();
+        let value = |key: &str| builder.get_config_value(&key.parse().unwrap()).unwrap();
+        assert_eq!([value("account_name"), value("account_key")], ["one", "a2V5=="]);
+    }
+}
+
+/// A setting of the store with this configuration file.
+fn with_file(text: &str, pairs: &[(&str, &str)], key: &str) -> Result<String, String> {
+    let home = tempfile::tempdir().unwrap();
+    std::fs::write(home.path().join("aws"), text).unwrap();
+    let file = [("HOME", home.path().to_str().unwrap()), ("AWS_CONFIG_FILE", "~/aws")];
+    Ok(of_s3(&[&file, pairs].concat(), key)?.unwrap_or_default())
+}
+
+#[test]
+fn the_default_profile_counts_in_each_notation_and_beside_keys_in_variables() {
+    for text in [
+        "[default]\nregion = eu-1\nendpoint_url = http://s3:1",
+        "\u{feff}[default] # a note\r\nRegion: eu-1\r\nendpoint_url: http://s3:1\r\n",
+        "[profile  \"default\"]\n  output =\n  region=eu-1\n  endpoint_url=http://s3:1",
+        "[services s]\ns3 =\n endpoint_url=http://s3:1\n[default]\nservices=s\nregion=eu-1\nendpoint_url=http://all",
+    ] {
+        for pairs in [&[][..], &[("AWS_ACCESS_KEY_ID", "a")]] {
+            assert_eq!(with_file(text, pairs, "region").unwrap(), "eu-1", "{text}");
+            assert_eq!(with_file(text, pairs, "endpoint").unwrap(), "http://s3:1", "{text}");
+        }
+        assert_eq!(with_file(text, &[("AWS_REGION", "own")], "region").unwrap(), "own");
+        assert_eq!(
+            with_file(text, &[("AWS_ENDPOINT_URL", "own")], "endpoint").unwrap(),
+            "https://own"
+        );
+    }
+}
+
+#[test]
+fn a_profile_chooses_the_host() {
+    for (text, endpoint) in [
+        ("region=eu-1", ""),
+        ("region=cn-1", "https://s3.cn-1.amazonaws.com.cn"),
+        ("use_fips_endpoint=true", "https://b.s3-fips.us-east-1.amazonaws.com"),
+        ("s3=\n use_dualstack_endpoint=true", "https://s3.dualstack.us-east-1.amazonaws.com"),
+        ("endpoint_url=http://s3\nignore_configured_endpoint_urls=true", ""),
+        ("endpoint_url=http://s3\ns3=\n addressing_style=virtual", "http://b.s3"),
+        ("endpoint_url=http://127.0.0.1\ns3=\n addressing_style=virtual", "http://127.0.0.1"),
+    ] {
+        assert_eq!(with_file(&format!("[default]\n{text}"), &[], "endpoint").unwrap(), endpoint);
+    }
+}
+
+#[test]
+fn the_role_of_the_machine_replaces_no_other_login() {
+    for (text, cause) in [
+        ("credential_process = a", "credential_process"),
+        ("role_arn = a", "role_arn"),
+        ("web_identity_token_file = a", "AWS_ROLE_ARN"),
+        ("services = s", "[services s]"),
+        ("endpoint_url http://s3", "line 2"),
+    ] {
+        let said = with_file(&format!("[default]\n{text}"), &[], "region").unwrap_err();
+        assert!(said.contains(cause), "{said}");
+    }
+    for name in ["AWS_EC2_METADATA_DISABLED", "AWS_CONTAINER_CREDENTIALS_FULL_URI"] {
+        assert!(with_file("", &[(name, "true")], "region").unwrap_err().starts_with(name));
+    }
+    with_file("[default]\nsso_session = a", &[("AWS_ACCESS_KEY_ID", "a")], "region").unwrap();
+    let own = [("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1/")];
+    assert_eq!(
+        with_file("[profile b]\nsso_session = a", &own, "metadata_endpoint").unwrap(),
+        "http://127.0.0.1:1"
+    );
+}
+
+#[test]
+fn a_connection_string_is_used_as_a_whole_or_refused() {
+    const NAME: &str = "AZURE_STORAGE_CONNECTION_STRING";
+    for (text, endpoint) in [
+        ("BlobEndpoint=https://one.blob.example/;QueueEndpoint=q", "https://one.blob.example"),
+        ("blobendpoint=http://127.0.0.1/one", "http://127.0.0.1/one"),
+        (
+            "DefaultEndpointsProtocol=http; AccountName=one;\nEndpointSuffix=example",
+            "http://one.blob.example",
+        ),
+    ] {
+        let text = format!("{text};SharedAccessSignature=sv=1&sig=a;");
+        let builder = azure(env(&[(NAME, &text)]), "az://c").unwrap();
+        let value = |key: &str| builder.get_config_value(&key.parse().unwrap()).unwrap();
+        assert_eq!(
+            ["account_name", "endpoint", "sas_token"].map(value),
+            ["one", endpoint, "sv=1&sig=a"]
+        );
+    }
+    for text in ["AccountName=two", "BlobEndpont=http://a", "secret=="] {
+        let said =
+            azure(env(&[(NAME, text), ("AZURE_STORAGE_ACCOUNT", "one")]), "az://c").unwrap_err();
+        assert!(said.contains(NAME) && !said.contains("secret"), "{said}");
+    }
+}
+
+#[test]
+fn another_place_or_login_for_googles_tools_is_not_ignored() {
+    for (name, instead) in OF_GOOGLE {
+        assert!(check_google(&env(&[(name, "a")])).unwrap_err().starts_with(name));
+        check_google(&env(&[(name, "a"), (instead, "a")])).unwrap();
+    }
+}
