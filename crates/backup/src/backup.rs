@@ -9,9 +9,13 @@ use crate::clock::Order;
 use crate::error::Error;
 use crate::format::{BaseContent, State};
 use crate::names::{Millis, Piece, TimelineName};
+use crate::notes::Note;
 use crate::repository::Repository;
 use crate::snapshot::{base_name, part_names};
 use crate::timeline::Timeline;
+
+/// A running backup sees a change of users or roles within this time.
+const USERS_DELAY: Millis = 35_000;
 
 /// A backup, as its repository listed it when it was opened.
 #[derive(Debug, Clone)]
@@ -19,6 +23,8 @@ pub struct Backup {
     repository: Repository,
     /// In the order of their names: the last one of a cluster has its newest revisions.
     pub timelines: Vec<Timeline>,
+    /// Timelines whose successor is missing, each with the name of that successor.
+    orphans: Vec<(TimelineName, TimelineName)>,
 }
 
 /// The revision that a cluster had at a time.
@@ -48,11 +54,30 @@ impl Backup {
             let foreign = objects || folders.iter().any(|folder| folder != "lost+found");
             return Err(if foreign { Error::Foreign(name) } else { Error::Empty(name) });
         }
-        let mut timelines = Vec::new();
-        for name in names {
-            timelines.push(Timeline::list(&repository, name).await?);
+        let (mut timelines, mut orphans) = (Vec::new(), Vec::new());
+        for &name in &names {
+            let timeline = Timeline::list(&repository, name).await?;
+            for note in Note::list(&repository, name).await? {
+                // `prune` removes a timeline only if its cluster has a later one.
+                if let Note::Next { time, timeline: next } = note
+                    && !names.iter().any(|other| other.cluster == next.cluster && *other >= next)
+                    && timeline.times().is_some_and(|(_, until)| until <= time)
+                {
+                    orphans.push((name, next));
+                }
+            }
+            timelines.push(timeline);
         }
-        Ok(Self { repository, timelines })
+        Ok(Self { repository, timelines, orphans })
+    }
+
+    /// # Errors
+    /// [`Error::NewestIsMissing`], if the backup went on in a timeline that is not there.
+    pub fn check_successor(&self, timeline: &Timeline) -> Result<(), Error> {
+        match self.orphans.iter().find(|(older, _)| *older == timeline.name) {
+            Some(&(older, newest)) => Err(Error::NewestIsMissing { newest, older }),
+            None => Ok(()),
+        }
     }
 
     pub fn repository(&self) -> &Repository {
@@ -65,6 +90,7 @@ impl Backup {
     /// [`Error::NoTimeline`].
     pub fn only(mut self, name: &str) -> Result<Self, Error> {
         self.timelines.retain(|timeline| timeline.name.to_string() == name);
+        self.orphans.clear();
         if self.timelines.is_empty() {
             return Err(Error::NoTimeline(name.to_owned()));
         }
@@ -95,9 +121,11 @@ impl Backup {
     /// Of the timelines that `fits` accepts, the one that has the present data of the cluster.
     ///
     /// # Errors
-    /// [`Error::NoBase`], [`Error::TwoTimelines`], and [`Error::NewestHasNoBase`]: older data is never taken unasked.
+    /// [`Error::NoBase`], [`Error::TwoTimelines`], [`Error::NewestIsMissing`] and [`Error::NewestHasNoBase`]: older
+    /// data is never taken unasked.
     pub fn present(&self, fits: impl Fn(&Timeline) -> bool) -> Result<&Timeline, Error> {
         let newest = self.newest(&fits)?.ok_or(Error::NoBase)?;
+        self.check_successor(newest)?;
         let until = newest.times().map(|(_, until)| until);
         let is_later = |other: &&Timeline| match other.name.cluster == newest.name.cluster {
             true => other.name > newest.name,
@@ -126,7 +154,7 @@ impl Backup {
                 for timeline in &self.timelines {
                     timelines.push(Timeline::list(&self.repository, timeline.name).await?);
                 }
-                Self { repository: self.repository.clone(), timelines }.find(time).await
+                Self { timelines, ..self.clone() }.find(time).await
             }
             found => found,
         }
@@ -224,6 +252,31 @@ impl Backup {
             }
         };
         read.await.or_else(|error: Error| if error.is_damage() { Ok(()) } else { Err(error) })
+    }
+
+    /// When the backup saw a change of users or roles that may have been made before `time`, although it was seen later.
+    ///
+    /// # Errors
+    /// Those of reading an object, except for damage.
+    pub async fn late_users(
+        &self,
+        timeline: &Timeline,
+        time: Millis,
+    ) -> Result<Option<Millis>, Error> {
+        let before = timeline.states.iter().rfind(|state| state.time <= time);
+        let after = timeline
+            .states
+            .iter()
+            .find(|state| (time + 1..time + USERS_DELAY).contains(&state.time));
+        let Some((before, after)) = before.zip(after) else { return Ok(None) };
+        let mut users = Vec::new();
+        for name in [before, after] {
+            match self.repository.read::<State>(&format!("{}/states/{name}", timeline.name)).await {
+                Err(error) if error.is_damage() => return Ok(None),
+                state => users.push(state?.auth),
+            }
+        }
+        Ok((users[0] != users[1]).then_some(after.time))
     }
 
     /// What the cluster had without revisions: members, alarms, users, roles and leases. Returns the last record up to

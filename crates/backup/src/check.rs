@@ -11,7 +11,7 @@ use crate::backup::Backup;
 use crate::changes;
 use crate::clock::Order;
 use crate::error::Error;
-use crate::format::BaseContent;
+use crate::format::{BaseContent, State};
 use crate::names::{Base, Millis, TimelineName, now};
 use crate::repository::{Object, Repository};
 use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_folder};
@@ -38,6 +38,10 @@ pub struct Health {
     pub until: Millis,
     /// What is wrong with each newer base than the one that a restore will use.
     pub damaged_bases: Vec<String>,
+    /// Whether users or roles have changed after that base. Then `until` is the time at which the change was seen.
+    pub has_old_users: bool,
+    /// The base that a restore will use.
+    base: Base,
 }
 
 /// Checks the timeline with the present data of the cluster.
@@ -46,11 +50,40 @@ pub struct Health {
 /// The reason why a restore of the last revision would fail.
 pub async fn health(backup: &Backup, depth: Depth) -> Result<Health, Error> {
     let name = backup.present(|_| true)?.name;
-    let (timeline, health) = check(backup.repository(), name, depth, None).await?;
+    let (timeline, mut health) = check(backup.repository(), name, depth, None).await?;
     if depth == Depth::Contents || backup.repository().encryption().has_identity() {
         check_state(backup.repository(), &timeline, health.revision).await?;
     }
+    if let Some(time) = users_changed(backup.repository(), &timeline, health.base).await? {
+        (health.until, health.has_old_users) = (health.until.min(time), true);
+    }
     Ok(health)
+}
+
+/// Since when the cluster has other users or roles than a base. None also if the states cannot be read.
+async fn users_changed(
+    repository: &Repository,
+    timeline: &Timeline,
+    base: Base,
+) -> Result<Option<Millis>, Error> {
+    let stored = repository.read::<BaseContent>(&base_name(timeline.name, base)).await?.auth;
+    let later = timeline
+        .states
+        .iter()
+        .filter(|state| state.revision >= base.revision && state.time > base.time);
+    let mut since = None;
+    for state in later.rev().filter(|_| stored.is_some()) {
+        let name = format!("{}/states/{state}", timeline.name);
+        if !repository.can_read(&name) {
+            break;
+        }
+        match repository.read::<State>(&name).await {
+            Ok(read) if read.auth != stored => since = Some(state.time),
+            Err(error @ Error::Storage { .. }) => return Err(error),
+            _ => break,
+        }
+    }
+    Ok(since)
 }
 
 /// Reads the state by which a restore chooses the users. Returns whether there is one.
@@ -144,7 +177,14 @@ impl Check<'_> {
             let of_base = Some(base.time).filter(|time| *time <= now());
             let until = seen.max(of_base).unwrap_or(base.time);
             let damaged_bases = damages.iter().map(Error::to_string).collect();
-            return Ok(Health { timeline: timeline.name, revision, until, damaged_bases });
+            return Ok(Health {
+                timeline: timeline.name,
+                revision,
+                until,
+                damaged_bases,
+                has_old_users: false,
+                base,
+            });
         }
         Err(damages.into_iter().next().unwrap_or(Error::NoBase))
     }

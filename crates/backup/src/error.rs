@@ -24,6 +24,10 @@ pub enum Error {
         "the newest timeline {newest} has no base, so it cannot be restored; the data from before it needs --timeline {older}"
     )]
     NewestHasNoBase { newest: TimelineName, older: TimelineName },
+    #[error(
+        "the newest timeline {newest} is missing from the backup; the data from before it needs --timeline {older}"
+    )]
+    NewestIsMissing { newest: TimelineName, older: TimelineName },
     #[error("there is no backup in {0}")]
     Empty(String),
     #[error("{0} contains other files, but no backup")]

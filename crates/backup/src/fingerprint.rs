@@ -1,12 +1,12 @@
 //! Tells a cluster from one that was made anew with the same id, revision and last write.
 //!
-//! A running backup reads the first keys of the cluster after each connection, and follows their changes. Each piece has
+//! A running backup reads all keys of the cluster after each connection, and follows their changes. Each piece has
 //! a digest of them. A cluster continues a timeline only if it has the same digest at that revision.
 //!
 //! The digest is a hash of a sum of hashes. The sum itself is not stored: the difference of two sums would let a reader
 //! without a key test guesses of one value.
 
-use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use etched_proto::mvccpb::event::EventType;
@@ -15,58 +15,62 @@ use prost::Message as _;
 
 use crate::format::Fingerprint;
 
-/// A sample has at most this many keys, and this many bytes of keys and values. The highest keys are left out.
-pub(crate) const KEYS_MAX: usize = if cfg!(test) { 20 } else { 10_000 };
-const BYTES_MAX: usize = 16 << 20;
+/// A fingerprint that is not whole covers at most this many of the lowest keys.
+const PARTIAL_KEYS_MAX: usize = 10_000;
+/// The entries are in this many sorted lists. A hash table would need up to three times their memory while it grows.
+const LISTS: u64 = if cfg!(test) { 4 } else { 4096 };
 
-/// The lowest keys of a cluster.
+/// The hash of a key, and the hash of the key with its value and its revisions.
+type Entry = (u64, [u8; 16]);
+
+/// Hashes of all keys of a cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Sample {
-    /// The hash and the size of each key with its value.
-    entries: BTreeMap<Vec<u8>, (u128, usize)>,
-    /// The lowest key that was left out.
-    end: Option<Vec<u8>>,
+    lists: Vec<Vec<Entry>>,
+    hasher: RandomState,
+    /// The hashes of the first puts. Those of a sample that was just read belong to its lowest keys.
+    lowest: Vec<u128>,
     sum: u128,
-    bytes: usize,
+    keys: u64,
     /// The revision of the last change, which may have more of them.
     changed: i64,
-    /// The last complete revision, with its sum, its number of keys, and whether these were all.
-    complete: (i64, u128, usize, bool),
+    /// The last complete revision, with its sum and its number of keys.
+    complete: (i64, u128, u64),
 }
 
 impl Sample {
     /// Sets the value of a key.
     pub(crate) fn put(&mut self, kv: &KeyValue) {
-        if self.end.as_ref().is_some_and(|end| *kv.key >= **end) {
-            return;
+        let hash = hash(&kv.encode_to_vec());
+        if self.lowest.len() < PARTIAL_KEYS_MAX {
+            self.lowest.push(hash);
         }
-        self.remove(&kv.key);
-        let encoded = kv.encode_to_vec();
-        let hash = hash(&encoded);
-        self.entries.insert(kv.key.to_vec(), (hash, encoded.len()));
-        (self.sum, self.bytes) = (self.sum.wrapping_add(hash), self.bytes + encoded.len());
-        while self.entries.len() > KEYS_MAX || self.bytes > BYTES_MAX {
-            let last = self.entries.keys().next_back().expect("there are too many").clone();
-            self.remove(&last);
-            self.end = Some(last);
-        }
+        self.set(&kv.key, Some(hash));
     }
 
-    fn remove(&mut self, key: &[u8]) {
-        if let Some((hash, bytes)) = self.entries.remove(key) {
-            (self.sum, self.bytes) = (self.sum.wrapping_sub(hash), self.bytes - bytes);
+    /// None removes the key.
+    fn set(&mut self, key: &[u8], hash: Option<u128>) {
+        let id = self.hasher.hash_one(key);
+        self.lists.resize_with(LISTS as usize, Vec::new);
+        let list = &mut self.lists[(id % LISTS) as usize];
+        let at = list.partition_point(|(other, _)| *other < id);
+        if list.get(at).is_some_and(|(other, _)| *other == id) {
+            let old = u128::from_be_bytes(list.remove(at).1);
+            (self.sum, self.keys) = (self.sum.wrapping_sub(old), self.keys - 1);
         }
-    }
-
-    /// Whether higher keys would be left out.
-    pub(crate) fn is_full(&self) -> bool {
-        self.end.is_some()
+        if let Some(hash) = hash {
+            if list.len() == list.capacity() {
+                list.reserve_exact(4 + list.len() / 8);
+            }
+            list.insert(at, (id, hash.to_be_bytes()));
+            (self.sum, self.keys) = (self.sum.wrapping_add(hash), self.keys + 1);
+        }
     }
 
     /// Notes that the sample has all changes up to this revision.
     pub(crate) fn complete(&mut self, revision: i64) {
         self.changed = revision;
-        self.complete = (revision, self.sum, self.entries.len(), self.end.is_none());
+        self.complete = (revision, self.sum, self.keys);
     }
 
     /// The last complete revision.
@@ -84,7 +88,7 @@ impl Sample {
             }
             match event.r#type() {
                 EventType::Put => self.put(kv),
-                EventType::Delete => self.remove(&kv.key),
+                EventType::Delete => self.set(&kv.key, None),
             }
         }
         if is_complete {
@@ -93,17 +97,18 @@ impl Sample {
     }
 
     pub(crate) fn fingerprint(&self) -> Fingerprint {
-        let (revision, sum, keys, is_whole) = self.complete;
-        Fingerprint { revision, keys: keys as u64, is_whole, digest: digest_of(sum) }
+        let (revision, sum, keys) = self.complete;
+        Fingerprint { revision, keys, is_whole: true, digest: digest_of(sum) }
     }
 
     /// Whether this sample, which was just read at the revision of a fingerprint, has the keys of that fingerprint.
     pub(crate) fn has(&self, fingerprint: &Fingerprint) -> bool {
         let keys = usize::try_from(fingerprint.keys).unwrap_or(usize::MAX);
-        let first = self.entries.values().take(keys);
-        let sum = first.fold(0, |sum: u128, (hash, _)| sum.wrapping_add(*hash));
-        let has_more = self.entries.len() > keys || self.is_full();
-        digest_of(sum) == fingerprint.digest && !(fingerprint.is_whole && has_more)
+        let sum = match fingerprint.is_whole {
+            true => self.sum,
+            false => self.lowest.iter().take(keys).copied().fold(0, u128::wrapping_add),
+        };
+        digest_of(sum) == fingerprint.digest
     }
 }
 

@@ -144,16 +144,19 @@ pub(crate) struct BaseContent {
     pub(crate) is_checked: bool,
     #[prost(message, optional, tag = "6")]
     pub(crate) fingerprint: Option<Fingerprint>,
+    /// The lowest revision in any base of the timeline at this time. It is 0 if the writer stores no notes.
+    #[prost(int64, tag = "7")]
+    pub(crate) oldest: i64,
 }
 
-/// A digest of the first keys of a cluster, with their values, at one revision. It is never encrypted.
+/// A digest of the keys of a cluster, with their values, at one revision. It is never encrypted.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Fingerprint {
     #[prost(int64, tag = "1")]
     pub(crate) revision: i64,
     #[prost(uint64, tag = "2")]
     pub(crate) keys: u64,
-    /// Whether the cluster had no other keys.
+    /// Whether it covers all keys. Otherwise it covers the lowest ones.
     #[prost(bool, tag = "3")]
     pub(crate) is_whole: bool,
     #[prost(bytes = "vec", tag = "4")]

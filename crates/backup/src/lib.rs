@@ -14,6 +14,7 @@
 //! | `bases/REVISION-FLOOR-TIME-ID.zst` | a base: the length of a snapshot |
 //! | `snapshots/ID/NUMBER.zst` | a part of the snapshot of this base |
 //! | `states/REVISION-TIME.zst` | what a watch does not report: members, alarms, users and roles |
+//! | `notes/KIND-...zst` | why revisions are absent, or which timeline follows |
 //!
 //! Invariants:
 //! - An object is created whole and never changed. Its name says what it covers, so a list of names shows all gaps.
@@ -23,7 +24,7 @@
 //!   the same timeline at the same time.
 //! - Every object has a checksum, which is compared before anything is decompressed. That needs no key.
 //! - Every reader gets its data through a [`View`], so all of them can do what a restore can do.
-//! - Writing needs memory for one piece and one part, whatever the size of the database.
+//! - Writing needs memory for one piece, one part, and 24 bytes for each key.
 //!
 //! `run` follows a live cluster and writes its backup. Everything else works without a cluster; its callers pass in
 //! snapshots, events and the time.
@@ -41,10 +42,12 @@ mod encryption;
 mod error;
 mod fingerprint;
 mod format;
+mod gaps;
 mod held;
 mod location;
 mod merge;
 mod names;
+mod notes;
 mod prune;
 mod repository;
 mod restore;
@@ -67,6 +70,7 @@ pub use encryption::Encryption;
 pub use error::Error;
 pub use etched_proto::mvccpb::KeyValue;
 pub use format::{Auth, State};
+pub use gaps::{Gap, GapKind, gaps};
 pub use names::{Base, Millis, Piece, StateName, TimelineName};
 pub use prune::{Keep, Pruned, prune};
 pub use repository::Repository;

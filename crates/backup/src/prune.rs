@@ -17,6 +17,7 @@ use crate::backup::Backup;
 use crate::check::{Depth, check_base, too_old};
 use crate::error::Error;
 use crate::names::{Base, Millis, Piece, StateName, now};
+use crate::notes::Note;
 use crate::repository::{Object, Repository};
 use crate::timeline::{Span, Timeline};
 
@@ -53,6 +54,18 @@ struct Old {
     replaced_by: Option<Base>,
 }
 
+impl Old {
+    /// The highest revision in the old bases and pieces.
+    fn last_revision(&self) -> Option<i64> {
+        let of_pieces = self.pieces.iter().map(|piece| piece.end.main - 1);
+        self.bases.iter().map(|base| base.revision).chain(of_pieces).max()
+    }
+
+    fn has_all_bases(&self, timeline: &Timeline) -> bool {
+        self.bases.len() == timeline.bases.len()
+    }
+}
+
 /// Removes what is too old. The newest state of each cluster always stays. With `is_dry_run`, only finds these objects.
 ///
 /// # Errors
@@ -85,13 +98,32 @@ pub(crate) async fn prune_at(
             }
         }
         let Pruned { bases, objects, bytes } = old_objects(repository, timeline, &old, now).await?;
-        for name in objects.iter().filter(|_| !is_dry_run) {
-            repository.delete(name).await?;
+        if !is_dry_run {
+            remove(repository, timeline, &old, &objects).await?;
         }
         (pruned.bases, pruned.bytes) = (pruned.bases + bases, pruned.bytes + bytes);
         pruned.objects.extend(objects);
     }
     damage.map_or(Ok(pruned), Err)
+}
+
+/// Removes these objects, and notes that their revisions are not lost.
+async fn remove(
+    repository: &Repository,
+    timeline: &Timeline,
+    old: &Old,
+    objects: &[String],
+) -> Result<(), Error> {
+    let note = async || match old.last_revision().filter(|_| !old.has_all_bases(timeline)) {
+        Some(last) => Note::Pruned(last).store(repository, timeline.name).await,
+        None => Ok(()),
+    };
+    let is_noted = note().await.is_ok();
+    for name in objects {
+        repository.delete(name).await?;
+    }
+    // A full disk takes the note only now.
+    if is_noted { Ok(()) } else { note().await }
 }
 
 /// Whether one of the `later` timelines is of the same cluster, and ends with a whole base.
@@ -195,6 +227,15 @@ async fn old_objects(
     let pieces = old.pieces.iter().map(|piece| format!("{name}/changes/{piece}"));
     let states = old.states.iter().map(|state| format!("{name}/states/{state}"));
     let mut names: Vec<String> = bases.chain(pieces).chain(states).collect();
+    if let Some(revision) = old.last_revision() {
+        let is_old = |note: &Note| match *note {
+            _ if old.has_all_bases(timeline) => true,
+            Note::Pruned(last) | Note::Skipped { last, .. } => last < revision,
+            Note::Next { .. } => false,
+        };
+        let notes = Note::list(repository, name).await?;
+        names.extend(notes.into_iter().filter(is_old).map(|note| note.path(name)));
+    }
     let mut sizes = BTreeMap::new();
     let removed: BTreeSet<u32> = old.bases.iter().map(|base| base.id).collect();
     let known: BTreeSet<u32> = timeline.bases.iter().map(|base| base.id).collect();

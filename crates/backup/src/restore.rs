@@ -56,6 +56,8 @@ pub struct Restored {
     pub damaged_bases: Vec<String>,
     /// Users and roles had changed between this time and the revision, and the directory has the older ones.
     pub old_users: Option<Millis>,
+    /// The users and roles that the directory has.
+    pub auth: Auth,
     /// Leases whose TTL the backup does not have. They get [`UNKNOWN_TTL`].
     pub unknown_leases: usize,
     /// Earlier revisions are compacted.
@@ -171,6 +173,7 @@ impl Contents {
         let restored = Restored {
             damaged_bases: view.damages().to_vec(),
             old_users: (!has_users).then_some(view.base().time),
+            auth: view.auth,
             unknown_leases: 0,
             floor,
         };

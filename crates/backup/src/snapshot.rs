@@ -13,6 +13,7 @@ use crate::format::{Auth, BaseContent, Fingerprint};
 use crate::held::{Held, Pages};
 use crate::names::{Base, Millis, TimelineName, with_checksum};
 use crate::repository::Repository;
+use crate::timeline::names;
 
 /// Bytes of a part before compression.
 const PART_BYTES: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
@@ -108,6 +109,9 @@ impl BaseWriter {
             return Err(Error::OldSnapshot { held: held.revision, wanted: revision });
         }
         let base = Base { revision, floor: held.floor, time, id: self.id };
+        let others = self.repository.objects(&format!("{}/bases", self.timeline)).await?;
+        let floors = names::<Base>(&others).into_iter().map(|other| other.floor);
+        self.content.oldest = floors.fold(base.floor, i64::min).max(1);
         (self.content.bytes, self.content.auth) = (self.parts.length(), Some(held.auth));
         self.repository
             .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())

@@ -14,7 +14,7 @@ pub struct Timeline {
     pub bases: Vec<Base>,
     pub pieces: Vec<Piece>,
     pub states: Vec<StateName>,
-    /// A restore has the users of this time. None stands for the newest ones.
+    /// A restore has the users of this time, and prefers the bases from before it. None stands for the newest ones.
     pub users_at: Option<Millis>,
 }
 
@@ -183,10 +183,14 @@ impl Timeline {
     }
 
     /// The bases from which a revision can be restored, those with the fewest pieces after them first.
+    ///
+    /// Bases from after the wanted time come last: the cluster may have been made anew with equal keys and other passwords.
     pub(crate) fn bases_for(&self, revision: i64) -> impl Iterator<Item = Base> {
         let below = self.bases.iter().rev().filter(move |base| base.revision <= revision);
         let above = self.bases.iter().filter(move |base| base.revision > revision);
-        below.chain(above).copied().filter(move |base| self.reaches(base, revision))
+        let mut bases: Vec<Base> = below.chain(above).copied().collect();
+        bases.sort_by_key(|base| self.users_at.is_some_and(|time| base.time > time));
+        bases.into_iter().filter(move |base| self.reaches(base, revision))
     }
 
     pub(crate) fn reaches(&self, base: &Base, revision: i64) -> bool {
@@ -219,7 +223,7 @@ impl Timeline {
 }
 
 /// The names of one kind, in ascending order. Passes over names that no writer gives, such as those of unfinished files.
-fn names<N: std::str::FromStr + Ord>(objects: &[Object]) -> Vec<N> {
+pub(crate) fn names<N: std::str::FromStr + Ord>(objects: &[Object]) -> Vec<N> {
     let name = |object: &Object| object.name.splitn(3, '/').nth(2)?.parse().ok();
     let mut names: Vec<N> = objects.iter().filter_map(name).collect();
     names.sort_unstable();

@@ -11,7 +11,7 @@ use crate::backup::Backup;
 use crate::directory::{Server, scratch_plan};
 use crate::error::Error;
 use crate::names::{Base, TimelineName};
-use crate::restore::{History, RestoreError, restore};
+use crate::restore::{History, RestoreError, Restored, restore};
 use crate::run::cluster::{Cluster, ClusterError};
 use crate::timeline::Timeline;
 
@@ -23,6 +23,10 @@ pub struct Verified {
     pub hash: KvHash,
     /// Whether the cluster has the same hash; false if no cluster was asked.
     pub is_compared: bool,
+    /// Whether the restore lacks a change of users or roles.
+    pub has_old_users: bool,
+    /// The revision of the cluster, if the last one of the backup was wanted and is lower.
+    pub later_revision: Option<i64>,
 }
 
 /// The reason why a backup cannot be verified.
@@ -60,10 +64,13 @@ pub async fn verify(
     access: Option<&Access>,
 ) -> Result<Verified, VerifyError> {
     let cluster = access.map(Cluster::new).transpose()?;
-    let mut id = None;
+    let mut now = None;
     if let Some(cluster) = &cluster {
-        id = Some(cluster.id().await?);
+        now = Some(cluster.connect().await?.1);
     }
+    let id = now.map(|now| now.cluster_id);
+    // Only the last revision stands for the present cluster.
+    let now = now.filter(|_| revision.is_none());
     let is_asked = |timeline: &Timeline| id.is_none_or(|id| timeline.name.cluster == id);
     if let Some(id) = id.filter(|_| !backup.timelines.iter().any(is_asked)) {
         return Err(VerifyError::OtherCluster(id));
@@ -82,22 +89,27 @@ pub async fn verify(
     if let Some(cluster) = &cluster {
         theirs = Some(cluster.hash(revision).await?);
     }
-    let (ours, damage) =
+    let (ours, restored) =
         restored_hash(backup, timeline, revision, theirs.map(|hash| hash.compact_revision)).await?;
     match theirs {
         Some(theirs) if theirs.hash != ours.hash => {
             Err(VerifyError::Differs { revision, ours: ours.hash, theirs: theirs.hash })
         }
-        _ => match damage {
+        _ => match restored.damaged_bases.into_iter().next() {
             Some(damage) => Err(VerifyError::DamagedBase { revision, damage }),
-            None => {
-                Ok(Verified { timeline: timeline.name, hash: ours, is_compared: theirs.is_some() })
-            }
+            None => Ok(Verified {
+                timeline: timeline.name,
+                hash: ours,
+                is_compared: theirs.is_some(),
+                has_old_users: restored.old_users.is_some()
+                    || now.is_some_and(|now| now.auth != restored.auth),
+                later_revision: now.map(|now| now.revision).filter(|later| *later > revision),
+            }),
         },
     }
 }
 
-/// Restores a base alone, with the changes up to the next base.
+/// Restores a base alone, with the changes up to the next base. Returns the revision that this gives.
 ///
 /// # Errors
 /// [`VerifyError`].
@@ -105,23 +117,27 @@ pub async fn verify_base(
     backup: &Backup,
     timeline: &Timeline,
     base: Base,
-) -> Result<Verified, VerifyError> {
+) -> Result<i64, VerifyError> {
     let alone = Timeline { bases: vec![base], ..timeline.clone() };
     let last = alone.spans().pop().map_or(base.revision, |span| span.last);
     let next = timeline.bases.iter().find(|next| **next > base);
     let revision = next.map_or(last, |next| next.revision.min(last));
-    let (hash, _) = restored_hash(backup, &alone, revision, None).await?;
-    Ok(Verified { timeline: timeline.name, hash, is_compared: false })
+    // A restore to a time after this base chooses its users by one of these states.
+    for state in
+        timeline.states.iter().filter(|state| (base.revision..=revision).contains(&state.revision))
+    {
+        backup.repository().get(&format!("{}/states/{state}", timeline.name)).await?;
+    }
+    Ok(restored_hash(backup, &alone, revision, None).await?.0.revision)
 }
 
-/// The hash at a revision after a compaction at `floor`; None is the one that the backup knows. Also returns what
-/// is wrong with the base that was left out first.
+/// The hash at a revision after a compaction at `floor`; None is the one that the backup knows.
 async fn restored_hash(
     backup: &Backup,
     timeline: &Timeline,
     revision: i64,
     floor: Option<i64>,
-) -> Result<(KvHash, Option<String>), VerifyError> {
+) -> Result<(KvHash, Restored), VerifyError> {
     let folder = tempfile::tempdir().map_err(Error::from)?;
     let (plan, progress) = (scratch_plan(folder.path()), Arc::default());
     let floor = floor.map(|floor| floor.max(1));
@@ -138,5 +154,5 @@ async fn restored_hash(
     }
     let hash = Offline::default().hash_kv(&store_file(&plan.data_dir), revision, &progress);
     let hash = hash.map_err(|error| VerifyError::Store(error.into()))?;
-    Ok((hash, restored.damaged_bases.into_iter().next()))
+    Ok((hash, restored))
 }

@@ -63,7 +63,7 @@ struct Reasons {
 }
 
 impl Bases {
-    /// Those of a timeline that is continued. Nothing proves that the cluster has the passwords and all keys of its last
+    /// Those of a timeline that is continued. Nothing proves that the cluster has the passwords and old values of its last
     /// base, so a new one is due.
     pub(super) fn after(base: Base, content: &BaseContent) -> Self {
         let last = Some(StoredBase { base, bytes: 0, auth: content.auth });
@@ -81,6 +81,11 @@ impl Bases {
     /// Whether a new base is due or is being stored, for another reason than its age or size.
     pub(super) fn is_pending(&self) -> bool {
         self.reasons != self.answered || self.running.is_some()
+    }
+
+    /// Whether users or roles have changed since the last base.
+    pub(super) fn has_old_users(&self) -> bool {
+        self.auth.is_some() && self.last.as_ref().is_some_and(|last| last.auth != self.auth)
     }
 
     /// Notes that later changes cannot be restored from the last base.
@@ -104,7 +109,7 @@ impl Bases {
                 self.reasons != self.answered
                     || self.changed > last.bytes.max(CHANGED_BYTES_MIN)
                     || (self.changed > 0 && now - last.base.time > AGE_MAX)
-                    || (self.auth.is_some() && self.auth != last.auth)
+                    || self.has_old_users()
             });
         if is_due {
             self.running = Some((Instant::now(), self.changed, self.reasons));

@@ -37,6 +37,7 @@ mod small;
 mod tasks;
 mod writing;
 
+use bases::store_base;
 use cluster::{Answer, Cluster, ClusterError, Observation, Position, Session, Watch};
 use figures::Figures;
 use open::{End, Report, Verdict};
@@ -57,7 +58,7 @@ const STATE_INTERVAL: Duration = Duration::from_secs(30);
 const UNSEEN_MAX: Duration = Duration::from_secs(15);
 /// Failures of TLS at the start after which the command ends. A load balancer without a server looks the same at first.
 const TLS_FAILURES_MAX: u32 = 4;
-/// Time for the last piece after a signal.
+/// Time for the last piece after a signal, and then again for the users.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is backed up, and where.
@@ -112,7 +113,9 @@ pub fn run(settings: &Settings, tell: &mut dyn FnMut(&str)) -> Result<(), RunErr
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
         };
-        ended.and(running.end().await)
+        ended.and(running.end().await)?;
+        running.store_users().await;
+        Ok(())
     });
     ran.map_err(RunError::Begin)?
 }
@@ -141,6 +144,8 @@ struct Running<'t> {
     tasks: Tasks,
     /// When the cluster last answered; None after a connection has failed.
     seen: Option<Instant>,
+    /// Whether the last connection was left only because its token had become invalid.
+    was_logged_out: bool,
     /// Why the cluster does not answer; empty while it does.
     lost: String,
     /// Why the repository did not store the last piece; empty if it did.
@@ -191,6 +196,7 @@ impl<'t> Running<'t> {
             writing: None,
             session: None,
             seen: None,
+            was_logged_out: false,
             lost: String::new(),
             refusal: String::new(),
         })
@@ -200,7 +206,10 @@ impl<'t> Running<'t> {
         let (mut pause, mut tls_failures) = (PAUSE_MIN, 0);
         loop {
             let began = Instant::now();
-            let Err(error) = self.follow().await else { continue };
+            let followed = self.follow().await;
+            self.was_logged_out =
+                matches!(followed, Err(RunError::Cluster(ClusterError::LoggedOut(_))));
+            let Err(error) = followed else { continue };
             match error {
                 RunError::Cluster(error) => match self.cluster.without_user(error) {
                     ClusterError::Tls(reason) if self.writing.is_none() => {
@@ -255,6 +264,37 @@ impl<'t> Running<'t> {
         }
         (self.tell)(&reason);
         Ok(())
+    }
+
+    /// Stores a change of users or roles that was made shortly before the exit.
+    async fn store_users(&mut self) {
+        let (Some(writing), Some(session), Some(_)) = (&mut self.writing, &self.session, self.seen)
+        else {
+            return;
+        };
+        self.tasks.abort();
+        let stored = async {
+            writing.add_state(session.state(&writing.state).await?).await?;
+            if writing.bases.has_old_users() {
+                let (change, fingerprint) =
+                    (writing.writer.last_change.clone(), writing.writer.fingerprint.clone());
+                let base = store_base(
+                    &self.cluster,
+                    self.repository.clone(),
+                    writing.timeline,
+                    change,
+                    fingerprint,
+                );
+                base.await.map_err(|(error, _)| error)?;
+            }
+            Ok::<_, RunError>(())
+        };
+        let reason = match timeout(END_TIMEOUT, stored).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it takes too long".to_owned(),
+        };
+        (self.tell)(&format!("the last changes of users and roles may not be stored: {reason}"));
     }
 
     /// Stores what one connection reports, until an error or a step of the clock.
@@ -344,6 +384,10 @@ impl<'t> Running<'t> {
             self.tasks.note_step(writing);
         }
         writing.begin_sample(&session).await?;
+        if writing.sample.is_none() {
+            // A base may be stored before the watch has reported this gap.
+            writing.note_skipped(&self.repository, &began).await?;
+        }
         let first = writing.begin_watch(&session, &began).await?;
         let watch = self.cluster.for_stream(&session).await?.watch(first).await?;
         if !std::mem::take(&mut self.lost).is_empty() {
@@ -362,21 +406,23 @@ impl<'t> Running<'t> {
     ) -> Result<(), RunError> {
         if let Some(writing) = &mut self.writing {
             if was_away {
-                // A fingerprint does not cover passwords, old values and the higher keys of a large cluster.
+                // A fingerprint does not cover passwords and old values.
                 writing.bases.wish(false);
             }
             writing.store().await?;
+            // A token can expire every few minutes, which is no reason to read all keys again.
+            let kept = writing.sample.take().filter(|_| self.was_logged_out && !was_away);
             let end = End {
                 revision: writing.end(),
                 raft_term: writing.raft_term,
                 last_change: writing.writer.last_change.as_ref(),
-                fingerprint: writing.writer.fingerprint.as_ref(),
+                fingerprint: writing.writer.fingerprint.as_ref().filter(|_| kept.is_none()),
             };
             if now.cluster_id == writing.timeline.cluster
                 && let Verdict::Continues(sample) = end.compare(session, now).await?
             {
-                writing.sample = sample;
-                writing.end_gap(&self.repository, now);
+                writing.sample = sample.or(kept);
+                writing.end_gap(&self.repository, now).await?;
                 return Ok(());
             }
             writing.bases.end(None);

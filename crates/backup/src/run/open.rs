@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::fingerprint::Sample;
 use crate::format::{BaseContent, Fingerprint, LastChange, PieceContent};
 use crate::names::TimelineName;
+use crate::notes::Note;
 use crate::repository::Repository;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
@@ -113,6 +114,12 @@ pub(super) async fn open(
                 (report.tell)(
                     "this place has the backup of another cluster; a new timeline begins beside it",
                 );
+            }
+            let ends = backup.timelines.iter().filter_map(|old| Some((old.times()?.1, old.name)));
+            if let Some((until, old)) = ends.max() {
+                Note::Next { time: until.max(now.time), timeline: name }
+                    .store(repository, old)
+                    .await?;
             }
         }
     }

@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::fingerprint::Sample;
 use crate::format::State;
 use crate::names::{TimelineName, now};
+use crate::notes::Note;
 use crate::repository::Repository;
 use crate::writer::Writer;
 
@@ -21,6 +22,9 @@ use crate::writer::Writer;
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A member is left after this many reports in a row that it has sent all changes, although the cluster has later ones.
 const LAGGING_MAX: u32 = 5;
+/// After this many samples in a row were compacted, the next watch begins without one. Otherwise a cluster that is
+/// compacted faster than it can be read would have no backup.
+const OVERTAKEN_MAX: u32 = 2;
 
 /// A timeline that grows.
 pub(super) struct Writing {
@@ -38,6 +42,8 @@ pub(super) struct Writing {
     pub(super) has_stepped: bool,
     /// It falls only if the cluster is restored from a snapshot.
     pub(super) raft_term: u64,
+    /// How often in a row a compaction has kept the sample from being read.
+    overtaken: u32,
     leases: Leases,
     /// When the last piece was stored; None if the next one must not wait.
     saved: Option<Instant>,
@@ -57,6 +63,7 @@ impl Writing {
             has_gap: false,
             has_stepped: false,
             raft_term: at.raft_term,
+            overtaken: 0,
             leases: Leases::default(),
             saved: None,
             lagging: (0, 0),
@@ -74,19 +81,43 @@ impl Writing {
     }
 
     /// Continues after changes that the cluster has compacted.
-    pub(super) fn end_gap(&mut self, repository: &Repository, at: &Observation) {
-        if std::mem::take(&mut self.has_gap) {
+    pub(super) async fn end_gap(
+        &mut self,
+        repository: &Repository,
+        at: &Observation,
+    ) -> Result<(), Error> {
+        if self.has_gap {
+            self.note_skipped(repository, at).await?;
+            self.has_gap = false;
             let start = Revision::start_of(at.revision + 1);
             self.writer = Writer::new(repository.clone(), self.timeline, start, at.time);
             self.bases.note_gap();
         }
+        Ok(())
+    }
+
+    /// Notes that the revisions after the collected ones are compacted, and were not lost by the repository.
+    pub(super) async fn note_skipped(
+        &self,
+        repository: &Repository,
+        at: &Observation,
+    ) -> Result<(), Error> {
+        Note::Skipped { first: self.writer.end().main, last: at.revision }
+            .store(repository, self.timeline)
+            .await
     }
 
     /// Reads the sample at the revision before the next watch, unless it is there.
     pub(super) async fn begin_sample(&mut self, session: &Session) -> Result<(), ClusterError> {
         let revision = self.writer.end().main - 1;
         if self.sample.as_ref().is_none_or(|sample| sample.revision() != revision) {
+            self.sample = None;
+            if self.overtaken == OVERTAKEN_MAX {
+                self.overtaken = 0;
+                return Ok(());
+            }
             self.sample = session.sample(revision).await?;
+            self.overtaken = if self.sample.is_some() { 0 } else { self.overtaken + 1 };
         }
         self.note_fingerprint();
         Ok(())

@@ -5,6 +5,7 @@ use etched_mvcc::Revision;
 use super::cluster::{Cluster, FIRST};
 use super::{NAME, folder, open, run, time, write_base, write_changes};
 use crate::fingerprint::Sample;
+use crate::format::Fingerprint;
 use crate::prune::prune_at;
 use crate::{BaseWriter, Error, Keep, Writer};
 
@@ -49,10 +50,11 @@ fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
         let (mut keys, fingerprint) = (cluster.keys(revision), followed.fingerprint());
         assert_eq!(fingerprint.revision, revision);
         assert!(read(&keys, revision).has(&fingerprint), "at {revision}");
-        keys[0].value = "another one".into();
+        let partial = Fingerprint { is_whole: false, ..read(&keys[..1], revision).fingerprint() };
+        assert!(read(&keys, revision).has(&partial) && !read(&keys[1..], revision).has(&partial));
+        keys.last_mut().unwrap().value = "another one".into();
         assert!(!read(&keys, revision).has(&fingerprint), "at {revision}");
     }
-    assert!(followed.is_full(), "the cluster has more keys than a sample");
 }
 
 #[test]

@@ -91,6 +91,12 @@ impl Wanted {
             Self::Revision(revision) | Self::Number(revision, _) => {
                 let newest = backup.newest(has(revision)).map_err(message)?;
                 let timeline = newest.ok_or_else(|| message(Error::NoRevision(revision)))?.clone();
+                notes.extend(
+                    backup
+                        .check_successor(&timeline)
+                        .err()
+                        .map(|error| format!("warning: {error}")),
+                );
                 Found { timeline, revision, end: None }
             }
             Self::Time(time) => at(backup, time, &mut notes).await?,
@@ -143,6 +149,12 @@ async fn at(backup: &Backup, given: GivenTime, notes: &mut Vec<String>) -> Resul
     }
     let found = backup.timelines.iter().find(|known| known.name == timeline);
     let mut timeline = found.expect("a moment is in one of the timelines").clone();
+    if let Some(seen) = backup.late_users(&timeline, millis).await.map_err(message)? {
+        notes.push(format!(
+            "warning: users or roles were changed in the half minute before {}; only a restore to that time has the change",
+            first_second(seen)
+        ));
+    }
     timeline.forget_states_after(millis);
     Ok(Found { timeline, revision, end: None })
 }

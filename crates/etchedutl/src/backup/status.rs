@@ -35,7 +35,10 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
     let began = std::time::Instant::now();
     let checked = with_backup(given, usage, async |backup| health(&backup, depth).await)?;
-    let Health { revision, until, damaged_bases, .. } = checked;
+    let Health { revision, until, damaged_bases, has_old_users, .. } = checked;
+    if has_old_users {
+        eprintln!("warning: a change of users, roles or passwords is missing from the backup");
+    }
     let ahead = until - now - Millis::try_from(began.elapsed().as_millis()).unwrap_or_default();
     let (behind, until) = ((now - until).max(0), time(until));
     let max = GoDuration::parse(given.text(&MAX_BEHIND)).map_or(0, |max| max.0 / 1_000_000);
@@ -62,6 +65,9 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             let status = json!({ "revision": revision, "until": until, "behindSeconds": seconds });
             format!("{status}\n")
         }
+        false if depth == Depth::Names => format!(
+            "revision {revision}, complete until {until}, {seconds} s ago; the contents were not checked\n"
+        ),
         false => format!("revision {revision}, complete until {until}, {seconds} s ago\n"),
     })
 }

@@ -1,6 +1,6 @@
 //! `etchedutl backup verify`.
 
-use etched_backup::{Backup, Error, Verified, verify, verify_base};
+use etched_backup::{Backup, Error, Gap, GapKind, Timeline, Verified, gaps, verify, verify_base};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use serde_json::json;
 
@@ -11,8 +11,12 @@ use crate::usage::joined;
 
 const REVISION: Flag =
     flag("revision", Kind::Number, "0", "Revision to restore; 0 is the last one of the backup");
-const ALL: Flag =
-    flag("all", Kind::Switch, "", "First restore each base, with the changes up to the next one");
+const ALL: Flag = flag(
+    "all",
+    Kind::Switch,
+    "",
+    "First restore each base, with the changes up to the next one, and fail if revisions were lost",
+);
 pub(super) const FLAGS: [Flag; 19] =
     joined(&[&[FROM, IDENTITY, TIMELINE, REVISION, ALL], &access::FLAGS]);
 
@@ -27,7 +31,13 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         }
         verify(&backup, revision, access.as_ref()).await.map_err(|error| error.to_string())
     })?;
-    let Verified { timeline, hash, is_compared } = verified;
+    let Verified { timeline, hash, is_compared, has_old_users, later_revision } = verified;
+    if has_old_users {
+        eprintln!("warning: a change of users, roles or passwords is missing from the backup");
+    }
+    if let Some(later) = later_revision {
+        eprintln!("warning: the backup is behind the cluster, which has revision {later}");
+    }
     if is_json {
         let verified = json!({
             "timeline": timeline.to_string(),
@@ -35,6 +45,8 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             "hashRevision": hash.revision,
             "compactRevision": hash.compact_revision,
             "isCompared": is_compared,
+            "hasOldUsers": has_old_users,
+            "laterRevision": later_revision,
         });
         return Ok(format!("{verified}\n"));
     }
@@ -48,17 +60,16 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     ))
 }
 
-/// Prints a line for each base. Fails at the end if one of them cannot be restored.
+/// Prints a line for each base and each gap. Then fails if a base cannot be restored, or if revisions were lost.
 async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
     let newest = backup.newest(|_| true).ok().flatten().or(backup.timelines.last());
     let newest = newest.ok_or_else(|| Error::NoBase.to_string())?;
     backup.check_identity(newest).await.map_err(|error| error.to_string())?;
-    let (mut failed, mut count) = (0, 0);
+    let (mut failed, mut count, mut has_losses) = (0, 0, false);
     for timeline in &backup.timelines {
         for base in &timeline.bases {
             let verified = verify_base(backup, timeline, *base).await;
-            let verified =
-                verified.map(|verified| verified.hash.revision).map_err(|error| error.to_string());
+            let verified = verified.map_err(|error| error.to_string());
             (failed, count) = (failed + usize::from(verified.is_err()), count + 1);
             let (name, at) = (timeline.name.to_string(), time(base.time));
             let line = match &verified {
@@ -77,9 +88,30 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
             };
             let _ = show::print(&(line + "\n"));
         }
+        if timeline.bases.is_empty() {
+            eprintln!("warning: timeline {} has no base, so it cannot be restored", timeline.name);
+        }
+        for gap in gaps(backup, timeline).await.map_err(|error| error.to_string())? {
+            has_losses |= gap.kind == GapKind::Lost;
+            eprintln!("{}", gap_text(timeline, gap));
+        }
     }
     match failed {
+        0 if has_losses => Err("revisions are missing from the backup".to_owned()),
         0 => Ok(()),
         _ => Err(format!("{failed} of {count} bases cannot be restored")),
     }
+}
+
+fn gap_text(timeline: &Timeline, Gap { first, last, kind }: Gap) -> String {
+    let what = match kind {
+        GapKind::Lost => "are missing, and cannot be restored",
+        GapKind::Pruned => "were pruned",
+        GapKind::Skipped => "are missing: the cluster compacted them before they were backed up",
+        GapKind::Unknown => "are missing: they were pruned, lost or never stored",
+        GapKind::WithoutTimes => {
+            "are missing from the pieces: --revision finds them, but --at does not"
+        }
+    };
+    format!("timeline {}: revisions {first} to {last} {what}", timeline.name)
 }

@@ -83,10 +83,10 @@ impl From<Status> for ClusterError {
 /// The state of the cluster by a linearizable read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Observation {
-    pub(super) cluster_id: u64,
-    pub(super) revision: i64,
+    pub(crate) cluster_id: u64,
+    pub(crate) revision: i64,
     pub(super) raft_term: u64,
-    pub(super) auth: Auth,
+    pub(crate) auth: Auth,
     /// When the answer arrived.
     pub(super) time: Millis,
 }

@@ -1,13 +1,16 @@
-//! Reads the lowest keys of a cluster, for its fingerprint.
+//! Reads all keys of a cluster, for its fingerprint.
 
 use etched_client::is_too_large;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::mvccpb::KeyValue;
 use tonic::Status;
 
 use super::{ANY_KEY, COMPACTED, ClusterError, Session};
-use crate::fingerprint::{KEYS_MAX, Sample};
+use crate::fingerprint::Sample;
 
-/// Keys in one answer, and its bytes. etcd cannot limit the bytes, so a larger answer is dropped and asked for in halves.
+/// Keys in one answer without values.
+const NAMES_MAX: i64 = 10_000;
+/// Keys in one answer with values, and its bytes. etcd cannot limit the bytes, so a larger answer is dropped and asked for in halves.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
 
@@ -25,18 +28,33 @@ impl Session {
 
     async fn read_sample(&self, revision: i64) -> Result<Sample, Status> {
         let at = pb::RangeRequest { revision, serializable: true, ..Default::default() };
-        // etcd counts all keys of a range for each answer. So only this request has no end.
-        let limit = KEYS_MAX as i64 + 1;
-        let request = pb::RangeRequest {
-            key: ANY_KEY,
-            range_end: ANY_KEY,
-            keys_only: true,
-            limit,
-            ..at.clone()
-        };
-        let keys = self.channel.kv().range(request).await?.into_inner().kvs;
-        let (mut sample, mut rest, mut count) = (Sample::default(), &keys[..], PAGE_KEYS);
-        while !rest.is_empty() && !sample.is_full() {
+        let (mut sample, mut key) = (Sample::default(), ANY_KEY);
+        loop {
+            // etcd counts all keys of a range for each answer. So only these few requests have no end.
+            let request = pb::RangeRequest {
+                key,
+                range_end: ANY_KEY,
+                keys_only: true,
+                limit: NAMES_MAX,
+                ..at.clone()
+            };
+            let names = self.channel.kv().range(request).await?.into_inner();
+            self.read_values(&names.kvs, &at, &mut sample).await?;
+            let Some(last) = names.kvs.last().filter(|_| names.more) else { break };
+            key = [&*last.key, &[0]].concat().into();
+        }
+        sample.complete(revision);
+        Ok(sample)
+    }
+
+    async fn read_values(
+        &self,
+        mut rest: &[KeyValue],
+        at: &pb::RangeRequest,
+        sample: &mut Sample,
+    ) -> Result<(), Status> {
+        let mut count = PAGE_KEYS;
+        while !rest.is_empty() {
             let (page, later) = rest.split_at(count.min(rest.len()));
             let range_end = [&*page[page.len() - 1].key, &[0]].concat().into();
             let request = pb::RangeRequest { key: page[0].key.clone(), range_end, ..at.clone() };
@@ -52,7 +70,6 @@ impl Session {
                 }
             }
         }
-        sample.complete(revision);
-        Ok(sample)
+        Ok(())
     }
 }

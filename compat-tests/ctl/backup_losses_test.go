@@ -1,0 +1,138 @@
+package ctl
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"etched.local/compat-tests/harness"
+)
+
+// A backup must say what it lacks, and must not call it a loss if data is absent for a known reason.
+
+func TestABackupTellsALargeClusterFromOneThatDiffersInItsLastKey(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := inFolder(t)
+	for number, value := range []string{"old", "new"} {
+		from := sourceOf(t, harness.Etcd)
+		for part := range 101 {
+			var puts []*pb.RequestOp
+			for key := range 100 {
+				put := &pb.PutRequest{Key: fmt.Appendf(nil, "a/%d/%d", part, key)}
+				puts = append(puts, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+			}
+			_, err := from.KV.Txn(t.Context(), &pb.TxnRequest{Success: puts})
+			require.NoError(t, err)
+		}
+		from.Put("z", value)
+		from.Put("done", "1")
+		for range 2 {
+			stop(t, b.started(t, from.Server.URL()))
+			require.Len(t, b.timelines(t), number+1)
+		}
+	}
+}
+
+func TestABackupWithoutItsNewestTimelineIsNotRestoredFromAnOlderOneUnasked(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	first, b := sourceOf(t, harness.Etched), inFolder(t)
+	first.Put("a", "1")
+	stop(t, b.started(t, first.Server.URL()))
+	stop(t, b.started(t, sourceOf(t, harness.Etched).Server.URL()))
+	all := b.timelines(t)
+	require.NoError(t, os.RemoveAll(filepath.Join(b.place, all[1].Timeline)))
+	for _, words := range [][]string{{"status"}, {"verify"}, {"restore", "--data-dir", filepath.Join(t.TempDir(), "data")}} {
+		b.refuses(t, all[1].Timeline+" is missing", words[0], words[1:]...)
+	}
+	b.must(t, "verify", "--timeline", all[0].Timeline)
+	// The old timeline is the newest one again when it grows.
+	stop(t, b.started(t, first.Server.URL()))
+	b.must(t, "verify")
+}
+
+func TestABackupFailsVerifyAllForLostRevisionsButNotForPrunedOrSkippedOnes(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, b := sourceOf(t, harness.Etched), inFolder(t)
+	running := b.started(t, from.Server.URL())
+	from.Put("a", "1")
+	compactPhysically(from, b.reaches(t, from))
+	running.signal(syscall.SIGUSR1)
+	running.saysInTheEnd("stored a base", 2)
+	stop(t, running)
+	require.NotContains(t, b.must(t, "verify", "--all"), "missing")
+	for pattern, lost := range map[string]string{"changes": "2 to 2", "bases/0000000000000000001-*": "1 to 2"} {
+		harmed := inFolder(t)
+		require.NoError(t, os.CopyFS(harmed.place, os.DirFS(b.place)))
+		harmed.remove(t, pattern)
+		said, err := harmed.command("verify", "--all", "--from", harmed.place).CombinedOutput()
+		require.Error(t, err, "%s", said)
+		require.Contains(t, string(said), "revisions "+lost+" are missing")
+	}
+	b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+	from.Put("unseen", "1")
+	compactPhysically(from, from.Put("unseen", "2").Header.Revision)
+	running = b.started(t, from.Server.URL())
+	b.reaches(t, from)
+	stop(t, running)
+	said := b.must(t, "verify", "--all")
+	require.Contains(t, said, "revisions 1 to 2 were pruned")
+	require.Contains(t, said, "revisions 4 to 4 are missing: the cluster compacted them")
+}
+
+func TestABackupStoresTheLastUsersAtItsExitAndSaysWhenItLacksThem(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, b := sourceOf(t, harness.Etched), inFolder(t)
+	addRole := func(name string) {
+		_, err := pb.NewAuthClient(from.Conn).RoleAdd(t.Context(), &pb.AuthRoleAddRequest{Name: name})
+		require.NoError(t, err)
+	}
+	running := b.started(t, from.Server.URL())
+	b.storesStates(t, 1)
+	addRole("early")
+	moment := time.Now().Format(time.RFC3339Nano)
+	b.reaches(t, from)
+	stop(t, running)
+	require.Len(t, b.objects(t, "bases/*"), 2)
+	require.NotContains(t, b.must(t, "verify", "--endpoints", from.Server.URL())+b.must(t, "status"), "warning")
+	require.Contains(t, b.must(t, "diff", moment), "users or roles were changed in the half minute before")
+	addRole("late")
+	from.Put("late", "1")
+	said := b.must(t, "verify", "--endpoints", from.Server.URL())
+	require.Contains(t, said, "passwords is missing")
+	require.Contains(t, said, "the backup is behind the cluster")
+	require.NoError(t, os.Remove(b.objects(t, "bases/*")[1]))
+	for _, command := range []string{"status", "verify"} {
+		require.Contains(t, b.must(t, command), "passwords is missing")
+	}
+}
+
+func TestABackupHasThePasswordsOfATimeBeforeARebuildWithEqualKeys(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := inFolder(t)
+	var moments []string
+	// These are "old-hash" and "new-hash".
+	for _, hash := range []string{"b2xkLWhhc2g=", "bmV3LWhhc2g="} {
+		from := sourceOf(t, harness.Etched)
+		_, err := pb.NewAuthClient(from.Conn).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "ann", HashedPassword: hash})
+		require.NoError(t, err)
+		stop(t, b.started(t, from.Server.URL()))
+		moments = append(moments, time.Now().Format(time.RFC3339Nano))
+	}
+	file := filepath.Join(t.TempDir(), "snapshot.db")
+	b.must(t, "restore", "--at", moments[0], "--snapshot-file", file)
+	snapshot, err := os.ReadFile(file)
+	require.NoError(t, err)
+	require.True(t, bytes.Contains(snapshot, []byte("old-hash")))
+}
