@@ -258,3 +258,54 @@ func TestWrongFlagsOfTheAuditLogAreRefused(t *testing.T) {
 		}
 	}
 }
+
+// The member that has proposed a deletion may be killed before it logs it. Here it has no audit log at all.
+func TestTheAuditLogHasTheDeletionsThatAnotherMemberHasProposed(t *testing.T) {
+	NeedsEtched(t)
+	path := filepath.Join(t.TempDir(), "audit.log")
+	cluster := PrepareCluster(t, []Kind{Etched, Etched})
+	cluster.Members[1].SetEnv("ETCD_AUDIT_LOG_OUTPUTS=" + path)
+	cluster.Begin(t)
+	conn, ctx := cluster.Members[0].Dial(t), t.Context()
+	kv, leases := pb.NewKVClient(conn), pb.NewLeaseClient(conn)
+	must(leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 7, TTL: 600}))
+	for _, key := range []string{"a", "b", "c"} {
+		must(kv.Put(ctx, putOf(key, 7)))
+	}
+	for range 2 {
+		must(kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("a")}))
+	}
+	must(kv.Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{
+		{Request: &pb.RequestOp_RequestPut{RequestPut: putOf("own", 0)}},
+		{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("b")}}},
+	}}))
+	// An expiry has the same entry.
+	must(leases.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: 7}))
+	must(pb.NewKVClient(cluster.Members[1].Dial(t)).DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("own")}))
+	cluster.Members[1].Stop(t)
+	want := "[KeysDeleted delete a ok KeysDeleted delete b ok KeysDeleted delete c ok DeleteRange delete own ok]"
+	if lines, text := auditLines(t, path); fmt.Sprint(lines) != want {
+		t.Error(text)
+	}
+}
+
+func TestTheAuditLogHasADeletionFromJustBeforeAKill(t *testing.T) {
+	NeedsEtched(t)
+	path := filepath.Join(t.TempDir(), "audit.log")
+	server := Start(t, Etched, "--audit-log-outputs", path)
+	kv := pb.NewKVClient(server.Dial(t))
+	must(kv.Put(t.Context(), putOf("a", 0)))
+	must(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("a")}))
+	server.Kill()
+	if err := os.WriteFile(path, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	// The start after an orderly exit repeats nothing.
+	for range 2 {
+		server.Restart(t)
+		server.Stop(t)
+	}
+	if lines, text := auditLines(t, path); fmt.Sprint(lines) != "[KeysDeleted delete a ok]" || !strings.Contains(text, `"replayed":true`) {
+		t.Error(text)
+	}
+}

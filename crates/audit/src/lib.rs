@@ -9,6 +9,8 @@
 //! - A line has only the fields that `subject` names. So no value, password or token gets into it.
 //! - Nobody waits for the output. A line that is not written is counted.
 //! - Each member logs the calls that it receives, and the expiries that it proposes as the leader.
+//! - A member can be killed before it has logged a deletion. So each member also logs the deletions of the others, and
+//!   those that it applies again at its start.
 
 mod line;
 mod queue;
@@ -23,7 +25,7 @@ use bytes::Bytes;
 use etched_apply::applier::Notice;
 use etched_proto::etcdserverpb::AlarmType;
 
-use line::{Keys, Line, Operation};
+use line::{Field, Keys, Line, Operation};
 use queue::Queue;
 use revocations::{Cause, Revocations};
 use subject::Subject;
@@ -31,8 +33,28 @@ use subject::Subject;
 pub use queue::Counts;
 pub use subject::may_change;
 
-/// Keys of a lease in one line. A lease with more keys has several lines.
-const LEASE_KEYS_MAX: usize = 500;
+/// Deleted keys in one line. More keys have several lines.
+const LINE_KEYS_MAX: usize = 500;
+/// Keys of a [`Deletion`] that are named. More of them would fill the queue, so the line then has a range around them.
+const DELETED_KEYS_MAX: usize = 10_000;
+
+/// A revision that may have deletions, and for which this process has no call.
+#[derive(Debug, Clone, Default)]
+pub struct Deletion {
+    /// The revision of the store after it.
+    pub revision: i64,
+    /// The user in its entry. It is empty while authentication is disabled.
+    pub user: String,
+    /// The lease that was revoked or has expired, or 0.
+    pub lease: i64,
+    /// Whether the entry is older than this start.
+    pub is_replayed: bool,
+}
+
+/// Whether a member has proposed a request. The id of a request begins with 16 bits of that member.
+pub const fn is_proposer(member_id: u64, request: u64) -> bool {
+    request >> 48 == member_id & 0xffff
+}
 
 /// The sender of a call.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -100,6 +122,10 @@ impl Audit {
         let mut subject = request.map_or_else(Subject::default, |request| {
             Subject::of(method, request, answer).unwrap_or_default()
         });
+        if matches!((outcome, subject::name(method)), (Outcome::Unknown(_), "Lock" | "Campaign")) {
+            // A caller that gives up leaves the queue.
+            subject.keys.extend(subject.keys.first().map(|keys| keys.with(Operation::Delete)));
+        }
         let is_refused = matches!(outcome, Outcome::Refused(_));
         if !is_refused && (subject.is_read || !self.retain_included(&mut subject.keys)) {
             return;
@@ -125,8 +151,7 @@ impl Audit {
     /// Called on the member `member_id` when it has applied a request, and its store is at `revision`.
     pub fn applied(&self, member_id: u64, request: u64, notice: &Notice, revision: i64) {
         match notice {
-            // The id of a request begins with 16 bits of the member that proposed it.
-            Notice::LeaseRevoked { id, user, keys } if request >> 48 == member_id & 0xffff => {
+            Notice::LeaseRevoked { id, user, keys } if is_proposer(member_id, request) => {
                 let cause = self.0.revocations.cause(request, user, *id);
                 self.lease_ended(&cause, *id, keys, revision);
             }
@@ -135,6 +160,37 @@ impl Audit {
                 self.alarm("AlarmDisarmed", *member_id, *kind);
             }
             _ => {}
+        }
+    }
+
+    /// Logs the keys that a revision has deleted, if there are any.
+    pub fn deleted(&self, deletion: &Deletion, keys: impl Iterator<Item = Bytes>) {
+        let is_included =
+            |key: &Bytes| !self.0.excluded.iter().any(|prefix| key.starts_with(prefix));
+        let keys: Vec<Bytes> = keys.filter(is_included).collect();
+        let named = match keys.iter().min().zip(keys.iter().max()) {
+            Some((first, last)) if keys.len() > DELETED_KEYS_MAX => {
+                let end = [&last[..], &[0]].concat().into();
+                vec![
+                    Keys::range(Operation::Delete, first.clone(), end)
+                        .deleted(i64::try_from(keys.len()).ok()),
+                ]
+            }
+            _ => keys.into_iter().map(|key| Keys::one(Operation::Delete, key).deleted(1)).collect(),
+        };
+        for part in named.chunks(LINE_KEYS_MAX) {
+            let mut line = Line::new(&self.0.member);
+            line.origin(&deletion.user, None);
+            line.text("call", "KeysDeleted");
+            if deletion.lease != 0 {
+                line.field("lease", &subject::lease(deletion.lease));
+            }
+            if deletion.is_replayed {
+                line.field("replayed", &Field::Bool(true));
+            }
+            line.keys(part);
+            line.done(deletion.revision);
+            self.0.queue.push(&line.finish());
         }
     }
 
@@ -155,7 +211,7 @@ impl Audit {
             Cause::Call(origin) => ("LeaseRevoke", origin),
             Cause::Unknown(origin) => ("LeaseEnded", origin),
         };
-        for part in keys.chunks(LEASE_KEYS_MAX).chain(keys.is_empty().then_some(keys)) {
+        for part in keys.chunks(LINE_KEYS_MAX).chain(keys.is_empty().then_some(keys)) {
             let deleted = |key: &Bytes| Keys::one(Operation::Delete, key.clone()).deleted(1);
             let mut part = part.iter().map(deleted).collect();
             if !self.retain_included(&mut part) {

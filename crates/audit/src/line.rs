@@ -43,6 +43,11 @@ impl Keys {
         Self { operation, key, range_end, deleted: None }
     }
 
+    /// Another operation on the same keys.
+    pub(crate) fn with(&self, operation: Operation) -> Self {
+        Self::range(operation, self.key.clone(), self.range_end.clone())
+    }
+
     pub(crate) fn deleted(self, count: impl Into<Option<i64>>) -> Self {
         Self { deleted: count.into(), ..self }
     }

@@ -74,7 +74,7 @@ fn a_prefix_is_left_out_unless_a_range_leaves_it_or_the_call_is_refused() {
 #[test]
 fn a_lease_with_many_keys_has_several_lines_on_the_member_that_ended_it() {
     let log = start(None);
-    let keys = (0..=LEASE_KEYS_MAX).map(|number| number.to_string().into()).collect();
+    let keys = (0..=LINE_KEYS_MAX).map(|number| number.to_string().into()).collect();
     let notice = Notice::LeaseRevoked { id: 1, user: String::new(), keys };
     let (own, other) = (7 << 48, 8 << 48);
     log.0.expires(own + 1);
@@ -127,4 +127,31 @@ fn a_text_in_any_field_of_any_request_gives_a_line_and_a_password_stays_out() {
     let with_secret = |line: &&Value| secrets.iter().any(|call| line["call"] == *call);
     assert_eq!(lines.iter().filter(with_secret).count(), secrets.len());
     assert!(!lines.iter().filter(with_secret).any(|line| line.to_string().contains("secret")));
+}
+
+#[test]
+fn very_many_deleted_keys_are_one_range_and_excluded_ones_have_no_line() {
+    let log = start(None);
+    for prefix in ["/leases/", "/a/"] {
+        let keys = (0..=DELETED_KEYS_MAX).map(|number| format!("{prefix}{number:05}").into());
+        log.0.deleted(&Deletion::default(), keys);
+    }
+    let keys: Value = lines(log).iter().map(|line| line["keys"].clone()).collect();
+    let range =
+        json!({"op": "delete", "key": "/a/00000", "range_end": r"/a/10000\x00", "deleted": 10_001});
+    assert_eq!(keys, json!([[range]]));
+}
+
+#[test]
+fn a_caller_that_gives_up_a_lock_has_deleted_its_key() {
+    let log = start(None);
+    let request =
+        etched_proto::v3lockpb::LockRequest { name: "a".into(), lease: 7 }.encode_to_vec();
+    log.0.end(
+        &Origin::default(),
+        "v3lockpb.Lock/Lock",
+        Some(&request.into()),
+        Outcome::Unknown("left"),
+    );
+    assert_eq!(lines(log)[0]["keys"][1], json!({"op": "delete", "key": "a/7"}));
 }

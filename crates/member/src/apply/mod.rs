@@ -9,6 +9,7 @@
 //! ([`thread`]).
 
 mod compactions;
+mod deletions;
 mod long_requests;
 mod slow;
 pub(crate) mod thread;
@@ -24,6 +25,7 @@ use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_apply::quota;
 use etched_apply::raft_request::{Decoded, Request};
+use etched_audit::{Deletion, is_proposer};
 use etched_cluster::conf_change::{self, Change, ConfChangeError};
 use etched_consensus::{ConfChange, Entry, EntryKind};
 use etched_failpoints::{Failpoint, hit};
@@ -52,6 +54,8 @@ pub(crate) struct Apply {
     answers: Answers,
     compactions: PendingCompactions,
     hasher: Hasher,
+    /// The revisions of the present batch whose deletions the audit log must get.
+    unlogged: Vec<Deletion>,
     /// Whether this member's quota was used up when the last batch was applied.
     quota_is_used_up: bool,
     applied: Applied,
@@ -88,6 +92,7 @@ impl Apply {
             shared,
             waiters,
             compactions: PendingCompactions::default(),
+            unlogged: Vec::new(),
             quota_is_used_up: false,
             applied,
             batch_bytes: 0,
@@ -187,6 +192,11 @@ impl Apply {
         let batch = self.applier.finish_batch(self.applied)?;
         let (shared, status) = (&self.shared, &self.shared.raft_status);
         self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
+        if let Some(audit) = shared.audit.get() {
+            self.unlogged
+                .drain(..)
+                .for_each(|one| deletions::log(audit, &one, &batch.commit.records));
+        }
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
             journal.records.extend(batch.commit.records.iter().cloned());
@@ -233,6 +243,10 @@ impl Apply {
         let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
         let exceeds_quota = self.quota_is_used_up && quota::adds_data(&request);
         let now = started.saturating_duration_since(self.shared.started);
+        let is_replayed = entry.index <= self.shared.replayed;
+        let is_logged = waiter.is_some()
+            || (revoked != 0 && !is_replayed && is_proposer(self.shared.member_id, id));
+        let before = self.applier.revision();
         let ApplyResult { answer, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
         let took = clock::since(started);
@@ -245,7 +259,7 @@ impl Apply {
         }
         if let Some(notice) = notice {
             if let Some(audit) = self.shared.audit.get()
-                && entry.index > self.shared.replayed
+                && !is_replayed
             {
                 audit.applied(self.shared.member_id, id, &notice, self.applier.revision());
             }
@@ -255,6 +269,14 @@ impl Apply {
         self.hasher.answered(&self.shared, &answer, revoked);
         self.note(entry, answer.as_ref().err());
         let revision = self.applier.revision();
+        if revision > before && !is_logged && self.shared.audit.get().is_some() {
+            self.unlogged.push(Deletion {
+                revision,
+                user: caller.username,
+                lease: revoked,
+                is_replayed,
+            });
+        }
         self.report(&slow::AppliedEntry { entry, took, result: &answer, revision });
         let waiter = match answer {
             Ok(Answer::Compacted { physical }) => self.begin_compaction(started, physical, waiter),

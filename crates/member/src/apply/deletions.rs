@@ -1,0 +1,16 @@
+//! Gives the audit log the deletions for which this process has no call. Their keys come from the records of a batch.
+
+use etched_audit::{Audit, Deletion};
+use etched_mvcc::{Record, Revision};
+use etched_proto::mvccpb::KeyValue;
+use prost::Message as _;
+
+/// `records` are those of the batch, in the order of their revisions.
+pub(super) fn log(audit: &Audit, deletion: &Deletion, records: &[(Revision, Record)]) {
+    let from = &records[records.partition_point(|(at, _)| at.main < deletion.revision)..];
+    let own = from.iter().take_while(|(at, _)| at.main == deletion.revision);
+    let keys = own.filter(|(_, record)| record.tombstone).map(|(_, record)| {
+        KeyValue::decode(record.bytes.clone()).expect("this batch has encoded it").key
+    });
+    audit.deleted(deletion, keys);
+}
