@@ -1,11 +1,14 @@
 # A sample for `etched --config-file etched.yaml`. The keys are etcd's. With a config file, the server ignores all other
 # flags and variables, except ETCD_ROOT_PASSWORD. Remove the # before a key to use it.
 #
+# For the systemd unit, copy this file to /etc/etched.yaml, and put ETCD_CONFIG_FILE=/etc/etched.yaml into /etc/etched.env.
+#
 # Most keys have the name of their flag. Those of TLS are in sections, and have no effect at the top level. The server
 # warns about each key that has no effect.
 
 name: default
-data-dir: default.etcd
+# The systemd unit keeps its data here, and allows no other folder. Without the unit, choose any folder.
+data-dir: /var/lib/etched
 
 # Several URLs are one text, with commas between them. For TLS, write https.
 listen-client-urls: http://localhost:2379
@@ -32,17 +35,17 @@ initial-advertise-peer-urls: http://localhost:2380
 
 # TLS for clients. With the last two keys, each client needs a certificate of this CA.
 #client-transport-security:
-#  cert-file: server.crt
-#  key-file: server.key
+#  cert-file: /etc/etched/server.crt
+#  key-file: /etc/etched/server.key
 #  client-cert-auth: true
-#  trusted-ca-file: ca.crt
+#  trusted-ca-file: /etc/etched/ca.crt
 
 # TLS between members. These keys are the flags --peer-..., without that prefix.
 #peer-transport-security:
-#  cert-file: peer.crt
-#  key-file: peer.key
+#  cert-file: /etc/etched/peer.crt
+#  key-file: /etc/etched/peer.key
 #  client-cert-auth: true
-#  trusted-ca-file: ca.crt
+#  trusted-ca-file: /etc/etched/ca.crt
 
 #log-level: info
 #log-outputs: [stderr]
