@@ -1,6 +1,11 @@
 # A cluster of three members in Kubernetes. docs/CLUSTERS.md says how to start it, and how to change its size.
 # The target `nonroot` of packaging/Containerfile builds the image. This manifest has no TLS: add the flags for it before
 # other people can reach these pods.
+#
+# With this Secret, a pod with an empty or damaged volume joins the cluster by itself, and nobody else can. Create it first:
+#
+#   kubectl create secret generic etched-join --from-literal=ETCHED_FEATURE_GATES=AutoJoin=true \
+#     --from-literal=ETCHED_JOIN_SECRET="$(head -c 24 /dev/urandom | base64)"
 apiVersion: v1
 kind: Service
 metadata:
@@ -21,6 +26,8 @@ metadata:
   name: etched
 spec:
   maxUnavailable: 1
+  # Otherwise pods that are not ready can block the drain of their nodes.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: etched}
 ---
@@ -39,7 +46,15 @@ spec:
     metadata:
       labels: {app: etched}
     spec:
-      securityContext: {runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, runAsNonRoot: true}
+      # Otherwise each service called etcd... adds variables that the server takes for settings.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        # Otherwise each start opens the private files of the member to its group.
+        fsGroupChangePolicy: OnRootMismatch
       terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
@@ -65,16 +80,17 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            # A pod with an empty or damaged volume joins the cluster by itself.
-            - {name: ETCHED_FEATURE_GATES, value: AutoJoin=true}
+          envFrom:
+            - secretRef: {name: etched-join, optional: true}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # A member that waits for a quorum is not broken. So the liveness probe starts only after the member was ready.
+          # A member that waits for a quorum or for a repair is not broken, however long that takes.
           startupProbe:
-            httpGet: {path: /readyz, port: metrics}
+            httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
+            timeoutSeconds: 15
             failureThreshold: 180
           livenessProbe:
             httpGet: {path: /livez, port: metrics}

@@ -48,6 +48,17 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 	})
 }
 
+func TestHelmKeepsTheJoinSecretAndATagOfEtcd(t *testing.T) {
+	Plain.OnEtched(t, func(c *Case) {
+		secret := func() any { return at(c.Get(c.Path("v1", "secrets", fullName+"-join")), "data") }
+		c.helmDoes("install", "image.tag=3.7.0")
+		before := secret()
+		c.helmDoes("upgrade")
+		require.Equal(c, before, secret())
+		require.Equal(c, "example.com/etcd:3.7.0", textAt(container(c.Get(c.Path("apps/v1", "statefulsets", fullName))), "image"))
+	})
+}
+
 func TestTheCommandThatDeletesTheDataOfAStoreLeavesItsBackup(t *testing.T) {
 	readme := string(need(os.ReadFile(filepath.Join(chartFolder(), "README.md"))))
 	command := regexp.MustCompile(`kubectl delete pvc,configmap,secret -l (\S+)`).FindStringSubmatch(readme)

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"sigs.k8s.io/yaml"
 )
 
 const clientTLS, peerTLS = "auth.client.secureTransport=true", "auth.peer.secureTransport=true"
@@ -19,7 +20,7 @@ var chartOptions = [][]string{
 	{"replicaCount=1", "replicaCount=5", "replicaCount=1,persistence.enabled=false"},
 	{"fullnameOverride=config", "nameOverride=", "nameOverride=store"},
 	{"image.pullSecrets={one,two}", "image.registry=example.org", "image.digest=sha256:" + strings.Repeat("0", 64)},
-	{"initialClusterState=existing"},
+	{"initialClusterState=existing", "auth.join.existingSecret=given"},
 	{"auth.rbac.create=false", "auth.rbac.rootPassword=secret", "auth.rbac.existingSecret=given"},
 	{clientTLS, clientTLS + ",auth.client.enableAuthentication=true", clientTLS + ",auth.client.existingSecret=given",
 		clientTLS + ",auth.client.issuerRef.name=given,auth.client.issuerRef.kind=ClusterIssuer"},
@@ -256,5 +257,54 @@ func TestChartSpreadsMembersOnlyOverNodesThatTakeThem(t *testing.T) {
 	require.Len(t, constraints, 2)
 	for _, constraint := range constraints {
 		require.Equal(t, "Honor", textAt(constraint, "nodeTaintsPolicy"))
+	}
+}
+
+func TestChartGivesItsMembersAJoinSecretThatCannotBeGuessed(t *testing.T) {
+	t.Parallel()
+	render := func(name string, values ...string) []Object {
+		objects := renderChart(t, values...)
+		require.Contains(t, listAt(container(chosen(t, objects, "StatefulSet", fullName)), "env"),
+			Object{"name": "ETCHED_JOIN_SECRET", "valueFrom": Object{"secretKeyRef": Object{"name": name, "key": "join-secret"}}})
+		return objects
+	}
+	const own = fullName + "-join"
+	secret := func(values ...string) string {
+		return textAt(chosen(t, render(own, values...), "Secret", own), "stringData", "join-secret")
+	}
+	// With --reuse-values, an older release has no auth.join.
+	require.NotEqual(t, secret(), secret("auth.join=null"))
+	derived := secret("auth.rbac.rootPassword=a")
+	require.Equal(t, derived, secret("auth.rbac.rootPassword=a"))
+	require.NotEqual(t, derived, secret("auth.rbac.rootPassword=b"))
+	require.NotContains(t, string(asJSON(render("given", "auth.join.existingSecret=given"))), own)
+}
+
+func TestChartNamesTheImageOfThisVersion(t *testing.T) {
+	t.Parallel()
+	_, tag, _ := strings.Cut(textAt(container(chosen(t, renderChart(t), "StatefulSet", fullName)), "image"), ":")
+	cargo := string(need(os.ReadFile(filepath.Join("..", "..", "Cargo.toml"))))
+	require.True(t, strings.Contains(cargo, "\nversion = \""+tag+"\"\n"), "Cargo.toml does not have the version %s", tag)
+}
+
+func TestChartAndManifestLetAMemberWaitAndItsNodeBeDrained(t *testing.T) {
+	t.Parallel()
+	var manifest []Object
+	text := need(os.ReadFile(filepath.Join("..", "..", "packaging", "statefulset.yaml")))
+	for document := range strings.SplitSeq(string(text), "\n---\n") {
+		var object Object
+		require.NoError(t, yaml.Unmarshal([]byte(document), &object))
+		manifest = append(manifest, object)
+	}
+	require.NotContains(t, string(asJSON(manifest)), "AutoJoin", "the gate comes only with the secret")
+	for name, objects := range map[string][]Object{"etched": manifest, fullName: renderChart(t, "startupProbe.timeoutSeconds=null")} {
+		set := chosen(t, objects, "StatefulSet", name)
+		for _, field := range []string{"httpGet", "timeoutSeconds"} {
+			require.Equal(t, at(container(set), "livenessProbe", field), at(container(set), "startupProbe", field))
+		}
+		pod := at(set, "spec", "template", "spec")
+		require.Equal(t, false, at(pod, "enableServiceLinks"))
+		require.Equal(t, "OnRootMismatch", at(pod, "securityContext", "fsGroupChangePolicy"))
+		require.Equal(t, "AlwaysAllow", at(chosen(t, objects, "PodDisruptionBudget", name), "spec", "unhealthyPodEvictionPolicy"))
 	}
 }

@@ -87,6 +87,37 @@ func TestAStoreOfTheChartSurvivesAnUpgradeAndALostVolume(t *testing.T) {
 	})
 }
 
+func TestAStoreOfTheChartShrinksAndGrowsAgain(t *testing.T) {
+	withPods(t, func(p *pods) {
+		values := []string{patient, "auth.rbac.rootPassword=secret", "replicaCount=2"}
+		p.apply(values...)
+		p.start(0, 1)
+		p.awaitReady(0, 1)
+		client := p.client("root", "secret")
+		p.put(client, "with two")
+		harness.Within(t, Deadline, "the removal", func() bool {
+			list, err := client.MemberList(p.context())
+			if err != nil {
+				return false
+			}
+			for _, member := range list.Members {
+				if member.Name == podName(1) {
+					// The members may have been connected for too short a time.
+					_, _ = client.MemberRemove(p.context(), member.ID)
+				}
+			}
+			return len(list.Members) == 1
+		})
+		p.running[1].Kill()
+		require.NoError(t, os.RemoveAll(p.volume(1)))
+		p.apply(append(values, "initialClusterState=existing")...)
+		p.add(client.MemberAddAsLearner, "http", 1)
+		p.start(1)
+		p.awaitReady(1)
+		p.put(client, "with two again")
+	})
+}
+
 // Argo CD and `helm template` check nothing, and do not change `new` to `existing`.
 func TestMembersThatAreAddedByTheirNumberAloneMakeNoSecondStore(t *testing.T) {
 	withPods(t, func(p *pods) {

@@ -17,7 +17,7 @@ image:
   registry: ""
   # The image of etched. You have to set this value: docs/KUBERNETES.md says how to build the image.
   repository: ""
-  # By default, the appVersion of the chart.
+  # By default, the version of the chart. A running store whose tag is a version of etcd keeps that tag.
   tag: ""
   # Replaces the tag: `sha256:...`.
   digest: ""
@@ -28,9 +28,8 @@ image:
 
 # Members of the cluster: 1, 3 or 5. A higher number is enough to grow. Before you lower it, read "Scale" in README.md.
 replicaCount: 3
-# A pod with an empty or damaged volume joins the cluster by itself, and replaces the member that it was. This changes the
-# members without a login, for everybody who can reach the peer port: use `auth.peer` or `networkPolicy`. A new cluster
-# forms only when all its pods run.
+# A pod with an empty or damaged volume joins the cluster by itself, and replaces the member that it was. It needs the secret
+# of `auth.join` for that. A new cluster forms only when all its pods run.
 autoJoin: true
 # Whether pods with empty volumes may make a cluster (`new`), or only join one (`existing`). By default, the first
 # `helm upgrade` after a member was ready changes `new` to `existing`. A change restarts no member.
@@ -43,6 +42,10 @@ initialClusterState: ""
 upgradeUnready: 0
 
 auth:
+  join:
+    # The name of your own secret with the key `join-secret`. Only pods that have it can join by themselves. By default, the
+    # chart makes one that stays the same. With `helm template` and Argo CD, set this value or `auth.rbac.rootPassword`.
+    existingSecret: ""
   rbac:
     # Creates the user root, and enables authentication before the first client is served.
     create: true
@@ -207,11 +210,12 @@ metrics:
 
 # The probes ask the port for metrics.
 #
-# How long a start may take. It can be long: a member is ready only when a quorum runs.
+# How long a member may need to open its data. The wait for a quorum or for a repair does not count.
 startupProbe:
   periodSeconds: 5
+  timeoutSeconds: 15
   failureThreshold: 180
-# When a member counts as broken, so that Kubernetes restarts it. This probe begins after the member was ready.
+# When a member counts as broken, so that Kubernetes restarts it. This probe begins after the start.
 livenessProbe:
   periodSeconds: 5
   timeoutSeconds: 15

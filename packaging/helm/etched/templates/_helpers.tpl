@@ -129,7 +129,22 @@ resources:
 {{- $repository := required $missing .Values.image.repository -}}
 {{- with .Values.image.registry }}{{ . }}/{{ end -}}
 {{ $repository }}
-{{- with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ end -}}
+{{- with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default (include "etched.defaultTag" .) }}{{ end -}}
+{{- end -}}
+
+{{/* A store whose image is tagged with a version of etcd keeps its tag: the registry may have no other one. */}}
+{{- define "etched.defaultTag" -}}
+{{- $tag := .Chart.Version -}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "etched.fullname" .) -}}
+{{- range dig "spec" "template" "spec" "containers" list $set -}}
+{{- if eq .name "etcd" }}{{ $tag = regexFind ":3[.]7[.][0-9]+$" .image | trimPrefix ":" | default $tag }}{{ end -}}
+{{- end -}}
+{{ $tag }}
+{{- end -}}
+
+{{/* The secret that a pod needs to join the cluster by itself. */}}
+{{- define "etched.joinSecret" -}}
+{{ (.Values.auth.join | default dict).existingSecret | default (printf "%s-join" (include "etched.fullname" .)) }}
 {{- end -}}
 
 {{/* The secret with the password of root. */}}
@@ -177,6 +192,9 @@ resources:
 - name: ETCHED_FEATURE_GATES
   value: AutoJoin=true
 {{- end }}
+{{- /* Also without `autoJoin`, because `extraArgs` can set the gate. */}}
+- name: ETCHED_JOIN_SECRET
+  valueFrom: {secretKeyRef: {name: {{ include "etched.joinSecret" . | quote }}, key: join-secret}}
 - name: ETCD_AUTO_COMPACTION_MODE
   value: {{ .Values.autoCompactionMode }}
 - name: ETCD_AUTO_COMPACTION_RETENTION

@@ -6,6 +6,8 @@ metadata:
   {{- include "etched.metadata" (dict "root" .) | nindent 2 }}
 spec:
   maxUnavailable: {{ .Values.pdb.maxUnavailable }}
+  # Otherwise pods that are not ready can block the drain of their nodes.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "etched.selector" . | nindent 6 }}
 {{- end }}

@@ -46,8 +46,8 @@ spec:
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
           startupProbe:
-            httpGet: {path: /readyz, port: metrics}
-            {{- toYaml .Values.startupProbe | nindent 12 }}
+            httpGet: {path: /livez, port: metrics}
+            {{- mergeOverwrite (dict "timeoutSeconds" 15) (.Values.startupProbe | default dict) | toYaml | nindent 12 }}
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             {{- toYaml .Values.livenessProbe | nindent 12 }}
