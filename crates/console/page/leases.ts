@@ -122,14 +122,16 @@ function lock(about: About, { name, count, queue }: Lock): HTMLElement {
   const next = holder
     ? `It is free when the ${isElection ? "leader" : "holder"} gives it up, or when its lease ends. A lease that is renewed has a client that still runs.`
     : "The first key has no lease, so it stays until somebody deletes it.";
+  // A lock of one key does not show who waits.
+  const mayBlock = count > 1 || queue[0]?.key === name;
   return element(
     "div",
     { class: "lock" },
     heading,
     table(heads, rows, `Queue of ${title}`),
     count > queue.length && quiet(`${number(count - queue.length)} more wait.`),
-    count > 1 && quiet(next),
-    count > 1 && holder && revoking(about, holder.id),
+    mayBlock && quiet(next),
+    mayBlock && holder && revoking(about, holder.id),
   );
 }
 

@@ -3,7 +3,7 @@
 import { ask } from "./api.js";
 import { secondsSince, ticking } from "./clock.js";
 import { button, element, keyLink, problem } from "./element.js";
-import { counted, duration, fromBase64, type Key, number, parse, show, toBase64 } from "./text.js";
+import { counted, duration, fromBase64, type Key, number, parse, show, toBase64, utf8 } from "./text.js";
 
 export interface Wanted {
   text: Key;
@@ -101,14 +101,14 @@ export class Search {
 export function searchView(query: URLSearchParams, go: (hash: string) => void, signal: AbortSignal): HTMLElement {
   const [text = "", prefix = ""] = ["text", "prefix"].map((name) => fromBase64(query.get(name) ?? ""));
   const wanted = { text, prefix, inValues: !query.has("names"), revision: Number(query.get("revision") ?? 0) };
-  const field = (label: string, value: Key, placeholder: string) =>
-    element("input", { type: "search", value: show(value), spellcheck: "false", "aria-label": label, placeholder });
-  const what = field("Text", text, "Text, such as checkout");
-  const where = field("Prefix", prefix, "Only below this prefix");
+  const field = (label: string, value: string, placeholder: string) =>
+    element("input", { type: "search", value, spellcheck: "false", "aria-label": label, placeholder });
+  const what = field("Text", text.split("\\").map(show).join("\\"), "Text, such as checkout");
+  const where = field("Prefix", show(prefix), "Only below this prefix");
   const inValues = element("input", { type: "checkbox", checked: wanted.inValues });
   const onsubmit = (event: Event) => {
     event.preventDefault();
-    go(searchAddress({ ...wanted, text: parse(what.value), prefix: parse(where.value), inValues: inValues.checked }));
+    go(searchAddress({ ...wanted, text: utf8(what.value), prefix: parse(where.value), inValues: inValues.checked }));
   };
   const label = element("label", {}, inValues, " Also in values");
   const hint = "The console reads every key below the prefix, one page at a time. Names alone cost the cluster less.";

@@ -36,9 +36,11 @@ function escaped(bytes: Key): string {
   return Array.from(bytes, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`).join("");
 }
 
+/** The bytes of a text, as it is written. */
+export const utf8 = (text: string): Key => String.fromCharCode(...new TextEncoder().encode(text));
+
 /** The key that a person has typed, in the notation of `show`. */
 export function parse(text: string): Key {
-  const utf8 = (part: string) => String.fromCharCode(...new TextEncoder().encode(part));
   let key = "";
   let end = 0;
   for (const match of text.matchAll(ESCAPE)) {

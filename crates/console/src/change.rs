@@ -11,6 +11,7 @@ use crate::cluster::require_leader;
 use crate::difference::{Difference, difference_of_values};
 use crate::error::StoreError;
 use crate::keys::Key;
+use crate::leases::may_be_lock;
 use crate::store::Store;
 use crate::syntax;
 use crate::view::Extent;
@@ -62,7 +63,13 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
         Target::Revision(..=0) => return Err(StoreError::BadRequest("this is no revision")),
         Target::Revision(revision) => {
             let kv = store.get(&change.key.0, *revision).await?;
-            Some(kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?.value)
+            let kv = kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?;
+            if change.seen == 0 && may_be_lock(&kv) {
+                return Err(StoreError::BadRequest(
+                    "this key looks like a lock, which nobody would release: if it is no lock, create it as a new key",
+                ));
+            }
+            Some(kv.value)
         }
         Target::Deleted => None,
     })
@@ -81,7 +88,13 @@ pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, S
     let old = old.map(|kv| kv.value);
     let typed = if let Target::Text(text) = &change.to { Some(text) } else { None };
     // A user who types can change the managed fields too.
-    let extent = Extent { whole: true, managed: typed.is_some(), masked: change.masked };
+    let extent = Extent {
+        whole: true,
+        managed: typed.is_some(),
+        masked: change.masked,
+        ..Extent::default()
+    }
+    .for_key(&change.key.0);
     Ok(Preview {
         difference: difference_of_values(old.as_deref(), new.as_deref(), extent),
         warning: typed.and_then(|text| syntax::warning(&change.key.0, old.as_deref(), text)),

@@ -67,17 +67,20 @@ pub(crate) fn difference(old: &str, new: &str) -> Difference {
 pub(crate) fn difference_of_values(
     old: Option<&[u8]>,
     new: Option<&[u8]>,
-    Extent { managed, masked, .. }: Extent,
+    Extent { managed, masked, has_secret_key, .. }: Extent,
 ) -> Difference {
     if old == new {
         return Difference::default();
     }
-    let is_masked = masked && [old, new].into_iter().flatten().any(is_secret);
+    let is_masked =
+        masked && [old, new].into_iter().flatten().any(|value| is_secret(value, has_secret_key));
     if is_masked {
         // A value that is no Secret any more may still have its data.
-        let extent = Extent { whole: true, managed, masked };
+        let extent = Extent { whole: true, managed, masked, has_secret_key };
         let shown = |value: Option<&[u8]>| match value {
-            Some(value) if is_secret(value) => view(value, Some(Format::Yaml), extent).text,
+            Some(value) if is_secret(value, has_secret_key) => {
+                view(value, Some(Format::Yaml), extent).text
+            }
             _ => String::new(),
         };
         return Difference { is_masked, ..difference(&shown(old), &shown(new)) };
@@ -85,7 +88,7 @@ pub(crate) fn difference_of_values(
     let ways =
         [(None, managed), (None, true), (Some(Format::Text), true), (Some(Format::Hex), true)];
     for (format, managed) in ways {
-        let extent = Extent { whole: true, managed, masked: false };
+        let extent = Extent { whole: true, managed, masked: false, has_secret_key };
         // An empty value has no lines in any format.
         let shown = |value: Option<&[u8]>| {
             Some(view(value.filter(|value| !value.is_empty())?, format, extent))

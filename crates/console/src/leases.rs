@@ -3,6 +3,9 @@
 //! A lock or an election is a prefix with one key for each client: `NAME/LEASE`, attached to this lease. The oldest key
 //! holds it, and the others wait in the order of their creation. No request lists locks, so they are found among the keys
 //! of the leases.
+//!
+//! Other clients, such as those for Python, make a lock of one key with a lease, and have no queue. Nothing in the store
+//! marks such a key, so it is recognised by its name or its value.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -36,6 +39,10 @@ const QUEUE_MAX: i64 = 50;
 const SORTED_MAX: i64 = 10_000;
 /// Bytes that are shown of a candidate's value.
 const VALUE_BYTES_MAX: usize = 200;
+/// The clients for Python put this before the name of a lock.
+const PYTHON_PREFIX: &[u8] = b"/locks/";
+/// Words in the key of a lock without a queue.
+const LOCK_WORDS: [&[u8]; 5] = [b"lock", b"locks", b"mutex", b"leader", b"election"];
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Leases {
@@ -178,10 +185,22 @@ struct Waiter {
 }
 
 /// The name of the lock, if the key is that of `lease` in one.
-pub(crate) fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
+fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
     let slash = key.iter().rposition(|byte| *byte == b'/')?;
     let id = i64::from_str_radix(std::str::from_utf8(&key[slash + 1..]).ok()?, 16).ok()?;
     (id == lease && lease != 0).then(|| key.slice(..slash))
+}
+
+fn has_lock_word(key: &[u8]) -> bool {
+    let is_of_lock = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known));
+    // Events of Kubernetes have leases, and the names of any objects.
+    !key.starts_with(b"/registry/") && key.split(|byte| !byte.is_ascii_alphabetic()).any(is_of_lock)
+}
+
+/// Whether a key may be a part of a lock of either kind. A lock with any name has no value, or the bytes of a UUID.
+pub(crate) fn may_be_lock(kv: &KeyValue) -> bool {
+    let is_token = kv.value.is_empty() || (kv.value.len() == 16 && !kv.value.is_ascii());
+    kv.lease != 0 && (name_of(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key) || is_token)
 }
 
 /// # Errors
@@ -189,18 +208,28 @@ pub(crate) fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
 pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreError> {
     require_leader(store).await?;
     let (names, mut is_cut) = match wanted.name {
-        Some(Key(name)) => ([name].into(), false),
+        Some(Key(name)) => ([[PYTHON_PREFIX, &name].concat().into(), name].into(), false),
         None => names(store).await?,
     };
     let (mut locks, began) = (Vec::new(), Instant::now());
+    let (mut denied, reads) = (0, 2 * names.len());
     for name in names {
-        if locks.len() == LOCKS_MAX || began.elapsed() > 2 * TIME_MAX {
+        if locks.len() >= LOCKS_MAX || began.elapsed() > 2 * TIME_MAX {
             is_cut = true;
             break;
         }
-        locks.extend(lock(store, name).await?);
+        for found in [single(store, name.clone()).await, lock(store, name).await] {
+            match found {
+                // A user may have the permission for only one kind.
+                Err(StoreError::Denied) => denied += 1,
+                found => locks.extend(found?),
+            }
+        }
     }
-    Ok(Locks { locks, is_cut })
+    if denied > 0 && denied == reads {
+        return Err(StoreError::Denied);
+    }
+    Ok(Locks { is_cut: is_cut || (denied > 0 && locks.is_empty()), locks })
 }
 
 /// The names of the locks, and whether some leases were not looked at.
@@ -212,12 +241,29 @@ async fn names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
             Err(StoreError::Denied | StoreError::TooLarge) => continue,
             found => found?.map(|(_, keys)| keys).unwrap_or_default(),
         };
-        let found = keys.iter().filter_map(|key| name_of(key, *id)).take(LOCKS_MAX + 1);
+        let name =
+            |key: &Bytes| name_of(key, *id).or_else(|| has_lock_word(key).then(|| key.clone()));
+        let found = keys.iter().filter_map(name).take(LOCKS_MAX + 1);
         // A copy, so that the name does not keep the whole answer.
         names.extend(found.map(|name| Bytes::copy_from_slice(&name)));
         asked += 1;
     }
     Ok((names, asked < ids.len()))
+}
+
+/// The lock that consists of this key. None if the key is missing or has no lease.
+async fn single(store: &Store, key: Bytes) -> Result<Option<Lock>, StoreError> {
+    let kv = if key.is_empty() { None } else { store.get(&key, 0).await? };
+    let Some(kv) = kv.filter(|kv| kv.lease != 0 && name_of(&key, kv.lease).is_none()) else {
+        return Ok(None);
+    };
+    let holder = Waiter {
+        key: Key(key.clone()),
+        create_revision: kv.create_revision,
+        value: Key(Bytes::new()),
+        lease: look(store, kv.lease, false).await?.map(|(lease, _)| lease),
+    };
+    Ok(Some(Lock { name: Key(key), count: 1, queue: vec![holder] }))
 }
 
 /// None if no client has or wants this lock.

@@ -24,6 +24,7 @@ mod live;
 mod metrics;
 mod scan;
 mod search;
+mod secret;
 mod server;
 mod sorter;
 mod store;

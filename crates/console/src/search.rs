@@ -1,6 +1,7 @@
 //! Finds a text in the names and values of keys. The cluster cannot search, so the console reads the keys page by page.
 //!
-//! The case of ASCII letters does not matter. The texts in an object of Kubernetes are found in its stored bytes.
+//! The case of ASCII letters does not matter. The texts in an object of Kubernetes are found in its stored bytes. A text
+//! with `\xNN` is found as it is written, and also with these bytes.
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::StoreError;
 use crate::keys::Key;
 use crate::scan::{Cursor, Scan};
+use crate::secret;
 use crate::store::Store;
 use crate::view::{is_secret, unzipped};
 
@@ -47,8 +49,10 @@ pub(crate) async fn search(store: &Store, search: &Search) -> Result<Found, Stor
     if search.text.0.is_empty() {
         return Err(StoreError::BadRequest("enter a text to search for"));
     }
-    let text = search.text.0.to_ascii_lowercase();
-    let finder = Finder::new(&text);
+    let mut texts =
+        vec![search.text.0.to_ascii_lowercase(), unescaped(&search.text.0).to_ascii_lowercase()];
+    texts.dedup();
+    let finders: Vec<_> = texts.iter().map(Finder::new).collect();
     let mut page = search.scan.page(store, search.in_values).await?;
     let (mut matches, mut searched) = (Vec::new(), 0);
     for kv in &page.kvs {
@@ -56,8 +60,9 @@ pub(crate) async fn search(store: &Store, search: &Search) -> Result<Found, Stor
             break;
         }
         searched += 1;
-        let excerpt = excerpt(&kv.value, &finder);
-        if excerpt.is_some() || finder.find(&kv.key.to_ascii_lowercase()).is_some() {
+        let excerpt = finders.iter().find_map(|finder| excerpt(&kv.key, &kv.value, finder));
+        let name = kv.key.to_ascii_lowercase();
+        if excerpt.is_some() || finders.iter().any(|finder| finder.find(&name).is_some()) {
             matches.push(Match { key: Key(Bytes::clone(&kv.key)), excerpt });
         }
     }
@@ -65,11 +70,24 @@ pub(crate) async fn search(store: &Store, search: &Search) -> Result<Found, Stor
     Ok(Found { matches, searched, left: page.left, next: page.next })
 }
 
-fn excerpt(value: &[u8], finder: &Finder<'_>) -> Option<String> {
+/// The text with a byte in place of each `\xNN`.
+fn unescaped(mut text: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while let Some((&first, rest)) = text.split_first() {
+        let digit = |at: usize| char::from(*text.get(at)?).to_digit(16);
+        let escaped = digit(2).zip(digit(3)).filter(|_| text.starts_with(br"\x"));
+        let byte = escaped.and_then(|(high, low)| u8::try_from(16 * high + low).ok());
+        bytes.push(byte.unwrap_or(first));
+        text = if byte.is_some() { &text[4..] } else { rest };
+    }
+    bytes
+}
+
+fn excerpt(key: &[u8], value: &[u8], finder: &Finder<'_>) -> Option<String> {
     let inner = unzipped(value);
     let value = inner.as_deref().unwrap_or(value);
     let start = finder.find(&value.to_ascii_lowercase())?;
-    if is_secret(value) {
+    if is_secret(value, secret::is_key(key)) {
         return Some(String::new());
     }
     let end = value.len().min(start + finder.needle().len() + AROUND_BYTES);

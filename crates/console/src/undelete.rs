@@ -82,7 +82,7 @@ pub(crate) async fn undelete(
             unknown.insert(leases::exists(store, kv.lease).await?);
         }
         // Its former holder would not know that it has a lock again.
-        let is_lock = leases::name_of(&kv.key, kv.lease).is_some();
+        let is_lock = leases::may_be_lock(&kv);
         if leases[&kv.lease] && !is_lock { missing.push(kv) } else { done.without_lease += 1 }
     }
     if write {

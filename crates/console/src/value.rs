@@ -50,7 +50,7 @@ pub(crate) async fn show(store: &Store, wanted: &Wanted) -> Result<Option<Render
         bytes: kv.value.len(),
         lease: lease(&kv),
         change: last_change(&kv.value),
-        view: view(&kv.value, wanted.format, wanted.extent),
+        view: view(&kv.value, wanted.format, wanted.extent.for_key(&kv.key)),
     }))
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Compared {
 pub(crate) async fn compare(store: &Store, compared: &Compared) -> Result<Difference, StoreError> {
     let new = value(store, &compared.key.0, compared.to).await?;
     let old = value(store, &compared.key.0, compared.from).await?;
-    let extent = Extent { masked: compared.masked, ..Extent::default() };
+    let extent = Extent { masked: compared.masked, ..Extent::default() }.for_key(&compared.key.0);
     Ok(difference_of_values(old.as_deref(), new.as_deref(), extent))
 }
 

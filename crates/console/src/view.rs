@@ -7,7 +7,7 @@ use flate2::read::MultiGzDecoder;
 use serde::{Deserialize, Serialize};
 
 use crate::tree::{Tree, WRITTEN_MAX};
-use crate::{kubernetes, syntax};
+use crate::{kubernetes, secret, syntax};
 
 /// Bytes of a value in hexadecimal. One more line of 16 bytes takes 78 characters.
 const HEX_BYTES_MAX: usize = 64 << 10;
@@ -22,8 +22,6 @@ const ENCRYPTED: &[u8] = b"k8s:enc:";
 const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// A value that is larger without its compression is shown as bytes.
 const UNZIPPED_BYTES_MAX: u64 = 4 << 20;
-/// Stands for the data of a Secret.
-const MASK: &str = "••••••";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -44,6 +42,15 @@ pub(crate) struct Extent {
     pub(crate) managed: bool,
     /// Not the data of a Secret of Kubernetes.
     pub(crate) masked: bool,
+    /// Whether the key is that of a Secret, whatever its value is.
+    #[serde(skip)]
+    pub(crate) has_secret_key: bool,
+}
+
+impl Extent {
+    pub(crate) fn for_key(self, key: &[u8]) -> Self {
+        Self { has_secret_key: secret::is_key(key), ..self }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -107,30 +114,20 @@ impl<'a> Content<'a> {
 }
 
 impl Content<'_> {
-    fn is_secret(&self) -> bool {
-        let Self::Tree { tree, .. } = self else { return false };
-        let text = |name| tree.get(name).and_then(Tree::text);
-        (text("apiVersion"), text("kind")) == (Some("v1"), Some("Secret"))
+    fn is_secret(&self, value: &[u8], has_secret_key: bool) -> bool {
+        match self {
+            Self::Tree { tree, .. } => has_secret_key || secret::is_object(tree),
+            _ if value.is_empty() || value.starts_with(ENCRYPTED) => false,
+            _ => has_secret_key || secret::has_kind(value),
+        }
     }
 }
 
 /// Whether a value is a Secret of Kubernetes.
-pub(crate) fn is_secret(value: &[u8]) -> bool {
-    Content::of(unzipped(value).as_deref().unwrap_or(value)).is_secret()
-}
-
-/// Hides the data of a Secret. `kubectl apply` keeps a copy of it in an annotation.
-fn mask(secret: &mut Tree<'_>) {
-    fn hide(map: Option<&mut Tree<'_>>, is_hidden: fn(&str) -> bool) {
-        let Some(Tree::Map(fields)) = map else { return };
-        for (_, value) in fields.iter_mut().filter(|(name, _)| is_hidden(name)) {
-            *value = Tree::Text(MASK.into());
-        }
-    }
-    hide(secret.get_mut("data"), |_| true);
-    hide(secret.get_mut("stringData"), |_| true);
-    let annotations = secret.get_mut("metadata").and_then(|data| data.get_mut("annotations"));
-    hide(annotations, |name| !name.starts_with("kubernetes.io/service-account."));
+pub(crate) fn is_secret(stored: &[u8], has_secret_key: bool) -> bool {
+    let inner = unzipped(stored);
+    let value = inner.as_deref().unwrap_or(stored);
+    Content::of(value).is_secret(value, has_secret_key)
 }
 
 /// The content of a value that is compressed with gzip.
@@ -145,13 +142,18 @@ pub(crate) fn unzipped(value: &[u8]) -> Option<Vec<u8>> {
 /// Shows a value. `format` is used if the value has it.
 pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> View {
     let inner = unzipped(stored);
-    let (value, is_gzip) = (inner.as_deref().unwrap_or(stored), inner.is_some());
+    let (mut value, is_gzip) = (inner.as_deref().unwrap_or(stored), inner.is_some());
     let mut content = Content::of(value);
-    let is_secret = content.is_secret();
+    let is_secret = content.is_secret(value, extent.has_secret_key);
+    let is_masked = is_secret && extent.masked;
     let (words, formats) = match &mut content {
-        Content::Tree { tree, .. } if is_secret && extent.masked => {
-            mask(tree);
+        Content::Tree { tree, .. } if is_masked && secret::is_object(tree) => {
+            secret::mask(tree);
             ("Kubernetes object", vec![Format::Yaml, Format::Json])
+        }
+        other if is_masked => {
+            (*other, value) = (Content::Text, secret::MASK.as_bytes());
+            ("Secret that cannot be decoded", vec![Format::Text])
         }
         Content::Tree { is_text: true, .. } if value.starts_with(RESOURCE) => {
             ("Kubernetes object", vec![Format::Yaml, Format::Json, Format::Text, Format::Hex])
@@ -186,7 +188,7 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
         text.truncate(text.floor_char_boundary(limit));
         is_cut = true;
     }
-    let is_exact = format == Format::Text && !is_cut && !is_gzip;
+    let is_exact = format == Format::Text && !is_cut && !is_gzip && !is_masked;
     let syntax = match (format, &content) {
         (Format::Hex, _) => None,
         (Format::Text, Content::Tree { .. }) => Some(Format::Json),

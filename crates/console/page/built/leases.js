@@ -81,7 +81,8 @@ function lock(about, { name, count, queue }) {
     const next = holder
         ? `It is free when the ${isElection ? "leader" : "holder"} gives it up, or when its lease ends. A lease that is renewed has a client that still runs.`
         : "The first key has no lease, so it stays until somebody deletes it.";
-    return element("div", { class: "lock" }, heading, table(heads, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more wait.`), count > 1 && quiet(next), count > 1 && holder && revoking(about, holder.id));
+    const mayBlock = count > 1 || queue[0]?.key === name;
+    return element("div", { class: "lock" }, heading, table(heads, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more wait.`), mayBlock && quiet(next), mayBlock && holder && revoking(about, holder.id));
 }
 async function locks(about, name, signal) {
     const body = { name: name === undefined ? null : toBase64(name) };

@@ -10,7 +10,7 @@ import { loadView } from "./load.js";
 import { folderOf } from "./rates.js";
 import { refusal } from "./rights.js";
 import { Search, searchAddress, searchView } from "./search.js";
-import { fromBase64, number, parse, show, toBase64 } from "./text.js";
+import { fromBase64, number, parse, show, toBase64, utf8 } from "./text.js";
 import { revisionOf } from "./time.js";
 import { Tree } from "./tree.js";
 import { undelete } from "./undelete.js";
@@ -189,7 +189,7 @@ class Keys {
             at.value = "";
             void submit();
         };
-        const search = () => this.go(searchAddress({ text: parse(field.value), prefix: "", inValues: true, revision }));
+        const search = () => this.go(searchAddress({ text: utf8(field.value), prefix: "", inValues: true, revision }));
         return element("form", { class: "tools", role: "search", onsubmit: submit }, field, element("label", {}, "Separator ", between), element("label", {}, "Revision or time ", at), element("button", { class: "main" }, "Show"), button("Find anywhere", search), this.about.may_write &&
             revision === 0 &&
             button("New key…", () => void edit(null, (key) => this.again(address(key, new URLSearchParams(separatorOf(route())))))), revision > 0 &&

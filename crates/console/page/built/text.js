@@ -21,8 +21,8 @@ export function show(key) {
 function escaped(bytes) {
     return Array.from(bytes, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`).join("");
 }
+export const utf8 = (text) => String.fromCharCode(...new TextEncoder().encode(text));
 export function parse(text) {
-    const utf8 = (part) => String.fromCharCode(...new TextEncoder().encode(part));
     let key = "";
     let end = 0;
     for (const match of text.matchAll(ESCAPE)) {
