@@ -1,10 +1,10 @@
 package ctl
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"syscall"
 	"testing"
 	"time"
@@ -121,18 +121,32 @@ func TestABackupHasThePasswordsOfATimeBeforeARebuildWithEqualKeys(t *testing.T) 
 	t.Parallel()
 	harness.NeedsEtched(t)
 	b := inFolder(t)
-	var moments []string
-	// These are "old-hash" and "new-hash".
-	for _, hash := range []string{"b2xkLWhhc2g=", "bmV3LWhhc2g="} {
-		from := sourceOf(t, harness.Etched)
-		_, err := pb.NewAuthClient(from.Conn).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "ann", HashedPassword: hash})
+	restoredHash := func(at string) string {
+		file := filepath.Join(t.TempDir(), "snapshot.db")
+		b.must(t, "restore", "--at", at, "--snapshot-file", file)
+		snapshot, err := os.ReadFile(file)
+		require.NoError(t, err)
+		return string(regexp.MustCompile(`\$2.\$04\$.{53}`).Find(snapshot))
+	}
+	var moments, hashes []string
+	for _, password := range []string{"old", "new"} {
+		from := sourceOf(t, harness.Etched, "--bcrypt-cost=4")
+		_, err := pb.NewAuthClient(from.Conn).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "ann", Password: password})
 		require.NoError(t, err)
 		stop(t, b.started(t, from.Server.URL()))
-		moments = append(moments, time.Now().Format(time.RFC3339Nano))
+		moments, hashes = append(moments, time.Now().Format(time.RFC3339Nano)), append(hashes, restoredHash("now"))
 	}
-	file := filepath.Join(t.TempDir(), "snapshot.db")
-	b.must(t, "restore", "--at", moments[0], "--snapshot-file", file)
-	snapshot, err := os.ReadFile(file)
-	require.NoError(t, err)
-	require.True(t, bytes.Contains(snapshot, []byte("old-hash")))
+	require.NotEqual(t, hashes[0], hashes[1])
+	require.Equal(t, hashes[0], restoredHash(moments[0]))
+}
+
+// The sample was pruned, has skipped a revision, and has lost its second timeline.
+func TestABackupOfTheFirstFormatWithNotesSaysWhatItLacks(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := backups{place: filepath.Join("testdata", "backup-notes")}
+	b.refuses(t, "-0002 is missing", "verify")
+	said := b.must(t, "verify", "--all", "--timeline", b.timelines(t)[0].Timeline)
+	require.Contains(t, said, "revisions 1 to 2 were pruned")
+	require.Contains(t, said, "revisions 4 to 4 are missing: the cluster compacted them")
 }

@@ -54,7 +54,9 @@ pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), Strin
 
 fn read_file(path: &Path) -> Result<Sections, String> {
     // A service may not even look into its home folder. For the tools of AWS, there is no file then.
-    let Ok(file) = path.metadata() else { return Ok(Sections::new()) };
+    let Some(file) = path.metadata().ok().filter(std::fs::Metadata::is_file) else {
+        return Ok(Sections::new());
+    };
     if file.len() > FILE_BYTES_MAX {
         return Err("it is too large".to_owned());
     }

@@ -384,9 +384,10 @@ impl<'t> Running<'t> {
             self.tasks.note_step(writing);
         }
         writing.begin_sample(&session).await?;
-        if writing.sample.is_none() {
-            // A base may be stored before the watch has reported this gap.
-            writing.note_skipped(&self.repository, &began).await?;
+        // A base may be stored before the watch has reported this gap. A full disk must not keep `prune` from starting.
+        if writing.sample.is_none() && writing.note_skipped(&self.repository, &began).await.is_err()
+        {
+            self.figures.errors.add(1);
         }
         let first = writing.begin_watch(&session, &began).await?;
         let watch = self.cluster.for_stream(&session).await?.watch(first).await?;

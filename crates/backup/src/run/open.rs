@@ -117,9 +117,12 @@ pub(super) async fn open(
             }
             let ends = backup.timelines.iter().filter_map(|old| Some((old.times()?.1, old.name)));
             if let Some((until, old)) = ends.max() {
-                Note::Next { time: until.max(now.time), timeline: name }
-                    .store(repository, old)
-                    .await?;
+                let next = Note::Next { time: until.max(now.time), timeline: name };
+                if let Err(error) = next.store(repository, old).await {
+                    (report.tell)(&format!(
+                        "{error}; timeline {old} does not name the one that follows"
+                    ));
+                }
             }
         }
     }
