@@ -3,7 +3,6 @@
 use etched_datadir::error::StartError;
 use etched_datadir::paths::Paths;
 use etched_storage::Error as StorageError;
-use etched_wal::Error as WalError;
 use etched_wal::disk::Disk;
 use serde::{Deserialize, Serialize};
 
@@ -83,17 +82,14 @@ impl Damage {
     pub fn of_start(error: &StartError, disk: &impl Disk, paths: &Paths) -> Option<Self> {
         use etched_consensus::Error::{StoreAheadOfLog, Wal};
         let kind = match error {
-            StartError::Wal(error) | StartError::Consensus(Wal(error)) if is_damaged(error) => {
+            StartError::Wal(error) | StartError::Consensus(Wal(error)) if error.is_damage() => {
                 Kind::Member
             }
             StartError::Consensus(StoreAheadOfLog { .. })
             | StartError::BadMetadata { .. }
             | StartError::LogMissing { .. } => Kind::Member,
-            StartError::Storage(
-                StorageError::Damaged { .. }
-                | StorageError::Missing { .. }
-                | StorageError::Foreign { .. },
-            )
+            StartError::Storage(error) if error.is_damage() => Kind::Store,
+            StartError::Storage(StorageError::Missing { .. } | StorageError::Foreign { .. })
             | StartError::Store(_)
             | StartError::Lease(_)
             | StartError::Auth(_)
@@ -130,15 +126,4 @@ impl Damage {
              away, and start it with --initial-cluster-state existing{gate}"
         )
     }
-}
-
-const fn is_damaged(error: &WalError) -> bool {
-    matches!(
-        error,
-        WalError::Damaged { .. }
-            | WalError::MissingSegment { .. }
-            | WalError::NoSegmentFor { .. }
-            | WalError::SnapshotNotFound { .. }
-            | WalError::SnapshotMismatch { .. }
-    )
 }
