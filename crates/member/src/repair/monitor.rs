@@ -51,12 +51,16 @@ async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
             continue;
         }
         writing = None;
-        let peers = peers_of(shared);
         // A learner that replays the log passes through members of the past.
-        let is_member = peers.members.iter().any(|member| member.id == shared.member_id);
-        let was_always_alone =
-            peers.members.len() == 1 && saved.is_none() && shared.config.initial_cluster.len() < 2;
-        if is_member && !was_always_alone && saved.as_ref() != Some(&peers) {
+        let is_member = shared.cluster().members.contains_key(&shared.member_id);
+        let was_always_alone = saved.is_none()
+            && shared.config.initial_cluster.len() < 2
+            && shared.cluster().members.len() == 1;
+        if is_member
+            && !was_always_alone
+            && let peers = peers_of(shared)
+            && saved.as_ref() != Some(&peers)
+        {
             let (files, (done, written)) = (files.clone(), oneshot::channel());
             (saved, writing) = (Some(peers.clone()), Some(written));
             // Without the file, a repair asks the members of `--initial-cluster`.
@@ -84,15 +88,19 @@ fn peers_of(shared: &MemberState) -> Peers {
 async fn watch_histories(shared: &MemberState) {
     let (config, mut reported) = (&shared.config, Vec::new());
     while config.has(Gate::SelfRepair) {
-        let (before, mut others) = (shared.history(), shared.repair.callers.take());
+        let mut others = shared.repair.callers.take();
         // Such a member may have lost its volume, and formed a second cluster. A restored one is meant to go on.
-        if !(config.has(Gate::AutoJoin) && before.origin == Some(EMPTY)) {
+        if !(config.has(Gate::AutoJoin) && shared.repair.history.lock().origin == Some(EMPTY)) {
             others.clear();
         }
         if shared.leader() == 0 || !*shared.published.borrow() {
             others.extend(urls_of_others(shared));
         }
-        let survey = ask(shared, &others).await;
+        if others.is_empty() {
+            sleep(config.election_timeout).await;
+            continue;
+        }
+        let (before, survey) = (shared.history(), ask(shared, &others).await);
         // An answer is of some moment in between, and a restored member can get its first entry at any moment.
         let (own, history) = (shared.as_caller(), shared.history());
         let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
