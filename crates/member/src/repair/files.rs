@@ -3,10 +3,11 @@
 //! ```text
 //! member/peers      the members and the history of the cluster, for the time when the store cannot tell
 //! member/damage     damage whose repair has not ended
+//! member/outvoted   why the store differs from those of a quorum
 //! member/repairs    the earlier repairs
 //! FILE.damaged-N    a file of the store or the log that repair number N has set aside
 //! ```
-//! The first three are JSON. One that cannot be read counts as missing.
+//! The first four are JSON. One that cannot be read counts as missing.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,7 @@ use crate::raft::lost_entries;
 
 const PEERS: &str = "peers";
 const DAMAGE: &str = "damage";
+pub(crate) const OUTVOTED: &str = "outvoted";
 const REPAIRS: &str = "repairs";
 const ASIDE: &str = ".damaged-";
 
@@ -95,7 +97,26 @@ impl<D: Disk> RepairFiles<D> {
     /// # Errors
     /// Those of the disk.
     pub fn clear_damage(&self) -> io::Result<()> {
-        match self.disk.remove(&self.paths.member.join(DAMAGE)) {
+        self.remove(DAMAGE)
+    }
+
+    /// Why a quorum has outvoted the store. The verdict is dropped when an operator has moved that store away, or
+    /// `is_forced` to go on with it.
+    pub(crate) fn outvoted(&self, is_forced: bool) -> io::Result<Option<String>> {
+        match self.read(OUTVOTED) {
+            Some(_) if is_forced || self.disk.open(&self.paths.store, OpenMode::Read).is_err() => {
+                self.remove(OUTVOTED).map(|()| None)
+            }
+            reason => Ok(reason),
+        }
+    }
+
+    pub(crate) fn set_outvoted(&self, reason: &str) -> io::Result<()> {
+        self.write(OUTVOTED, &reason)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match self.disk.remove(&self.paths.member.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| self.disk.sync_dir(&self.paths.member)),
         }

@@ -80,10 +80,17 @@ impl<'s, D: Disk> Start<'s, D> {
         has_panicked: bool,
     ) -> Result<Self, StartError> {
         let files = RepairFiles::new(disk, config);
-        // A later start could not prove this again.
-        if let Some(Finding::Damage(damage @ Damage { kind: Kind::Divergence, .. })) = &finding {
-            files.set_damage(damage).map_err(io("record the damage"))?;
-        }
+        // A later start would serve these data until it has compared them.
+        let noted = match &finding {
+            Some(Finding::Damage(damage)) if damage.kind == Kind::Divergence => {
+                files.set_damage(damage)
+            }
+            Some(Finding::Outvoted(reason)) => files.set_outvoted(reason),
+            _ => Ok(()),
+        };
+        let outvoted = noted
+            .and_then(|()| files.outvoted(config.force_new_cluster))
+            .map_err(io("record that the data differ"))?;
         let mut recorded = files.damage();
         let is_unproven = |damage: &mut Damage| {
             config.force_new_cluster || damage.kind == Kind::Store && !has_panicked
@@ -95,6 +102,7 @@ impl<'s, D: Disk> Start<'s, D> {
         }
         let finding = finding
             .or(recorded.map(Finding::Damage))
+            .or(outvoted.map(Finding::Outvoted))
             .filter(|finding| can_wait(config, &files, finding));
         let recheck_after = (!has_panicked).then_some(RECHECK_FIRST);
         Ok(Self { config, secret, files, finding, recheck_after, repairs: 0 })

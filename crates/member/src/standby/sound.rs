@@ -7,6 +7,7 @@ use super::round::{Machine, Round, Step, Wait, io};
 use crate::gate::Gate;
 use crate::raft::lost_entries::{self, Loss};
 use crate::repair::damage::{Damage, Finding, Kind};
+use crate::repair::files::OUTVOTED;
 use crate::repair::history::History;
 use crate::repair::protocol::{CallError, Caller, Status};
 use crate::repair::survey::{self, Survey};
@@ -19,9 +20,10 @@ pub(super) fn step<D: Disk>(
     if let Some(Finding::Outvoted(why)) = round.finding.clone() {
         let advice = format!(
             "if the others are right, move {} away and restart this member, which then takes their store. If this one is \
-             right, stop all members, and give {} to etchedutl recover",
+             right, stop all members, and give {} to etchedutl recover. To compare again, delete {} and restart",
             round.files.paths.store.display(),
-            config.data_dir.display()
+            config.data_dir.display(),
+            round.files.paths.member.join(OUTVOTED).display()
         );
         return Ok(Step::Wait(Wait { has: "a sound store".to_owned(), why, advice }));
     }
