@@ -248,13 +248,17 @@ impl<D: Disk> OpenLog<D> {
             .rfind(|entry| (applied.index..=hard_state.commit).contains(&entry.index));
         let (index, term) =
             committed.map_or((applied.index, applied.term), |entry| (entry.index, entry.term));
+        // A member that has joined gets the first entries too, but they do not show with which store the log began.
+        let is_founder =
+            if self.begins { !entries.is_empty() } else { saved.history.origin == Some(EMPTY) };
         saved.history.cut(index, term);
         saved.removals.cut(index);
-        if applied.term == FIRST_TERM {
-            let is_restored =
-                revision > EMPTY && entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
+        if applied.term == FIRST_TERM && revision > EMPTY {
+            let is_unused = entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
             (saved.history.origin, saved.history.restored) =
-                (Some(revision), is_restored.then_some(self.member_id));
+                (Some(revision), is_unused.then_some(self.member_id));
+        } else if is_founder && term <= FIRST_TERM {
+            saved.history.origin = Some(EMPTY);
         }
         saved
     }

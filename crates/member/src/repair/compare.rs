@@ -93,8 +93,13 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
     if !shared.config.has(Gate::SelfRepair) {
         return;
     }
-    let comparison =
-        Comparison { shared, met: watch::Sender::default(), agreed: RefCell::default() };
+    let has_joined = shared.replayed == 0 && shared.history().origin.is_none();
+    let comparison = Comparison {
+        shared,
+        has_joined,
+        met: watch::Sender::default(),
+        agreed: RefCell::default(),
+    };
     tokio::select! {
         _ = async { tokio::join!(comparison.of_entries(), comparison.of_stores()) } => {}
         _ = stop.wait_for(|stop| *stop) => {}
@@ -104,6 +109,8 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
 /// What both kinds of comparison know of the other members.
 struct Comparison {
     shared: Arc<MemberState>,
+    /// Whether this process has joined without data. Then it has nothing that the others lack.
+    has_joined: bool,
     /// The members that have answered since this start.
     met: watch::Sender<BTreeSet<u64>>,
     /// Those that have had the same whole store, with the nonce of their process that has last agreed.
@@ -227,7 +234,7 @@ impl Comparison {
     fn vote(&self, member_id: u64, nonce: Option<u64>, hash: u32) -> Vote {
         let has_agreed =
             self.agreed.borrow().get(&member_id).is_some_and(|known| Some(*known) == nonce);
-        Vote { member_id, hash, has_agreed }
+        Vote { member_id, hash, has_agreed: has_agreed || self.has_joined }
     }
 
     /// Judges this member, and acts on the verdict. Returns whether the comparison is over.

@@ -5,7 +5,6 @@ use etched_apply::error::Error;
 use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use etched_mvcc::{Record, Revision};
 
-use super::history::FIRST_TERM;
 use super::removals::Removal;
 use crate::gate::Gate;
 use crate::member_state::MemberState;
@@ -65,9 +64,6 @@ impl Hasher {
         }
         let is_request = entry.kind == EntryKind::Normal && !entry.data.is_empty();
         let mut history = shared.repair.history.lock();
-        if entry.term == FIRST_TERM {
-            history.origin.get_or_insert(revision);
-        }
         history.note(entry.index - 1, self.term.0, None);
         history.note(entry.index, entry.term, is_request.then(|| crc32c::crc32c(&entry.data)));
         self.term = (entry.term, is_request);

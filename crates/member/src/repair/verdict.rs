@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Vote {
     pub(super) member_id: u64,
     pub(super) hash: u32,
-    /// Whether both processes have had the same whole store since they started.
+    /// Whether both processes have had the same whole store since they started, or this one has only data of the others.
     pub(super) has_agreed: bool,
 }
 

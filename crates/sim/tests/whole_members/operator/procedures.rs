@@ -336,5 +336,7 @@ async fn upgrade(site: &mut Site, order: &[usize]) {
     }
     site.start_each(order).await;
     site.expect_right_data().await;
+    remove_and_add(site, order[0], order[1]).await;
+    site.expect_right_data().await;
     restore(site).await;
 }
