@@ -70,7 +70,7 @@ pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
 /// is then alone, and has promised nothing to anybody.
 ///
 /// # Errors
-/// [`StartError::Bootstrap`] with the remedy.
+/// [`StartError::Replay`] with the remedy.
 pub(crate) fn check(
     disk: &impl Disk,
     dir: &Path,
@@ -79,7 +79,7 @@ pub(crate) fn check(
 ) -> Result<(), StartError> {
     match is_recorded(disk, dir) {
         true if is_forced => forget(disk, dir),
-        true => Err(StartError::Bootstrap(format!("{}. {}", recorded_in(dir), advice(member)))),
+        true => Err(StartError::Replay(format!("{}. {}", recorded_in(dir), advice(member)))),
         false => Ok(()),
     }
 }

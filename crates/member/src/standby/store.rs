@@ -7,10 +7,11 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::Disk;
 use http::StatusCode;
 
-use super::round::{Machine, Round, Step};
+use super::round::{Machine, Round, Step, io};
 use crate::clock;
 use crate::peers::ask::PeerRequest;
 use crate::peers::receive_snapshot::IncomingSnapshot;
+use crate::raft::lost_entries::{self, Loss};
 use crate::repair::damage::{Damage, Kind};
 use crate::repair::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
 use crate::repair::store::{OwnLog, Replacement};
@@ -34,6 +35,14 @@ pub(super) async fn step<D: Disk>(
     }
     if survey.leads_other_history(log.caller, round.own_urls(), history) {
         return Ok(Step::for_history(round.config, &has));
+    }
+    // The new store would hide that the log is an older copy.
+    let (applied, (last, _)) = (survey.applied_by(log.caller, history), log.last());
+    let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
+    if applied > last && !lost_entries::is_recorded(disk, dir) {
+        Loss { index: applied, witness: None }
+            .write(disk, dir)
+            .map_err(io("record the loss of entries"))?;
     }
     let mut donors: Vec<_> =
         survey.of_history(log.caller, history).filter(|view| view.sends_store).collect();

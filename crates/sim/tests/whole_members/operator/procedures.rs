@@ -24,6 +24,7 @@ pub(super) enum Procedure {
     Restore,
     RestoreOnOneMember,
     RollBack,
+    OlderCopyWithoutStore,
     ForceNewCluster,
     RemoveAndAdd,
     WrongMount,
@@ -34,12 +35,13 @@ pub(super) enum Procedure {
     Upgrade,
 }
 
-pub(super) const PROCEDURES: [Procedure; 11] = {
+pub(super) const PROCEDURES: [Procedure; 12] = {
     use Procedure::*;
     [
         Restore,
         RestoreOnOneMember,
         RollBack,
+        OlderCopyWithoutStore,
         ForceNewCluster,
         RemoveAndAdd,
         WrongMount,
@@ -60,6 +62,7 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
         Procedure::Restore => restore(site).await,
         Procedure::RestoreOnOneMember => restore_on_one_member(site, order).await,
         Procedure::RollBack => roll_back(site).await,
+        Procedure::OlderCopyWithoutStore => older_copy_without_store(site, order).await,
         Procedure::ForceNewCluster => {
             stop_all_at_rest(site, order).await;
             force_new_cluster(site, order).await;
@@ -208,6 +211,22 @@ async fn roll_back(site: &mut Site) {
     }
     make_mistake(site, &kept).await;
     replace_volumes(site, &volumes).await;
+}
+
+/// A new store must not let a member vote that has forgotten entries.
+async fn older_copy_without_store(site: &mut Site, order: &[usize]) {
+    let (at, older) = (order[0], SimDisk::new());
+    copy(&site.machines[at].disk, &older, Path::new("/data"));
+    older.put(&site.machines[at].config.paths().store, b"damaged").expect("a working disk");
+    sleep(Duration::from_secs(3)).await;
+    site.stop(&[at]).await;
+    let right = std::mem::replace(&mut site.machines[at].disk, older);
+    site.start(at);
+    sleep(WHILE).await;
+    assert!(site.serving(at).await.is_none(), "m{at} votes with an older log");
+    site.stop(&[at]).await;
+    site.machines[at].disk = right;
+    site.start(at);
 }
 
 fn copy(from: &SimDisk, to: &SimDisk, path: &Path) {
