@@ -7,6 +7,7 @@ use std::time::Instant;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
+use etched_datadir::paths::Paths;
 use etched_storage::Options;
 use etched_wal::disk::{Disk, OpenMode};
 use parking_lot::Mutex;
@@ -288,9 +289,14 @@ fn refuse_misplaced_data<D: Disk>(
     if config.initial_cluster_state == ClusterState::New {
         etched_datadir::data_below::refuse(disk, dir)?;
     }
-    let last =
-        saved.map(|saved| etched_datadir::paths::Paths::below(dir, saved.wal_dir.clone()).wal);
-    match last.filter(|last| etched_wal::exists(disk, last).unwrap_or(false)) {
+    let last = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
+    // A restore without the flag leaves its log in the default folder.
+    let default = Paths::below(dir, None).wal;
+    match last
+        .into_iter()
+        .chain([default])
+        .find(|last| etched_wal::exists(disk, last).unwrap_or(false))
+    {
         Some(last) => Err(StartError::Bootstrap(format!(
             "there is no write-ahead log in {}, but this member has one in {1}: start it with --wal-dir {1}",
             files.paths.wal.display(),
