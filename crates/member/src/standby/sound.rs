@@ -61,7 +61,7 @@ fn is_in_doubt<D: Disk>(round: &Round<'_, D, impl Machine>, survey: &Survey) -> 
     })
 }
 
-/// An older copy must not vote while any voter has an entry that it has acknowledged and lost. It may be the first step of
+/// An older copy must not vote while any member has an entry that it has acknowledged and lost. It may be the first step of
 /// a rollback, so it is not replaced.
 fn older_copy<D: Disk>(
     round: &Round<'_, D, impl Machine>,
@@ -83,11 +83,10 @@ fn older_copy<D: Disk>(
         loss.write(disk, dir).map_err(io("record the loss of entries"))?;
     }
     let members = round.saved.as_ref().map_or(&[][..], |saved| &saved.members);
-    let mut voters = survey
-        .0
-        .iter()
-        .filter(|(urls, _)| survey::at(members, urls).is_none_or(|of| !of.is_learner));
-    if !voters.all(|(_, status)| lacks(status, &loss)) {
+    let is_learner = |urls| survey::at(members, urls).is_some_and(|of| of.is_learner);
+    let mut asked = survey.0.iter().filter(|(urls, status)| status.is_ok() || !is_learner(urls));
+    if let Some((urls, _)) = asked.find(|(_, status)| !lacks(status, &loss)) {
+        let why = format!("{why}; {} may have them", urls.join(","));
         return Ok(Step::Wait(Wait { has, why, advice }));
     }
     lost_entries::forget(disk, dir)?;
