@@ -73,7 +73,7 @@ async fn check_sender(
     }
     // A member that an operator has added has no token. But ids are no secret, so they count only at their own URLs.
     let is_listed = survey::at(&shared.members(), urls).is_some();
-    let is_known = is_listed || shared.repair.removals.lock().has_urls(urls);
+    let is_known = is_listed || shared.repair.removals.lock().expects(urls);
     match request.former {
         Some(former) if former.cluster_id != shared.cluster_id => {
             return Err(Refusal::OtherCluster);

@@ -55,8 +55,12 @@ impl Removals {
         self.0.iter().any(|removal| removal.member_id == member_id && removal.replaced.is_some())
     }
 
-    pub(crate) fn has_urls(&self, urls: &[String]) -> bool {
-        self.0.iter().any(|removal| removal.is_at(urls))
+    /// Whether the last member at these URLs was removed only to be added again.
+    pub(crate) fn expects(&self, urls: &[String]) -> bool {
+        self.0
+            .iter()
+            .rfind(|removal| removal.is_at(urls))
+            .is_some_and(|removal| removal.replaced.is_some())
     }
 
     /// Refuses a process that is no member, if an operator has removed the last member at its URLs.
