@@ -28,7 +28,7 @@ pub trait Raft: Send + Sync + 'static {
         None
     }
 
-    /// Whether to serve a request of the member `from` that has such a header. etcd sends none.
+    /// Whether to serve a request of the member `from` with this header. It is empty for etcd.
     fn accepts_history(&self, _from: u64, _history: &str, _peer_urls: &str) -> bool {
         true
     }

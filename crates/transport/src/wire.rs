@@ -76,9 +76,7 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
         return Err(MISMATCH);
     }
     let (sender, history) = (parse_id(from).unwrap_or_default(), text(headers, &HISTORY));
-    if !history.is_empty()
-        && !local.raft.accepts_history(sender, history, text(headers, &PEER_URLS))
-    {
+    if !local.raft.accepts_history(sender, history, text(headers, &PEER_URLS)) {
         return Err("the sender has another history than this member");
     }
     Ok(())

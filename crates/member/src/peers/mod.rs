@@ -66,13 +66,18 @@ pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls:
         (cluster.members.contains_key(&from), cluster.removed.contains(&from))
     };
     // A removed member must hear that, also after `--force-new-cluster`.
-    let is_apart = shared.config.has(Gate::SelfRepair)
-        && !is_removed
-        && serde_json::from_str(header).is_ok_and(|other| shared.history().contradicts(&other));
+    if is_removed || !shared.config.has(Gate::SelfRepair) {
+        return true;
+    }
+    let other = serde_json::from_str(header).unwrap_or_default();
+    let is_apart = shared.history().contradicts(&other);
     if is_apart && !is_member {
         shared.repair.callers.add(peer_urls);
     } else if !is_apart && is_member {
-        shared.repair.met.notify_one();
+        shared.repair.forks.connected(from, other, &shared.repair.history.lock());
+        if !header.is_empty() {
+            shared.repair.met.notify_one();
+        }
     }
     !is_apart
 }

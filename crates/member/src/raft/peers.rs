@@ -35,6 +35,8 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
         self.shared.incoming.remove(&message);
         match message.r#type() {
+            kind if kind != MessageType::MsgSnap
+                && self.shared.repair.forks.is_apart(message.from()) => {}
             MessageType::MsgProp => self.on_forwarded(message),
             MessageType::MsgApp if !message.entries.is_empty() && self.store_is_behind() => {
                 // The leader sends them again.
@@ -58,9 +60,14 @@ impl<D: Disk> RaftThread<D> {
     /// # Errors
     /// The log ends before that, so it is an older copy.
     pub fn check_log_reaches(&self, survey: &Survey) -> Result<(), Fatal> {
-        let applied = survey.applied_by(self.shared.as_caller(), &self.shared.history());
+        let history = self.shared.history();
+        let applied = survey.applied_by(self.shared.as_caller(), &history);
         let last = self.node.last_index();
-        if applied <= last { Ok(()) } else { Err(self.lacks_entries(applied, last)) }
+        if applied <= last || history.restored.is_some() {
+            Ok(())
+        } else {
+            Err(self.lacks_entries(applied, last))
+        }
     }
 
     fn lacks_entries(&self, commit: u64, last: u64) -> Fatal {
@@ -158,6 +165,7 @@ impl<D: Disk> RaftThread<D> {
         };
         let snapshots: Vec<_> =
             messages.extract_if(.., |message| send_snapshot::is_snapshot(message)).collect();
+        messages.retain(|message| !self.shared.repair.forks.is_apart(message.to()));
         network.send(messages);
         for message in snapshots {
             let (to, view) = (message.to(), self.snapshots.take(&message));

@@ -149,6 +149,8 @@ impl Comparison {
         unsupported: &mut BTreeMap<u64, Instant>,
     ) -> bool {
         let shared = &self.shared;
+        // Before that, a member of another history may not look like one yet.
+        let is_published = *shared.published.borrow();
         let own = shared.repair.hashes.lock().get(from, to);
         let request = RollingRequest {
             caller: shared.as_caller(),
@@ -164,7 +166,7 @@ impl Comparison {
             match answer {
                 Ok(hashed) => {
                     self.met.send_if_modified(|met| met.insert(id));
-                    if hashed.hash.state.is_some() {
+                    if is_published && hashed.hash.state.is_some() {
                         shared.repair.applied.lock().insert(id, to);
                     }
                     // Stores that were never written are equal. A member that has restarted must agree once more.

@@ -66,6 +66,7 @@ impl Hasher {
         let mut history = shared.repair.history.lock();
         history.note(entry.index - 1, self.term.0, None);
         history.note(entry.index, entry.term, is_request.then(|| crc32c::crc32c(&entry.data)));
+        shared.repair.forks.compare(&history);
         self.term = (entry.term, is_request);
         shared.repair.changed.notify_one();
     }
@@ -81,6 +82,7 @@ impl Hasher {
             shared.cluster().members.get(&member_id).map(|member| member.peer_urls.clone());
         let removal =
             Removal { index, member_id, peer_urls: peer_urls.unwrap_or_default(), replaced };
+        shared.repair.forks.forget(member_id);
         shared.repair.removals.lock().add(removal);
         shared.repair.changed.notify_one();
     }

@@ -13,6 +13,7 @@ pub(crate) mod compare;
 pub mod damage;
 pub mod donor;
 pub mod files;
+pub(crate) mod forks;
 pub(crate) mod hasher;
 pub mod history;
 pub(crate) mod join;

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::callers::Callers;
 use super::damage::{Finding, Kind};
 use super::files::{PastRepair, Peers};
+use super::forks::Forks;
 use super::history::History;
 use super::removals::Removals;
 use super::rolling::RollingHashes;
@@ -34,6 +35,7 @@ pub struct RepairState {
     pub(crate) unix_start: Duration,
     /// Without [`History::served`], which follows from the members.
     pub(crate) history: Mutex<History>,
+    pub(crate) forks: Forks,
     pub(crate) removals: Mutex<Removals>,
     pub(crate) promotes_itself: AtomicBool,
     /// Woken when the history or the removals have a new fact.
@@ -74,6 +76,7 @@ impl RepairState {
             history: Mutex::new(history),
             removals: Mutex::new(saved.removals),
             promotes_itself: saved.promotes_itself.into(),
+            forks: Forks::default(),
             changed: Notify::new(),
             met: Notify::new(),
             callers: Callers::default(),

@@ -175,13 +175,20 @@ impl Wires {
                 }
                 _ => continue,
             };
-            let accepts = |header: String| {
-                peers::accepts_history(&to.shared, own.member_id, &header, own_url)
+            let accepts = |to: &MemberState, from: &MemberState| {
+                let header = peers::history_header(from).unwrap_or_default();
+                peers::accepts_history(
+                    to,
+                    from.member_id,
+                    &header,
+                    &from.config.advertise_peer_urls[0],
+                )
             };
             if to.shared.cluster().removed.contains(&own.member_id) {
                 own.leave();
             } else if own.active_since(member.id).is_none()
-                && peers::history_header(own).is_none_or(accepts)
+                && accepts(&to.shared, own)
+                && accepts(own, &to.shared)
                 && to.shared.member_id == member.id
             {
                 from.streams
