@@ -124,10 +124,10 @@ fn check_removals(
 ) -> Result<(), Refusal> {
     let removals = shared.repair.removals.lock();
     let Some(old) = survey::at(members, urls) else {
-        return if request.may_return { Ok(()) } else { removals.check_return(urls) };
+        return if request.always { Ok(()) } else { removals.check_return(urls) };
     };
     removals.check_frequency(old.id, urls, now)?;
-    if request.has_log || request.is_unlimited || old.is_learner {
+    if request.has_log || request.always || old.is_learner {
         return Ok(());
     }
     let others = members.iter().filter(|member| !member.is_learner && member.id != old.id);

@@ -142,10 +142,8 @@ pub struct JoinRequest {
     pub proof: Vec<u8>,
     /// Whether it has a log, which it cannot use. Then no wrong mount is the cause.
     pub has_log: bool,
-    /// Whether its settings let it join after an operator has removed it.
-    pub may_return: bool,
-    /// Whether its settings let it join however many members have lost their logs.
-    pub is_unlimited: bool,
+    /// Whether it has the gate `AlwaysJoin`.
+    pub always: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -1,6 +1,5 @@
 //! Gets an id for a member without a usable log, and then sets its old files aside.
 
-use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
@@ -64,7 +63,7 @@ pub(super) async fn step<D: Disk>(
 }
 
 fn request<D: Disk>(round: &mut Round<'_, D, impl Machine>, helper: &ClusterView) -> JoinRequest {
-    let (config, always) = (round.config, round.config.has(Gate::AlwaysJoin));
+    let config = round.config;
     let saved = round
         .saved
         .as_ref()
@@ -81,10 +80,7 @@ fn request<D: Disk>(round: &mut Round<'_, D, impl Machine>, helper: &ClusterView
             .map(|secret| secret.prove(&config.advertise_peer_urls))
             .unwrap_or_default(),
         has_log: round.has_log,
-        // A StatefulSet that grows again uses the URL of a removed member.
-        may_return: always
-            || round.secret.is_some() && config.initial_cluster_state == ClusterState::New,
-        is_unlimited: always,
+        always: config.has(Gate::AlwaysJoin),
     }
 }
 
