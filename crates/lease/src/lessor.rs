@@ -23,6 +23,9 @@ const SPREAD_FROM: usize = 1000;
 /// leases.
 const SPREAD_PER_SECOND: usize = SPREAD_FROM * 3 / 4;
 
+/// A member that has not run for so many nanoseconds was paused.
+const PAUSE_MIN: u64 = NANOS_PER_SECOND;
+
 /// The settings of a lessor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
@@ -147,6 +150,8 @@ pub struct Lessor {
     expiry_limit: u64,
     /// The time up to which [`Self::expired`] has offered leases.
     run_out: u64,
+    /// The time of the last call of [`Self::note_running`].
+    ran_at: Option<u64>,
 }
 
 impl Lessor {
@@ -162,6 +167,7 @@ impl Lessor {
             expiry_delay: 0,
             expiry_limit: FOREVER,
             run_out: 0,
+            ran_at: None,
         }
     }
 
@@ -346,6 +352,27 @@ impl Lessor {
     /// is no such limit.
     pub fn set_expiry_limit(&mut self, limit: Option<Duration>) {
         self.expiry_limit = limit.map_or(FOREVER, nanos);
+    }
+
+    /// Notes that this member reads requests now. It must do so at least twice a second.
+    ///
+    /// A gap of a second or more was a pause, in which no client could renew; the clients may have been paused too. A
+    /// lease that has less than half of its TTL left gets the time of the pause back. The others are renewed in time
+    /// anyway. No lease gets more than its TTL, and none that had expired before the pause returns.
+    pub fn note_running(&mut self, now: Duration) {
+        let now = nanos(now);
+        let pause = self.ran_at.replace(now).map_or(0, |before| now.saturating_sub(before));
+        if pause < PAUSE_MIN || !self.primary {
+            return;
+        }
+        let extended = self.leases.iter().filter_map(|(id, lease)| {
+            let full = after_seconds(now, lease.ttl);
+            let needs_time = lease.expiry > self.run_out && lease.expiry < now.midpoint(full);
+            needs_time.then(|| (*id, lease.expiry.saturating_add(pause).min(full)))
+        });
+        for (id, expiry) in extended.collect::<Vec<_>>() {
+            self.expire_at(id, expiry);
+        }
     }
 
     /// Leases with an expiry up to this time have expired. Includes delay and limit, but never excludes a lease that

@@ -2,7 +2,7 @@
 //!
 //! A network thread can wait for the store's file, and a whole process can be paused. Renewals that arrive in that time
 //! are unread. So each network thread of a leader shows regularly that it runs. Leases expire only up to a time at
-//! which all of these threads ran.
+//! which all of these threads ran. If none of them ran for a while, the lessor gives that time back to the leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +22,15 @@ pub async fn run(shared: Arc<MemberState>, number: usize) {
         let now = shared.now();
         let has_leases = {
             let mut lessor = here::lessor(&shared).await;
+            lessor.note_running(shared.now());
             let has_leases = lessor.is_primary() && lessor.lease_count() > 0;
             // The thread has read what arrived before its last pulse. That is two intervals old at the next pulse. With
             // a third one, a timer that is a little late delays no lease.
             let mut limits = shared.expiry_limits.lock();
             limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
-            lessor.set_expiry_limit(limits.iter().flatten().min().copied());
+            // Without leases there is a limit too, because a grant and a pause may come before the next pulse.
+            let idle = now + EXPIRY_PASS_INTERVAL + 3 * INTERVAL;
+            lessor.set_expiry_limit(limits.iter().flatten().min().copied().or(Some(idle)));
             has_leases
         };
         last = has_leases.then_some(now);
