@@ -2,11 +2,14 @@
 //!
 //! Each stream and snapshot has a connection of its own, as with etcd's streams. Requests that are safe to repeat, such
 //! as lease renewals, reuse a connection. So do messages that are posted, because raft copes with a lost one.
+//!
+//! The probes of a peer share the connections of repeatable requests, and so keep one of them open. Like raft's streams,
+//! it goes on working when no new connection can be made, for example after a certificate has expired.
 
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -19,15 +22,15 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout_at};
 
-use crate::Error;
 use crate::client_tls::ClientTls;
 use crate::idle::{IO_TIMEOUT, Idle};
 use crate::request_body::RequestBody;
 use crate::resolver::Resolver;
 use crate::url::{Address, PeerUrl};
+use crate::{Error, tcp};
 
 /// Bytes of an answer to [`Dialer::ask`]: as many as an answer to a client may have, because a follower passes on the
 /// keys of a lease. A larger one is an error.
@@ -35,9 +38,6 @@ pub const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 /// For so many bytes of an answer, its request gets one more second. So a large answer arrives over a line of a megabit.
 const ANSWER_BYTES_PER_SECOND: u32 = 100_000;
 
-/// How long a connection is kept for the next request. etcd's peer port closes it after [`IO_TIMEOUT`], of which a round
-/// trip is over when a request arrives there.
-const KEPT_FOR: Duration = Duration::from_secs(3);
 /// Idle connections that are kept to one URL.
 const KEPT_MAX: usize = 16;
 
@@ -62,7 +62,7 @@ pub struct Dialer {
     pub(crate) kept: Arc<IdleConnections>,
 }
 
-/// Connections without a request under way, by URL. Each has a task of its own, which ends with the connection.
+/// Connections without a request under way, by URL. Each has a task of its own, which closes it after a silence.
 #[derive(Default)]
 pub(crate) struct IdleConnections(Mutex<HashMap<String, Vec<IdleConnection>>>);
 
@@ -70,11 +70,12 @@ pub(crate) struct IdleConnections(Mutex<HashMap<String, Vec<IdleConnection>>>);
 type IdleConnection = (SendRequest<RequestBody>, Instant);
 
 impl IdleConnections {
-    /// Takes the connection that was used last, if it may still be open.
-    pub(crate) fn take(&self, url: &str) -> Option<SendRequest<RequestBody>> {
+    /// Takes the open connection that was used last, if it has been idle for less than `idle_max`.
+    pub(crate) fn take(&self, url: &str, idle_max: Duration) -> Option<SendRequest<RequestBody>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (sender, since) = all.get_mut(url)?.pop()?;
-        (since.elapsed() < KEPT_FOR && !sender.is_closed()).then_some(sender)
+        let kept = all.get_mut(url)?;
+        kept.retain(|(sender, since)| since.elapsed() < idle_max && !sender.is_closed());
+        kept.pop().map(|(sender, _)| sender)
     }
 
     fn close(&self, url: &str) {
@@ -84,7 +85,7 @@ impl IdleConnections {
     pub(crate) fn put(&self, url: &str, sender: SendRequest<RequestBody>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, kept| {
-            kept.retain(|(_, since)| since.elapsed() < KEPT_FOR);
+            kept.retain(|(sender, _)| !sender.is_closed());
             !kept.is_empty()
         });
         let kept = all.entry(url.to_owned()).or_default();
@@ -121,10 +122,7 @@ impl Dialer {
         match &url.address {
             Address::Tcp { host, port } => {
                 let addresses = self.resolver.find(host, *port).await?;
-                let stream = match self.local {
-                    Some(local) => connect_from(local, &addresses).await?,
-                    None => TcpStream::connect(&addresses[..]).await?,
-                };
+                let stream = tcp::connect(self.local, addresses, self.timeout).await?;
                 stream.set_nodelay(true)?;
                 self.secured(url, stream).await
             }
@@ -188,7 +186,7 @@ impl Dialer {
         };
         let deadline = Instant::now() + timeout;
         let asking = async {
-            if let Some(mut sender) = self.kept.take(url) {
+            if let Some(mut sender) = self.kept.take(url, Duration::MAX) {
                 // Waits no longer than connecting may take, because the host of this connection may be gone.
                 match tokio::time::timeout(self.timeout, send(&mut sender, asked())).await {
                     Ok(Ok(begun)) => return Ok((begun, sender)),
@@ -209,20 +207,6 @@ impl Dialer {
         self.kept.put(url, sender);
         Ok(answer)
     }
-}
-
-/// Connects to the first of `addresses` that answers, among those of the same family as `local`.
-async fn connect_from(local: IpAddr, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
-    let mut failed = io::Error::other(format!("the peer has no address that {local} can reach"));
-    for address in addresses.iter().filter(|address| address.is_ipv6() == local.is_ipv6()) {
-        let socket = if local.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
-        socket.bind(SocketAddr::new(local, 0))?;
-        match socket.connect(*address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => failed = error,
-        }
-    }
-    Err(failed)
 }
 
 async fn before<T>(

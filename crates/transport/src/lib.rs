@@ -40,6 +40,7 @@ mod snapshot;
 mod status;
 mod stream_reader;
 mod stream_writer;
+mod tcp;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -6,6 +6,7 @@
 //! A connection is used again, because a new one costs up to three round trips.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use etched_proto::raftpb::Message;
@@ -24,6 +25,10 @@ use crate::{Error, wire};
 const WORKERS: usize = 4;
 /// Messages that may wait, as in etcd. Further ones are dropped, and raft gets a report.
 pub const PIPELINE_QUEUE_MAX: usize = 64;
+
+/// How long a connection is kept for the next message. etcd's peer port closes it after five seconds, of which a round trip
+/// is over when a message arrives there.
+const KEPT_FOR: Duration = Duration::from_secs(3);
 
 /// The name in etcd's log.
 const NAME: &str = "pipeline";
@@ -66,7 +71,7 @@ async fn post(
 ) -> Result<(), Error> {
     let local = &link.local;
     let name = url.to_string();
-    let mut sender = match idle.take(&name) {
+    let mut sender = match idle.take(&name, KEPT_FOR) {
         Some(sender) => sender,
         None => {
             let (sender, connection) =

@@ -14,12 +14,11 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::Error;
-use crate::connect::drive;
 use crate::link::Link;
 use crate::local::Hex;
 use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
+use crate::{Dialer, Error, IO_TIMEOUT};
 
 /// Path of a probe.
 pub(crate) const PATH: &str = "/raft/probing";
@@ -55,25 +54,33 @@ pub(crate) async fn run(link: Arc<Link>) {
     loop {
         ticks.tick().await;
         let url = link.picker.pick();
-        let failed = match link.local.config.dialer.dial(&url, timeout).await {
-            // The connection is used until it fails.
-            Ok((mut sender, connection)) => {
-                drive(connection, async {
-                    loop {
-                        if let Err(error) = one(&mut sender, &url, &mut results).await {
-                            return error;
-                        }
-                        report(&link, &results, &mut report_at);
-                        ticks.tick().await;
-                    }
-                })
-                .await
-            }
-            Err(error) => error,
-        };
-        (results.healthy, results.error) = (false, Some(failed));
+        if let Err(error) = probe(&link.local.config.dialer, &url, timeout, &mut results).await {
+            (results.healthy, results.error) = (false, Some(error));
+        }
         report(&link, &results, &mut report_at);
     }
+}
+
+/// Probes on a connection that the dialer has kept, or else on a new one, and leaves it to the dialer.
+async fn probe(
+    dialer: &Dialer,
+    url: &PeerUrl,
+    timeout: Duration,
+    results: &mut ProbeResults,
+) -> Result<(), Error> {
+    let name = url.to_string();
+    let mut sender = match dialer.kept.take(&name, timeout) {
+        Some(sender) => sender,
+        None => {
+            let (sender, connection) = dialer.dial(url, timeout + IO_TIMEOUT).await?;
+            tokio::spawn(connection);
+            sender
+        }
+    };
+    let answered = tokio::time::timeout(timeout, one(&mut sender, url, results)).await;
+    answered.map_err(|_| Error::Timeout("probe"))??;
+    dialer.kept.put(&name, sender);
+    Ok(())
 }
 
 async fn one(
@@ -163,15 +170,12 @@ mod tests {
         let member = Member::start(1).await;
         let url = PeerUrl::parse(&member.url()).unwrap();
         let dialer = &member.transport.local.config.dialer;
-        let (mut sender, connection) = dialer.dial(&url, Duration::from_secs(10)).await.unwrap();
         let mut results = ProbeResults::default();
-        drive(connection, async {
-            // One connection does for all.
-            for _ in 0..3 {
-                one(&mut sender, &url, &mut results).await.unwrap();
-            }
-        })
-        .await;
+        for _ in 0..3 {
+            probe(dialer, &url, Duration::from_secs(10), &mut results).await.unwrap();
+        }
+        let kept = std::iter::from_fn(|| dialer.kept.take(&member.url(), Duration::MAX));
+        assert_eq!(kept.count(), 1, "one connection does for all probes, and for other requests");
         assert!(results.healthy && results.round_trip > Duration::ZERO);
         assert!(results.drift < DRIFT_MAX, "{:?}", results.drift);
     }

@@ -1,0 +1,79 @@
+//! Connects to the first address of a peer that answers.
+//!
+//! An address may be silent, for example where IPv6 has no route. So the next attempt begins before the last one has
+//! failed, and the two families take turns, as in RFC 8305.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+
+/// The longest time for which an attempt delays the next one.
+const HEAD_START: Duration = Duration::from_millis(250);
+/// Addresses that are tried. Further ones are ignored.
+const ADDRESSES_MAX: usize = 32;
+
+/// Connects from `local`, if there is one. All attempts begin in the first half of `timeout`.
+pub(crate) async fn connect(
+    local: Option<IpAddr>,
+    mut addresses: Vec<SocketAddr>,
+    timeout: Duration,
+) -> io::Result<TcpStream> {
+    addresses.retain(|address| local.is_none_or(|local| local.is_ipv6() == address.is_ipv6()));
+    if let [only] = addresses[..] {
+        return attempt(local, only).await;
+    }
+    let mut waiting = alternating(addresses).into_iter().take(ADDRESSES_MAX);
+    let head_start = HEAD_START.min(timeout / 2 / waiting.len().max(1) as u32);
+    let from = local.map_or_else(|| "this member".to_owned(), |local| local.to_string());
+    let mut failed = io::Error::other(format!("the peer has no address that {from} can reach"));
+    let mut attempts = JoinSet::new();
+    loop {
+        if let Some(address) = waiting.next() {
+            attempts.spawn(attempt(local, address));
+        }
+        tokio::select! {
+            done = attempts.join_next() => match done.transpose()? {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(error)) => failed = error,
+                None => return Err(failed),
+            },
+            () = tokio::time::sleep(head_start), if waiting.len() > 0 => {}
+        }
+    }
+}
+
+async fn attempt(local: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+    if let Some(local) = local {
+        socket.bind(SocketAddr::new(local, 0))?;
+    }
+    socket.connect(address).await
+}
+
+/// The first address of each family, then the second one of each, and so on.
+fn alternating(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let mut counts = [0, 0];
+    let rank = |address: SocketAddr| {
+        let count = &mut counts[usize::from(address.is_ipv6())];
+        *count += 1;
+        (*count, address)
+    };
+    let mut ranked: Vec<_> = addresses.into_iter().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, address)| address).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_families_take_turns() {
+        let list = |text: &str| text.split(' ').map(|one| one.parse().unwrap()).collect::<Vec<_>>();
+        let sorted = alternating(list("[::1]:1 [::1]:2 [::1]:3 127.0.0.1:4"));
+        assert_eq!(sorted, list("[::1]:1 127.0.0.1:4 [::1]:2 [::1]:3"));
+    }
+}
