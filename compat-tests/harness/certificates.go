@@ -41,6 +41,7 @@ func NewAuthority(t testing.TB) *Authority {
 	t.Helper()
 	a := &Authority{folder: t.TempDir()}
 	template := a.template("ca")
+	template.IPAddresses = nil
 	template.IsCA, template.BasicConstraintsValid = true, true
 	template.KeyUsage, template.ExtKeyUsage = x509.KeyUsageCertSign|x509.KeyUsageCRLSign, nil
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -58,6 +59,14 @@ func (a *Authority) Sign(t testing.TB, commonName string, names ...string) Pair 
 	t.Helper()
 	template := a.template(commonName)
 	template.DNSNames = names
+	return a.sign(t, template)
+}
+
+// SignChanged makes a certificate like Sign, after a change of its template.
+func (a *Authority) SignChanged(t testing.TB, change func(*x509.Certificate)) Pair {
+	t.Helper()
+	template := a.template("changed")
+	change(template)
 	return a.sign(t, template)
 }
 
@@ -84,7 +93,6 @@ func (a *Authority) Trusting(t testing.TB, own Pair) *tls.Config {
 
 func (a *Authority) sign(t testing.TB, template *x509.Certificate) Pair {
 	t.Helper()
-	template.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(t, err)
 	der, err := x509.CreateCertificate(rand.Reader, template, a.Certificate, key.Public(), a.key)
@@ -118,6 +126,7 @@ func (a *Authority) template(commonName string) *x509.Certificate {
 	return &x509.Certificate{
 		SerialNumber: big.NewInt(a.serial), Subject: pkix.Name{CommonName: commonName},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
 		KeyUsage:    x509.KeyUsageDigitalSignature,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -27,6 +28,8 @@ type Names struct {
 	services map[string][]dnsmessage.SRVResource
 	asked    map[string]bool
 	delay    time.Duration
+	reverse  []string
+	ignored  []dnsmessage.Type
 }
 
 // WithNames runs the test again in network and mount namespaces of its own. There, /etc/resolv.conf names only the name
@@ -158,6 +161,20 @@ func (n *Names) Delay(delay time.Duration) {
 	n.delay = delay
 }
 
+// Reverse gives each address these names.
+func (n *Names) Reverse(names ...string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.reverse = names
+}
+
+// Ignore leaves questions of these types without an answer, and answers all others.
+func (n *Names) Ignore(types ...dnsmessage.Type) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.ignored = types
+}
+
 // Asked is whether somebody has asked for this name.
 func (n *Names) Asked(name string) bool {
 	n.mu.Lock()
@@ -183,9 +200,10 @@ func (n *Names) serve() {
 		}
 		n.mu.Lock()
 		answer, delay := n.answer(header, question), n.delay
+		isIgnored := slices.Contains(n.ignored, question.Type)
 		n.mu.Unlock()
 		packet, err := answer.Pack()
-		if err != nil {
+		if err != nil || isIgnored {
 			continue
 		}
 		time.AfterFunc(delay, func() { _, _ = n.socket.WriteTo(packet, from) })
@@ -206,6 +224,10 @@ func (n *Names) answer(header dnsmessage.Header, question dnsmessage.Question) d
 		answer.Answers = append(answer.Answers, dnsmessage.Resource{Header: head, Body: body})
 	}
 	switch {
+	case question.Type == dnsmessage.TypePTR && len(n.reverse) > 0:
+		for _, name := range n.reverse {
+			add(&dnsmessage.PTRResource{PTR: dnsmessage.MustNewName(name + ".")})
+		}
 	case !isHost && len(services) == 0:
 		answer.RCode = dnsmessage.RCodeNameError
 	case isHost && question.Type == dnsmessage.TypeA:

@@ -214,6 +214,17 @@ tests:
         eval_time: 15m
         exp_samples: [{labels: '{alertname="EtcdCorrupt"}', value: 1}]
 
+  - name: one member refuses a renewed file, and another does so only between the key and the certificate
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x20}
+      - {series: 'etched_certificate_reload_failed{job="etched", instance="a", port="peer"}', values: 1x20}
+      - {series: 'etched_certificate_reload_failed{job="etched", instance="b", port="peer"}', values: 0x14 1 0x4}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="EtcdCertificateRenewalRefused", instance="a"}', value: 1}]
+
   # The time of these tests begins at 0, so a certificate that expires at 864000 has ten days left.
   - name: certificates are about to expire, as etched and a probe of an etcd say
     interval: 1m

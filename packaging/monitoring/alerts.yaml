@@ -190,6 +190,17 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          description: Then clients and other members cannot connect. Replace the file; a restart is not needed.
+          summary: >-
+            A certificate {{ with $labels.name }}of {{ $labels.kind }} {{ . }} {{ end }}at {{ $labels.instance }} expires in
+            {{ $value | humanizeDuration }}.
+          description: Then clients or other members cannot connect. Replace the file; a restart is not needed.
+          runbook: docs/OPERATIONS.md#tls
+
+      - alert: EtcdCertificateRenewalRefused
+        expr: etched_certificate_reload_failed > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} refuses a changed TLS file of its {{ $labels.port }} port.
+          description: It still uses the former contents, and its log says why. Correct the file before the member restarts.
           runbook: docs/OPERATIONS.md#tls

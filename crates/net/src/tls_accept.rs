@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-use crate::reverse_dns::Lookups;
+use crate::reverse_dns::{AddressChecks, Confirmation};
 
 /// How long the handshake of a client may take, including its wait for a turn, as in etcd. On an address that also
 /// accepts connections without TLS, the client has the same time for its first byte.
@@ -58,25 +58,26 @@ struct TlsSide {
     tls: etched_tls::Server,
     silent: Silent,
     turns: Semaphore,
-    lookups: Lookups,
+    addresses: AddressChecks,
     /// Its name in the log.
     endpoint: &'static str,
 }
 
-/// An accepted client.
+/// An accepted client. Keep this value while its stream is in use: until then, its host names are not looked up again.
 pub struct TlsClient<S> {
     /// The decrypted stream.
     pub stream: TlsStream<S>,
     /// The common name of the client's certificate, if `client_cert_auth` requires one. With only a CA file, the server
     /// also asks for a certificate, but ignores the name in it, as in etcd.
     pub common_name: Option<String>,
+    _confirmation: Option<Confirmation>,
 }
 
 impl TlsAcceptor {
     /// `endpoint` is its name in the log, such as `client`.
     pub fn new(tls: etched_tls::Server, endpoint: &'static str) -> Self {
         let (silent, turns) = (Silent::default(), Semaphore::new(HANDSHAKES_MAX));
-        let side = TlsSide { tls, silent, turns, lookups: Lookups::default(), endpoint };
+        let side = TlsSide { tls, silent, turns, addresses: AddressChecks::default(), endpoint };
         Self { side: Arc::new(side), compare_names: false }
     }
 
@@ -143,12 +144,17 @@ impl TlsAcceptor {
         // The rest needs no more computing, but name servers may be slow.
         drop(turn);
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let common_name = match leaf {
+        let identified = match leaf {
             None => None,
             Some(leaf) => Some(self.identify(leaf, remote).await?),
         };
+        let (common_name, confirmation) = identified.unzip();
         let names_users = self.side.tls.info().client_cert_auth;
-        Ok(TlsClient { stream, common_name: common_name.filter(|_| names_users) })
+        Ok(TlsClient {
+            stream,
+            common_name: common_name.filter(|_| names_users),
+            _confirmation: confirmation.flatten(),
+        })
     }
 
     /// Returns the common name of a client with a valid certificate.
@@ -156,14 +162,15 @@ impl TlsAcceptor {
         &self,
         leaf: &CertificateDer<'_>,
         remote: Option<SocketAddr>,
-    ) -> Result<String, Refusal> {
+    ) -> Result<(String, Option<Confirmation>), Refusal> {
         let identity = Identity::of(leaf).map_err(|error| Refusal::Because(error.to_string()))?;
-        let common_name = identity.common_name.clone();
-        if let Some(remote) = remote.filter(|_| self.compare_names) {
-            let checked = self.side.lookups.check(identity, remote.ip()).await;
-            checked.map_err(Refusal::Because)?;
-        }
-        Ok(common_name)
+        let confirmation = match remote.filter(|_| self.compare_names) {
+            Some(remote) => self.side.addresses.check(&identity, remote.ip()).await,
+            None => Ok(None),
+        };
+        let confirmation = confirmation.map_err(Refusal::Because)?;
+        self.side.tls.note_caller(leaf);
+        Ok((identity.common_name, confirmation))
     }
 
     /// Logs a refusal. `first` has the first bytes of the client, if its first message was read completely.
@@ -361,7 +368,7 @@ impl Drop for SilentEntry<'_> {
 /// Why a client was refused.
 #[derive(Debug)]
 enum Refusal {
-    /// It closed the connection.
+    /// It closed or reset the connection.
     Gone,
     /// Its handshake failed.
     Tls(rustls::Error),
@@ -370,7 +377,9 @@ enum Refusal {
 
 impl From<io::Error> for Refusal {
     fn from(error: io::Error) -> Self {
-        if error.kind() == io::ErrorKind::UnexpectedEof {
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+        if matches!(error.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+        {
             return Self::Gone;
         }
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());

@@ -1,47 +1,34 @@
 //! The connecting side: checks whether a server is another member, with the current files.
 //!
-//! ```text
-//! certificate of the server ──> webpki: path to a trusted CA, for servers, name in the URL ──> accepted
-//!         └── the very certificate in the CA file: valid for the name ─────────────────────────^
-//! ```
-//! If only some names are allowed, this applies to servers too, as in etcd.
+//! The certificate of a server must have a valid [`chain`], and be valid for the name in the URL. If only some names are
+//! allowed, this applies to servers too, as in etcd.
 
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 
+use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error as RustlsError, RootCertStore,
-    SignatureScheme, SupportedProtocolVersion,
+    ClientConfig, DigitallySignedStruct, Error as RustlsError, SignatureScheme,
+    SupportedProtocolVersion,
 };
 
+use crate::chain::{self, Purpose};
+use crate::credentials::{Credentials, Expected};
 use crate::reloadable::Reloadable;
 use crate::roots::Roots;
-use crate::server::{Pair, load_pair};
+use crate::server::locked;
 use crate::verifier::Allowed;
-use crate::x509_v1::{self, ConvertedCertificate};
-use crate::{Error, Identity, TlsInfo, suites};
-
-/// Where systems keep the CAs that they trust; Go's list, as far as it is of files.
-const SYSTEM_ROOTS: [&str; 5] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
+use crate::{Error, Identity, Report, TlsInfo, converted, suites, system_roots};
 
 /// What is shown to servers, and which of them are taken.
 #[derive(Debug)]
 pub struct Client {
-    /// Certificate and key to show, if any.
-    own: Option<(PathBuf, PathBuf)>,
-    /// CAs; None takes every server.
-    trusted: Option<PathBuf>,
+    /// Where the CAs of the system are, if these are trusted.
+    system: Option<Vec<PathBuf>>,
     /// The name that certificates of servers must have; None is the host in the URL.
     server_name: Option<ServerName<'static>>,
     allowed: Allowed,
@@ -52,9 +39,11 @@ pub struct Client {
 
 /// What the files say now.
 struct Current {
-    pair: Option<Reloadable<Pair>>,
-    roots: Option<Reloadable<Arc<Roots>>>,
-    config: Arc<ClientConfig>,
+    credentials: Credentials,
+    /// The CAs of the system. They are many, so they are read only for the first connection with TLS.
+    system: Option<Reloadable<Arc<Roots>>>,
+    /// None: it is to be made from the files.
+    config: Option<Arc<ClientConfig>>,
 }
 
 impl std::fmt::Debug for Current {
@@ -76,28 +65,22 @@ impl Client {
             None if info.is_empty() => None,
             None => Some(info.pair()?),
         };
-        let system = || {
-            let there = |path: &&&str| Path::new(path).exists();
-            SYSTEM_ROOTS.iter().find(there).map(PathBuf::from)
-        };
-        let trusted = info.trusted_ca_file.clone().or_else(system).filter(|_| !takes_all);
-        let versions = suites::versions(info);
-        let pair = match own {
-            Some((cert, key)) => {
-                Some(Reloadable::new(&[cert, key], || load_pair(cert, key, &provider))?)
-            }
-            None => None,
-        };
-        let roots = match &trusted {
-            Some(path) => Some(Reloadable::new(&[path], || Roots::load(path).map(Arc::new))?),
-            None if takes_all => None,
-            None => Some(Reloadable::starting_with(Arc::default(), &[])),
-        };
-        let allowed = Allowed::new(info);
-        let config = build(&provider, &versions, pair.as_ref(), roots.as_ref(), (&allowed, None))?;
-        let own = own.map(|(cert, key)| (cert.to_owned(), key.to_owned()));
-        let current = Mutex::new(Current { pair, roots, config });
-        Ok(Self { own, trusted, server_name: None, allowed, provider, versions, current })
+        let trusted = info.trusted_ca_file.as_deref().filter(|_| !takes_all);
+        let system = (trusted.is_none() && !takes_all).then(system_roots::places);
+        let credentials = Credentials::new(info, own, trusted, Purpose::Client, &provider)?;
+        let (allowed, versions) = (Allowed::new(info), suites::versions(info));
+        // Versions and cipher suites that do not fit together are refused now, and not at the first connection.
+        ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&versions)?;
+        let current = Mutex::new(Current { credentials, system: None, config: None });
+        Ok(Self { system, server_name: None, allowed, provider, versions, current })
+    }
+
+    /// Also checks renewed files against what others expect.
+    #[must_use]
+    pub fn renewing_for(self, expected: Expected) -> Self {
+        locked(&self.current).credentials.rules.expected = expected;
+        self
     }
 
     /// Expects certificates for this name, not for the hosts in the URLs.
@@ -108,16 +91,17 @@ impl Client {
         let invalid = |error| RustlsError::General(format!("server name {name:?}: {error}"));
         let name = ServerName::try_from(name.trim_end_matches('.').to_owned());
         self.server_name = Some(name.map_err(invalid)?);
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        current.config = self.build(&current)?;
-        drop(current);
+        locked(&self.current).config = None;
         Ok(self)
     }
 
-    fn build(&self, current: &Current) -> Result<Arc<ClientConfig>, Error> {
-        let (pair, roots) = (current.pair.as_ref(), current.roots.as_ref());
-        let names = (&self.allowed, self.server_name.clone());
-        build(&self.provider, &self.versions, pair, roots, names)
+    /// Reads changed files, and returns the state of the certificates.
+    pub fn report(&self) -> Report {
+        let mut current = locked(&self.current);
+        if current.credentials.refresh() {
+            current.config = None;
+        }
+        current.credentials.report()
     }
 
     /// The rules for a connection that begins now.
@@ -125,81 +109,55 @@ impl Client {
     /// # Errors
     /// Files have changed and make no rules.
     pub fn config(&self) -> Result<Arc<ClientConfig>, Error> {
-        // A panic while it is held cannot leave it half changed: what is replaced is replaced whole.
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut changed = false;
-        if let (Some((cert, key)), Some(pair)) = (&self.own, &mut current.pair) {
-            changed |= pair.refresh(|| load_pair(cert, key, &self.provider));
+        let mut current = locked(&self.current);
+        let mut changed = current.credentials.refresh();
+        if let Some(places) = &self.system {
+            let load = || Ok(Arc::new(system_roots::load(places)));
+            if let Some(roots) = &mut current.system {
+                changed |= roots.refresh(load);
+            } else {
+                let paths: Vec<_> = places.iter().map(PathBuf::as_path).collect();
+                current.system = Some(Reloadable::new(&paths, load)?);
+            }
         }
-        if let (Some(path), Some(roots)) = (&self.trusted, &mut current.roots) {
-            changed |= roots.refresh(|| Roots::load(path).map(Arc::new));
-        }
-        if changed {
-            current.config = self.build(&current)?;
-        }
-        Ok(Arc::clone(&current.config))
+        let config = match current.config.take().filter(|_| !changed) {
+            Some(config) => config,
+            None => self.build(&current)?,
+        };
+        Ok(Arc::clone(current.config.insert(config)))
     }
-}
 
-fn build(
-    provider: &Arc<CryptoProvider>,
-    versions: &[&'static SupportedProtocolVersion],
-    pair: Option<&Reloadable<Pair>>,
-    roots: Option<&Reloadable<Arc<Roots>>>,
-    (allowed, server_name): (&Allowed, Option<ServerName<'static>>),
-) -> Result<Arc<ClientConfig>, Error> {
-    let roots = roots.map(|roots| Arc::clone(roots.value()));
-    let mut verifier = ServerVerifier::new(provider, roots, allowed.clone())?;
-    verifier.server_name = server_name;
-    let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
-        .with_protocol_versions(versions)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
-    let mut config = match pair {
-        Some(pair) => {
-            let own = SingleCertAndKey::from(Arc::clone(&pair.value().0));
-            builder.with_client_cert_resolver(Arc::new(own))
-        }
-        None => builder.with_no_client_auth(),
-    };
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    // A resumed session would skip the CA of today.
-    config.resumption = Resumption::disabled();
-    Ok(Arc::new(config))
+    fn build(&self, current: &Current) -> Result<Arc<ClientConfig>, Error> {
+        let system = current.system.as_ref().map(Reloadable::value);
+        let verifier = ServerVerifier {
+            roots: current.credentials.roots().or(system).cloned(),
+            server_name: self.server_name.clone(),
+            allowed: self.allowed.clone(),
+            provider: Arc::clone(&self.provider),
+        };
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_protocol_versions(&self.versions)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match current.credentials.own().cloned() {
+            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        // A resumed session would skip the CA of today.
+        config.resumption = Resumption::disabled();
+        Ok(Arc::new(config))
+    }
 }
 
 #[derive(Debug)]
 struct ServerVerifier {
     /// None takes every server.
     roots: Option<Arc<Roots>>,
-    /// None: there is nobody to trust.
-    paths: Option<Arc<WebPkiServerVerifier>>,
     /// Takes the place of the name in the URL.
     server_name: Option<ServerName<'static>>,
     allowed: Allowed,
     provider: Arc<CryptoProvider>,
-}
-
-impl ServerVerifier {
-    fn new(
-        provider: &Arc<CryptoProvider>,
-        roots: Option<Arc<Roots>>,
-        allowed: Allowed,
-    ) -> Result<Self, Error> {
-        let mut store = RootCertStore::empty();
-        if let Some(roots) = &roots {
-            store.add_parsable_certificates(roots.certificates().cloned());
-        }
-        let paths = match store.is_empty() {
-            true => None,
-            false => {
-                let provider = Arc::clone(provider);
-                let builder = WebPkiServerVerifier::builder_with_provider(store.into(), provider);
-                Some(builder.build().map_err(|error| RustlsError::General(error.to_string()))?)
-            }
-        };
-        Ok(Self { roots, paths, server_name: None, allowed, provider: Arc::clone(provider) })
-    }
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -208,30 +166,21 @@ impl ServerCertVerifier for ServerVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, RustlsError> {
         self.allowed.check(end_entity)?;
         let server_name = self.server_name.as_ref().unwrap_or(server_name);
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        if roots.contains(end_entity) {
-            let malformed = |_| RustlsError::InvalidCertificate(CertificateError::BadEncoding);
-            let is_for = Identity::of(end_entity).map_err(malformed)?.is_for(&server_name.to_str());
-            return match (roots.is_valid(end_entity, now), is_for) {
-                (true, true) => Ok(ServerCertVerified::assertion()),
-                (false, _) => Err(RustlsError::InvalidCertificate(CertificateError::Expired)),
-                (true, false) => {
-                    Err(RustlsError::InvalidCertificate(CertificateError::NotValidForName))
-                }
-            };
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        chain::verify(roots, end_entity, intermediates, Purpose::Server, algorithms, now)?;
+        // Go accepts more names than webpki does, such as `*.etcd`. The error of webpki lists the names.
+        if !Identity::of(end_entity).is_ok_and(|names| names.is_for(&server_name.to_str())) {
+            webpki::EndEntityCert::try_from(&*converted::readable(end_entity))
+                .and_then(|leaf| leaf.verify_is_valid_for_subject_name(server_name))
+                .map_err(chain::error_of)?;
         }
-        if ConvertedCertificate::new(end_entity).is_some() {
-            // It has no extensions, so no names.
-            return Err(RustlsError::InvalidCertificate(CertificateError::NotValidForName));
-        }
-        let unknown = RustlsError::InvalidCertificate(CertificateError::UnknownIssuer);
-        let paths = self.paths.as_ref().ok_or(unknown)?;
-        paths.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -241,7 +190,7 @@ impl ServerCertVerifier for ServerVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, &x509_v1::readable(cert), dss, algorithms)
+        verify_tls12_signature(message, &converted::readable(cert), dss, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -251,7 +200,7 @@ impl ServerCertVerifier for ServerVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, &x509_v1::readable(cert), dss, algorithms)
+        verify_tls13_signature(message, &converted::readable(cert), dss, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

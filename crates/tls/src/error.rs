@@ -61,6 +61,14 @@ pub enum Error {
         /// Why.
         reason: String,
     },
+    /// A changed file would not work now, while the one in use does.
+    #[error("{}: {reason}", path.display())]
+    Unfit {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        reason: String,
+    },
     /// The certificate and the key do not belong together, or the key is of no kind that can be used.
     #[error("tls: {reason} (certificate {}, key {})", cert.display(), key.display())]
     Pair {

@@ -11,10 +11,25 @@ use rustls::sign::CertifiedKey;
 use rustls::{Error as RustlsError, InconsistentKeys};
 use x509_parser::pem::Pem;
 
-use crate::{Error, x509_v1};
+use crate::{Error, converted};
 
 /// Bytes of a certificate, key, CA or CRL file; a larger one is refused before it is read.
 const FILE_BYTES_MAX: u64 = 64 << 20;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// A chain of at least one certificate, with its key. The chain tells it from another.
+#[derive(Clone)]
+pub(crate) struct Pair {
+    pub(crate) certified: Arc<CertifiedKey>,
+    /// Blocks of the chain's file that were ignored because they are malformed.
+    pub(crate) broken_blocks: usize,
+}
+
+impl PartialEq for Pair {
+    fn eq(&self, other: &Self) -> bool {
+        self.certified.cert == other.certified.cert
+    }
+}
 
 /// The bytes of a file.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
@@ -28,10 +43,26 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
 
 /// The certificates of a PEM file, in its order; other blocks are passed over.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let bytes = read(path)?;
-    CertificateDer::pem_slice_iter(&bytes)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|_| Error::Content { path: path.to_owned(), reason: "malformed PEM".into() })
+    Ok(blocks(&read(path)?).0)
+}
+
+/// The certificates of a PEM text, and the number of malformed blocks. Go passes over these too.
+pub(crate) fn blocks(text: &[u8]) -> (Vec<CertificateDer<'static>>, usize) {
+    const BEGIN: &[u8] = b"-----BEGIN";
+    let begins = |at: &usize| {
+        (*at == 0 || matches!(text[at - 1], b'\n' | b'\r')) && text[*at..].starts_with(BEGIN)
+    };
+    let borders: Vec<usize> = (0..text.len()).filter(begins).chain([text.len()]).collect();
+    let is_hidden = text.strip_prefix(BYTE_ORDER_MARK).is_some_and(|rest| rest.starts_with(BEGIN));
+    let (mut certificates, mut broken) = (Vec::new(), usize::from(is_hidden));
+    for block in borders.windows(2) {
+        match CertificateDer::pem_slice_iter(&text[block[0]..block[1]]).next() {
+            Some(Ok(certificate)) => certificates.push(certificate),
+            Some(Err(_)) => broken += 1,
+            None => {}
+        }
+    }
+    (certificates, broken)
 }
 
 /// The first key in the text of a PEM file, as DER. Of a certificate it is the public key.
@@ -45,7 +76,7 @@ pub fn key_in(text: &[u8]) -> Option<Vec<u8>> {
 
 /// The text of a PEM file without its byte order mark, indents, and blanks between the letters of its content.
 fn without_blanks(text: &[u8]) -> Vec<u8> {
-    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
+    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let line = |line: &[u8]| match line.trim_ascii_start() {
         border if border.starts_with(b"-----") => border.to_vec(),
         rest => rest.iter().copied().filter(|byte| !matches!(byte, b' ' | b'\t')).collect(),
@@ -54,17 +85,13 @@ fn without_blanks(text: &[u8]) -> Vec<u8> {
 }
 
 /// A chain with its key, checked to belong together.
-pub(crate) fn pair(
-    cert: &Path,
-    key: &Path,
-    provider: &CryptoProvider,
-) -> Result<Arc<CertifiedKey>, Error> {
+pub(crate) fn pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<Pair, Error> {
     let refused = |reason: &str| Error::Pair {
         cert: cert.to_owned(),
         key: key.to_owned(),
         reason: reason.to_owned(),
     };
-    let chain = certificates(cert)?;
+    let (chain, broken_blocks) = blocks(&read(cert)?);
     if chain.is_empty() {
         return Err(refused("failed to find any PEM data in certificate input"));
     }
@@ -73,11 +100,11 @@ pub(crate) fn pair(
         .map_err(|_| refused("failed to find any PEM data in key input"))?;
     let load = provider.key_provider.load_private_key(secret);
     let key = load.map_err(|_| refused("unsupported or malformed private key"))?;
-    let readable = x509_v1::readable(&chain[0]).into_owned().into_owned();
+    let readable = converted::readable(&chain[0]).into_owned().into_owned();
     match CertifiedKey::new(vec![readable], Arc::clone(&key)).keys_match() {
         // An unknown consistency is none of ours to refuse.
         Ok(()) | Err(RustlsError::InconsistentKeys(InconsistentKeys::Unknown)) => {
-            Ok(Arc::new(CertifiedKey::new(chain, key)))
+            Ok(Pair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
         }
         Err(RustlsError::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err(refused("private key does not match public key"))

@@ -205,7 +205,7 @@ fn names(presented: &[String]) -> String {
 }
 
 /// A time in UTC as RFC 3339 has it.
-fn date(time: UnixTime) -> String {
+pub(crate) fn date(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return seconds.to_string() };
     let (year, month, day) = (at.year(), u8::from(at.month()), at.day());

@@ -8,7 +8,7 @@
 //! Identity of a client's certificate: common name for users, SAN for `check_remote`
 //! ```
 //!
-//! Invariants: a file that cannot be used leaves what was read before in force and is reported once; a CRL that was
+//! Invariants: a file that cannot work leaves what was read before in force and is reported once; a CRL that was
 //! never readable refuses every certificate; sessions are not resumed, because a ticket would outlive the CA and the
 //! CRL it was made under. No key material reaches an error or a log line.
 //!
@@ -17,8 +17,12 @@
 // On Windows, the build must end with the message of `etched-proto`, and not with errors of this crate.
 #![cfg(not(windows))]
 
+mod chain;
 mod client;
+mod converted;
+mod credentials;
 mod error;
+mod expiry;
 mod files;
 #[cfg(test)]
 mod fuzz_tests;
@@ -33,14 +37,16 @@ mod roots;
 mod self_signed;
 mod server;
 mod suites;
+mod system_roots;
 mod verifier;
-mod x509_v1;
 
 #[cfg(test)]
 mod tests;
 
 pub use client::Client;
+pub use credentials::Expected;
 pub use error::Error;
+pub use expiry::{Expiry, Report};
 pub use files::key_in;
 pub use go_errors::{PlainClient, reason, refusal};
 pub use hello::Hello;

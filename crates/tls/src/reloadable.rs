@@ -13,7 +13,7 @@ use crate::Error;
 
 /// Time in which two changes of a file may leave the same time stamp, generously.
 const FRESH: Duration = Duration::from_secs(2);
-/// Pause after a file that is there could not be read; it may have been the reading that failed.
+/// Pause after a failure that may pass without a change of the file: it could not be read, or does not work yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A value and the files it came from.
@@ -23,8 +23,8 @@ pub(crate) struct Reloadable<T> {
     /// When they were first seen as they are.
     since: Instant,
     again: Reread,
-    /// The last failure, so that it is told once.
-    failure: Option<String>,
+    /// The files that failed last, so that their failure is logged once.
+    failure: Option<Vec<Stamp>>,
     value: T,
 }
 
@@ -116,6 +116,23 @@ impl<T: PartialEq> Reloadable<T> {
         &self.value
     }
 
+    /// Whether the files have changed since the last check.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.look() != self.seen
+    }
+
+    /// Lets the next check read files again that have failed.
+    pub(crate) fn retry(&mut self) {
+        if self.has_failed() {
+            self.again = Reread::AtOnce;
+        }
+    }
+
+    /// Whether the files have something else than the value, which cannot be used.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
     /// Reads the files again when they changed; true when the value is another one now.
     ///
     /// Files that cannot be used leave the value as it was and are reported once.
@@ -136,7 +153,9 @@ impl<T: PartialEq> Reloadable<T> {
         }
         let loaded = load();
         self.again = match &loaded {
-            Err(Error::File { .. }) => Reread::After(now.passed + RETRY_INTERVAL),
+            Err(Error::File { .. } | Error::Unfit { .. }) => {
+                Reread::After(now.passed + RETRY_INTERVAL)
+            }
             _ => self.when_read(now),
         };
         self.take(loaded)
@@ -155,13 +174,13 @@ impl<T: PartialEq> Reloadable<T> {
             }
             Err(error) => {
                 let error = error.to_string();
-                if self.failure.as_ref() != Some(&error) {
+                if self.failure.as_ref() != Some(&self.seen) {
                     tracing::error!(
                         files = self.names(),
                         error,
                         "failed to reload TLS files; what was read before stays in force"
                     );
-                    self.failure = Some(error);
+                    self.failure = Some(self.seen.clone());
                 }
                 false
             }

@@ -1,8 +1,4 @@
 //! The file of trusted certificate authorities.
-//!
-//! webpki takes a trust anchor for a bare name and key. Go looks at the whole certificate of a root as it looks at any
-//! other issuer, so what may not sign at the time of a handshake is left out of the anchors there, and a path that has
-//! more issuers than its root allows is refused when it is found.
 
 use std::path::Path;
 
@@ -10,41 +6,72 @@ use rustls::DistinguishedName;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::expiry::{self, DAY, Expiry};
 use crate::{Error, files};
+
+/// Seconds after which an expired CA is no longer reported, if the file has a valid one. Bundles often keep old CAs.
+const FORGOTTEN_AFTER: i64 = 7 * DAY;
 
 /// Certificates that a CA file trusts.
 #[derive(Debug, Default)]
 pub(crate) struct Roots {
     roots: Vec<Root>,
     subjects: Vec<DistinguishedName>,
+    anchors: Vec<TrustAnchor<'static>>,
+    /// Blocks of the file that were ignored because they are malformed.
+    pub(crate) broken_blocks: usize,
 }
 
 #[derive(Debug)]
 struct Root {
     der: CertificateDer<'static>,
+    /// None if it may not sign.
     anchor: Option<TrustAnchor<'static>>,
-    /// Seconds since 1970, both ends included.
-    valid: (i64, i64),
-    /// Issuers that may stand between it and a client's certificate (`pathLenConstraint`).
-    issuers_max: Option<u32>,
+    /// Seconds since 1970.
+    not_before: i64,
+    expiry: Expiry,
 }
 
 impl PartialEq for Roots {
     fn eq(&self, other: &Self) -> bool {
-        self.roots.iter().map(|root| &root.der).eq(other.roots.iter().map(|root| &root.der))
+        self.certificates().eq(other.certificates()) && self.broken_blocks == other.broken_blocks
     }
 }
 
 impl Roots {
     /// The certificates of a PEM file; one that cannot be parsed refuses all, as in etcd.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
-        let mut all = Self::default();
-        for der in files::certificates(path)? {
-            let root = Root::parse(der, path)?;
-            all.subjects.push(root.subject(path)?);
-            all.roots.push(root);
+        let (certificates, broken_blocks) = files::blocks(&files::read(path)?);
+        let count = certificates.len();
+        let all = Self { broken_blocks, ..Self::of_readable(certificates.into_iter()) };
+        if all.roots.len() < count {
+            let reason = Error::Malformed.to_string();
+            return Err(Error::Content { path: path.to_owned(), reason });
         }
         Ok(all)
+    }
+
+    /// Trusts those of the certificates that can be parsed.
+    pub(crate) fn of_readable(certificates: impl Iterator<Item = CertificateDer<'static>>) -> Self {
+        let mut all = Self::default();
+        for der in certificates {
+            let Ok((_, parsed)) = X509Certificate::from_der(&der) else { continue };
+            let expiry = Expiry::in_parsed(&parsed);
+            let anchor = is_authority(&parsed).then(|| webpki::anchor_from_trusted_cert(&der));
+            if let Some(Err(error)) = &anchor {
+                tracing::warn!(name = expiry.name, %error, "a CA certificate is not usable");
+            }
+            let anchor = anchor.and_then(Result::ok).map(|anchor| anchor.to_owned());
+            let not_before = parsed.validity().not_before.timestamp();
+            all.subjects.push(parsed.subject().as_raw().to_vec().into());
+            all.anchors.extend(anchor.clone());
+            all.roots.push(Root { der, anchor, not_before, expiry });
+        }
+        all
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.roots.is_empty()
     }
 
     /// Subjects, told to clients so that they choose their certificate.
@@ -57,76 +84,46 @@ impl Roots {
         self.roots.iter().map(|root| &root.der)
     }
 
-    /// Whether this very certificate is one of them and valid at that time.
-    pub(crate) fn is_valid(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
-        self.valid(now).any(|root| root.der.as_ref() == certificate.as_ref())
-    }
-
     /// Whether this very certificate is trusted.
     pub(crate) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
         self.roots.iter().any(|root| root.der.as_ref() == certificate.as_ref())
     }
 
-    /// Those that may sign at that time.
-    pub(crate) fn anchors(&self, now: UnixTime) -> Vec<TrustAnchor<'_>> {
-        self.valid(now).filter_map(|root| root.anchor.as_ref()).cloned().collect()
+    /// Names and keys of those that may sign, whatever their validity.
+    pub(crate) fn anchors(&self) -> &[TrustAnchor<'static>] {
+        &self.anchors
     }
 
-    /// Whether a path to `anchor` may have so many issuers in between at that time: there may be several
-    /// certificates with its name and key, and one of them is enough.
-    pub(crate) fn allow_issuers(
+    /// The certificates with this name and key.
+    pub(crate) fn with_anchor(
         &self,
         anchor: &TrustAnchor<'_>,
-        issuers: usize,
-        now: UnixTime,
-    ) -> bool {
-        let issuers = u32::try_from(issuers).unwrap_or(u32::MAX);
-        self.valid(now)
-            .filter(|root| root.anchor.as_ref() == Some(anchor))
-            .any(|root| root.issuers_max.is_none_or(|most| issuers <= most))
+    ) -> impl Iterator<Item = &CertificateDer<'static>> {
+        let roots = self.roots.iter().filter(move |root| root.anchor.as_ref() == Some(anchor));
+        roots.map(|root| &root.der)
     }
 
-    fn valid(&self, now: UnixTime) -> impl Iterator<Item = &Root> {
+    /// Whether one of them is valid at that time.
+    pub(crate) fn has_valid(&self, now: UnixTime) -> bool {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        self.roots.iter().filter(move |root| (root.valid.0..=root.valid.1).contains(&now))
+        self.roots.iter().any(|root| (root.not_before..=root.expiry.time).contains(&now))
     }
-}
 
-impl Root {
-    fn parse(der: CertificateDer<'static>, path: &Path) -> Result<Self, Error> {
-        let malformed =
-            || Error::Content { path: path.to_owned(), reason: Error::Malformed.to_string() };
-        let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| malformed())?;
-        let validity = parsed.validity();
-        let valid = (validity.not_before.timestamp(), validity.not_after.timestamp());
-        let may_sign = is_authority(&parsed) && may_issue_for_clients(&parsed);
-        let anchor = may_sign.then(|| webpki::anchor_from_trusted_cert(&der));
-        let anchor = match anchor.transpose() {
-            Ok(anchor) => anchor.map(|anchor| anchor.to_owned()),
-            Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "a CA certificate is not usable");
-                None
-            }
+    /// The expiries that matter. That of a CA does not, if a later certificate has the same name and key.
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        let has_valid = self.has_valid(UnixTime::now());
+        let matters = |root: &&Root| {
+            let extends =
+                |other: &Root| other.expiry.time > root.expiry.time && other.anchor == root.anchor;
+            let is_extended = root.anchor.is_some() && self.roots.iter().any(extends);
+            !is_extended && (!has_valid || root.expiry.left() > -FORGOTTEN_AFTER)
         };
-        let issuers_max = issuers_max(&parsed);
-        Ok(Self { anchor, valid, issuers_max, der })
+        expiry::earliest(self.roots.iter().filter(matters).map(|root| &root.expiry))
     }
-
-    fn subject(&self, path: &Path) -> Result<DistinguishedName, Error> {
-        let (_, parsed) = X509Certificate::from_der(&self.der).map_err(|_| Error::Content {
-            path: path.to_owned(),
-            reason: Error::Malformed.to_string(),
-        })?;
-        Ok(DistinguishedName::from(parsed.subject().as_raw().to_vec()))
-    }
-}
-
-fn issuers_max(parsed: &X509Certificate<'_>) -> Option<u32> {
-    parsed.basic_constraints().ok().flatten()?.value.path_len_constraint
 }
 
 /// A CA by its constraints and its key usage. Certificates of version 1 have neither.
-pub(crate) fn is_authority(parsed: &X509Certificate<'_>) -> bool {
+fn is_authority(parsed: &X509Certificate<'_>) -> bool {
     let constrained = match parsed.basic_constraints() {
         Ok(Some(constraints)) => constraints.value.ca,
         Ok(None) => parsed.version().0 < 2,
@@ -140,15 +137,6 @@ pub(crate) fn may_sign_certificates(parsed: &X509Certificate<'_>) -> bool {
     match parsed.key_usage() {
         Ok(None) => true,
         Ok(Some(usage)) => usage.value.flags == 0 || usage.value.key_cert_sign(),
-        Err(_) => false,
-    }
-}
-
-/// No extended key usage, or one for clients: it narrows all that lies below a CA.
-pub(crate) fn may_issue_for_clients(parsed: &X509Certificate<'_>) -> bool {
-    match parsed.extended_key_usage() {
-        Ok(None) => true,
-        Ok(Some(usage)) => usage.value.client_auth || usage.value.any,
         Err(_) => false,
     }
 }

@@ -1,8 +1,8 @@
 //! Certificates that the server makes for itself (`--auto-tls`, `--peer-auto-tls`).
 //!
 //! Names, places and contents are etcd's; the key is of P-256 where etcd takes P-521, because not every client
-//! knows that one. What etcd itself left in the folder is used as it is, and so is what was made before, while it
-//! is valid. etcd goes on with an expired one.
+//! knows that one. What etcd itself left in the folder is used as it is, and so is what was made before, until its
+//! expiry is near. etcd goes on with an expired one.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write as _;
@@ -15,16 +15,15 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
 use time::{Duration, OffsetDateTime};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::{Error, TlsInfo, files};
+use crate::{Error, Expiry, TlsInfo, files};
 
 /// Days of a year of validity.
 const YEAR_DAYS: i64 = 365;
 /// Longest validity in years; beyond, the end would not fit a certificate's time.
 const YEARS_MAX: u64 = 1000;
 
-/// The certificate in `folder`, for these hosts; made when there is none that is valid.
+/// The certificate in `folder`, for these hosts; made when there is none, or when its expiry is near.
 ///
 /// # Errors
 /// [`Error::ValidityZero`], or what stands in the way of making it.
@@ -40,8 +39,15 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u64) -> Result<TlsInf
     let folder = std::path::absolute(folder)
         .map_err(|source| Error::File { path: folder.to_owned(), source })?;
     let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
-    if !(is_valid(&cert)? && key.exists()) {
-        generate(&cert, &key, hosts, years.min(YEARS_MAX))?;
+    let expiry = expiry(&cert)?.filter(|_| key.exists());
+    if expiry.as_ref().is_none_or(Expiry::is_near) {
+        match generate(&cert, &key, hosts, years.min(YEARS_MAX)) {
+            // A full disk must not stop a server whose certificate still works.
+            Err(error) if expiry.is_some_and(|expiry| expiry.left() > 0) => {
+                tracing::error!(%error, "failed to renew the generated certificate");
+            }
+            made => made?,
+        }
     }
     Ok(TlsInfo {
         cert_file: Some(cert.clone()),
@@ -52,23 +58,14 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u64) -> Result<TlsInf
     })
 }
 
-/// Whether there is a certificate that has not expired. One that cannot be read is for the operator to judge.
-fn is_valid(cert: &Path) -> Result<bool, Error> {
+/// The expiry of the certificate, if there is one. One that cannot be read is for the operator to judge.
+fn expiry(cert: &Path) -> Result<Option<Expiry>, Error> {
     if !cert.exists() {
-        return Ok(false);
+        return Ok(None);
     }
-    let chain = files::certificates(cert)?;
-    let parsed = chain.first().and_then(|der| X509Certificate::from_der(der).ok());
-    let Some((_, parsed)) = parsed else {
-        let reason = Error::Malformed.to_string();
-        return Err(Error::Content { path: cert.to_owned(), reason });
-    };
-    let end = parsed.validity().not_after.timestamp();
-    if end > OffsetDateTime::now_utc().unix_timestamp() {
-        return Ok(true);
-    }
-    tracing::warn!(path = %cert.display(), "the generated certificate has expired; making a new one");
-    Ok(false)
+    let malformed =
+        || Error::Content { path: cert.to_owned(), reason: Error::Malformed.to_string() };
+    files::certificates(cert)?.first().and_then(Expiry::of).map(Some).ok_or_else(malformed)
 }
 
 fn generate(cert: &Path, key: &Path, hosts: &[String], years: u64) -> Result<(), Error> {
@@ -81,9 +78,13 @@ fn generate(cert: &Path, key: &Path, hosts: &[String], years: u64) -> Result<(),
     );
     let pair = KeyPair::generate().map_err(failed)?;
     let certificate = parameters(hosts, now, end)?.self_signed(&pair).map_err(failed)?;
-    // The key first: a certificate without its key would be taken for a whole pair never finished.
-    write(key, 0o600, &pair.serialize_pem())?;
-    write(cert, 0o644, &certificate.pem())?;
+    let new_key = write_beside(key, 0o600, &pair.serialize_pem())?;
+    let new_cert = write_beside(cert, 0o644, &certificate.pem())?;
+    // The certificate comes last. After a crash before that, the next start makes both again.
+    for (new, path) in [(new_key, key), (new_cert, cert)] {
+        std::fs::rename(new, path)
+            .map_err(|source| Error::File { path: path.to_owned(), source })?;
+    }
     tracing::info!(path = %cert.display(), "created cert file");
     tracing::info!(path = %key.display(), "created key file");
     Ok(())
@@ -126,8 +127,8 @@ fn parameters(
     Ok(parameters)
 }
 
-/// Writes a temporary file and renames it, so that a crash leaves no half of a file.
-fn write(path: &Path, mode: u32, text: &str) -> Result<(), Error> {
+/// Writes a temporary file that is to replace `path`, so that a crash leaves no half of a file.
+fn write_beside(path: &Path, mode: u32, text: &str) -> Result<PathBuf, Error> {
     let failed = |source| Error::File { path: path.to_owned(), source };
     let temporary = PathBuf::from(format!("{}.tmp", path.display()));
     let mut file = OpenOptions::new()
@@ -138,5 +139,5 @@ fn write(path: &Path, mode: u32, text: &str) -> Result<(), Error> {
         .open(&temporary)
         .map_err(failed)?;
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
-    std::fs::rename(&temporary, path).map_err(failed)
+    Ok(temporary)
 }

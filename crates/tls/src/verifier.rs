@@ -1,41 +1,24 @@
 //! Decides which client certificates are accepted.
 //!
-//! ```text
-//! leaf in the CA file itself? ──yes──> valid now, for clients ─────────┐
-//!        └─no──> webpki: path, signatures, constraints, EKU, names     ├─> allowed names ─> CRL
-//!                  + key usage of each issuer, what the root allows ──┘
-//! ```
-//! Go's rules are etcd's. Where webpki is stricter (no CA as a client, RSA from 2048 bits) it stays so and COMPAT.md
-//! says it; where Go is stricter, what webpki leaves out is looked at here. Certificates of version 1 and 2 are
-//! rewritten first, see [`ConvertedCertificate`].
+//! A certificate must have a valid [`chain`] and one of the allowed names, and must not be revoked.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error as RustlsError, OtherError,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error as RustlsError,
     SignatureScheme,
 };
-use webpki::{
-    EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage,
-    RequiredEkuNotFoundContext, VerifiedPath,
-};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
-use x509_parser::time::ASN1Time;
 
+use crate::chain::{self, Purpose};
 use crate::go_errors::bad_certificate;
 use crate::revoked::{self, Revoked};
-use crate::roots::{self, Roots};
-use crate::x509_v1::{self, ConvertedCertificate};
-use crate::{Hello, Identity, TlsInfo};
-
-/// `clientAuth` and `anyExtendedKeyUsage`, as the content of their OIDs.
-const CLIENT_AUTH: [usize; 9] = [1, 3, 6, 1, 5, 5, 7, 3, 2];
-const ANY_USAGE: [usize; 5] = [2, 5, 29, 37, 0];
+use crate::roots::Roots;
+use crate::{Hello, Identity, TlsInfo, converted};
 
 /// Takes what the rules at the time of its making say.
 #[derive(Debug)]
@@ -94,8 +77,6 @@ enum NotAllowed {
     Revoked(String),
     #[error("the certificate revocation list cannot be read")]
     NoList,
-    #[error("x509: certificate specifies an incompatible key usage")]
-    Usage,
 }
 
 impl From<NotAllowed> for RustlsError {
@@ -105,45 +86,6 @@ impl From<NotAllowed> for RustlsError {
 }
 
 impl Verifier {
-    fn verify_chain(
-        &self,
-        leaf: &CertificateDer<'_>,
-        parsed: &X509Certificate<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), RustlsError> {
-        if self.roots.contains(leaf) {
-            return verify_trusted_leaf(parsed, now);
-        }
-        let older = ConvertedCertificate::new(leaf);
-        let own = older.as_ref().map(|older| older.algorithms(self.algorithms.all));
-        let own: Option<Vec<_>> = own.as_ref().map(|own| own.iter().map(|one| one as _).collect());
-        let algorithms = own.as_deref().unwrap_or(self.algorithms.all);
-        let leaf = older.as_ref().map_or(leaf, |older| &older.der);
-        let certificate = EndEntityCert::try_from(leaf).map_err(error_of)?;
-        let anchors = self.roots.anchors(now);
-        let issuers = |path: &VerifiedPath<'_>| {
-            check_issuers(path)?;
-            let between = path.intermediate_certificates().count();
-            match self.roots.allow_issuers(path.anchor(), between, now) {
-                true => Ok(()),
-                false => Err(webpki::Error::PathLenConstraintViolated),
-            }
-        };
-        certificate
-            .verify_for_usage(
-                algorithms,
-                &anchors,
-                intermediates,
-                now,
-                ClientUsage,
-                None,
-                Some(&issuers),
-            )
-            .map(|_| ())
-            .map_err(error_of)
-    }
-
     /// Every certificate that the client sent is looked up, as in etcd.
     fn check_revoked(&self, sent: &[&CertificateDer<'_>]) -> Result<(), NotAllowed> {
         let list = match &self.revocation {
@@ -175,9 +117,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, RustlsError> {
-        let encoding = || RustlsError::InvalidCertificate(CertificateError::BadEncoding);
-        let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| encoding())?;
-        self.verify_chain(leaf, &parsed, intermediates, now)?;
+        chain::verify(&self.roots, leaf, intermediates, Purpose::Client, self.algorithms.all, now)?;
         self.allowed.check(leaf)?;
         let sent: Vec<_> = std::iter::once(leaf).chain(intermediates).collect();
         self.check_revoked(&sent)?;
@@ -195,7 +135,7 @@ impl ClientCertVerifier for Verifier {
             Some(hello) => hello.as_sent(message),
             None => message.into(),
         };
-        let certificate = x509_v1::readable(certificate);
+        let certificate = converted::readable(certificate);
         verify_tls12_signature(&message, &certificate, signature, &self.algorithms)
     }
 
@@ -205,94 +145,11 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        let certificate = x509_v1::readable(certificate);
+        let certificate = converted::readable(certificate);
         verify_tls13_signature(message, &certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
     }
-}
-
-/// A certificate that the CA file names needs no signature, only to be valid and for clients.
-fn verify_trusted_leaf(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), RustlsError> {
-    check_time(parsed, now)?;
-    let unknown = |extension: &x509_parser::extensions::ParsedExtension<'_>| {
-        use x509_parser::extensions::ParsedExtension as Parsed;
-        matches!(extension, Parsed::UnsupportedExtension { .. } | Parsed::ParseError { .. })
-    };
-    let extensions = parsed.extensions();
-    if extensions.iter().any(|have| have.critical && unknown(have.parsed_extension())) {
-        return Err(CertificateError::UnhandledCriticalExtension.into());
-    }
-    if roots::may_issue_for_clients(parsed) { Ok(()) } else { Err(NotAllowed::Usage.into()) }
-}
-
-/// Whether a certificate is valid now.
-pub(crate) fn check_time(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), RustlsError> {
-    let time_of = |time: ASN1Time| {
-        let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
-        UnixTime::since_unix_epoch(Duration::from_secs(seconds))
-    };
-    let validity = parsed.validity();
-    let (not_before, not_after) = (time_of(validity.not_before), time_of(validity.not_after));
-    if now < not_before {
-        return Err(CertificateError::NotValidYetContext { time: now, not_before }.into());
-    }
-    if now > not_after {
-        return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
-    }
-    Ok(())
-}
-
-/// The key usage of each issuer on the way; the root's was looked at when it was read.
-fn check_issuers(path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
-    for issuer in path.intermediate_certificates() {
-        let der = issuer.der();
-        let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| webpki::Error::BadDer)?;
-        if !roots::may_sign_certificates(&parsed) {
-            return Err(webpki::Error::EndEntityUsedAsCa);
-        }
-    }
-    Ok(())
-}
-
-/// No extended key usage, or one for clients, or for anything, as in Go.
-struct ClientUsage;
-
-impl ExtendedKeyUsageValidator for ClientUsage {
-    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
-        let mut none = true;
-        for usage in usages {
-            let oid = usage?.to_decoded_oid();
-            if oid == CLIENT_AUTH || oid == ANY_USAGE {
-                return Ok(());
-            }
-            none = false;
-        }
-        if none {
-            return Ok(());
-        }
-        let required = KeyUsage::client_auth();
-        let context = RequiredEkuNotFoundContext { required, present: Vec::new() };
-        Err(webpki::Error::RequiredEkuNotFoundContext(context))
-    }
-}
-
-/// webpki's reason as the one that rustls makes an alert of.
-fn error_of(error: webpki::Error) -> RustlsError {
-    use webpki::Error as E;
-    let reason = match error {
-        E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
-        E::CertNotValidYet { time, not_before } => {
-            CertificateError::NotValidYetContext { time, not_before }
-        }
-        E::UnknownIssuer => CertificateError::UnknownIssuer,
-        E::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
-        E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
-        E::BadDer | E::BadDerTime | E::TrailingData(_) => CertificateError::BadEncoding,
-        E::InvalidCertValidity => CertificateError::Expired,
-        other => CertificateError::Other(OtherError(Arc::new(other))),
-    };
-    RustlsError::InvalidCertificate(reason)
 }

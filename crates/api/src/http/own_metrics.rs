@@ -19,11 +19,7 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     let help =
         "Free bytes on the volume of the store or of the write-ahead log, whichever has less.";
     family(text, "disk_available_bytes", "gauge", help, free);
-    let expiries = shared.certificate_expiries().into_iter();
-    let expiries = expiries.map(|(port, time)| (format!("port=\"{port}\""), time));
-    let help =
-        "When the certificate for clients or for other members expires, in seconds since 1970.";
-    family(text, "certificate_expiry_timestamp_seconds", "gauge", help, expiries);
+    certificates(text, shared);
     clients(text, shared);
     let counts = shared.audit().map(etched_audit::Audit::counts);
     let help = "The total number of lines that were written to the audit log.";
@@ -37,6 +33,22 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     let help = "The total number of lines that the audit log has dropped.";
     let dropped = counts.map(|counts| (String::new(), counts.dropped));
     family(text, "audit_dropped_lines_total", "counter", help, dropped);
+}
+
+fn certificates(text: &mut String, shared: &Api) {
+    let (mut expiries, mut refusals) = (Vec::new(), Vec::new());
+    for side in shared.certificate_expiries() {
+        let port = format!("port=\"{}\"", side.port);
+        expiries.extend(side.own.map(|time| (port.clone(), time)));
+        for (kind, name, time) in side.others {
+            expiries.push((format!("kind=\"{kind}\",name=\"{name}\",{port}"), time));
+        }
+        refusals.push((port, u8::from(side.has_refused_files)));
+    }
+    let help = "When a certificate expires, in seconds since 1970. The member's own has no kind and no name.";
+    family(text, "certificate_expiry_timestamp_seconds", "gauge", help, expiries);
+    let help = "Whether a changed TLS file cannot work, so that its former contents stay in use.";
+    family(text, "certificate_reload_failed", "gauge", help, refusals);
 }
 
 fn clients(text: &mut String, shared: &Api) {

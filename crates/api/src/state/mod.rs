@@ -51,8 +51,20 @@ pub struct Api {
     certificate_expiries: Box<CertificateExpiries>,
 }
 
-/// Returns when the certificates for clients and for other members expire, in seconds since 1970.
-type CertificateExpiries = dyn Fn() -> Vec<(&'static str, i64)> + Send + Sync;
+/// The state of the certificates of one port. Times are seconds since 1970.
+pub struct Certificates {
+    /// `client` or `peer`.
+    pub port: &'static str,
+    /// When the member's own certificate expires.
+    pub own: Option<i64>,
+    /// Kind, name and expiry of other certificates. The names have no characters that a label must escape.
+    pub others: Vec<(&'static str, String, i64)>,
+    /// Whether a file has changed and is not used.
+    pub has_refused_files: bool,
+}
+
+/// Returns the state of the certificates for clients and for other members.
+type CertificateExpiries = dyn Fn() -> Vec<Certificates> + Send + Sync;
 
 impl Deref for Api {
     type Target = MemberState;
@@ -84,12 +96,12 @@ impl Api {
     #[must_use]
     pub fn with_certificates(
         self,
-        expiries: impl Fn() -> Vec<(&'static str, i64)> + Send + Sync + 'static,
+        expiries: impl Fn() -> Vec<Certificates> + Send + Sync + 'static,
     ) -> Self {
         Self { certificate_expiries: Box::new(expiries), ..self }
     }
 
-    pub(super) fn certificate_expiries(&self) -> Vec<(&'static str, i64)> {
+    pub(super) fn certificate_expiries(&self) -> Vec<Certificates> {
         (self.certificate_expiries)()
     }
 

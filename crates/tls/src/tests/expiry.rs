@@ -1,8 +1,8 @@
-//! When a server's certificate expires.
+//! When certificates expire: a server's own, its CAs, and those of its callers.
 
 use time::{Duration, OffsetDateTime};
 
-use super::{CertificateFolder, authority, with};
+use super::{CertificateFolder, authority, root, with};
 
 #[test]
 fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once() {
@@ -20,5 +20,43 @@ fn a_chain_expires_with_its_first_certificate_and_a_renewed_one_counts_at_once()
         certificates.serve(&leaf);
         let expected = (now + Duration::days(chain_days)).unix_timestamp();
         assert_eq!(server.expiry(), Some(expected), "the leaf has {leaf_days} days");
+    }
+}
+
+/// Valid from so many hours from now, and until so many.
+fn during(from: i64, to: i64, mut params: rcgen::CertificateParams) -> rcgen::CertificateParams {
+    let at = |hours| OffsetDateTime::now_utc() + Duration::hours(hours);
+    (params.not_before, params.not_after) = (at(from), at(to));
+    params
+}
+
+#[test]
+fn an_expired_ca_is_named_as_the_cause_and_one_that_was_extended_is_not_reported() {
+    let (folder, ca) = (CertificateFolder::new(), root(during(-900, -1, authority("old"))));
+    folder.write("ca.pem", &ca.pem);
+    let (server, client) = (folder.server(), ca.signs(with("a", |_| {})));
+    let refusal = folder.connect(&server, &[&client]).unwrap_err();
+    assert!(refusal.contains("certificate has expired"), "{refusal}");
+    assert!(server.report().authorities[0].is_near());
+    let extended = authority("old").self_signed(&ca.key).unwrap().pem();
+    folder.write("ca.pem", ca.pem + &extended + &root(during(-900, -800, authority("older"))).pem);
+    assert!(folder.takes(&server, &[&client]));
+    assert!(!server.report().authorities.iter().any(crate::Expiry::is_near));
+}
+
+#[test]
+fn callers_are_named_until_they_renew_and_their_names_are_few_and_plain() {
+    let folder = CertificateFolder::new();
+    let server = folder.server();
+    let named_after = |name: &str, from, to| {
+        server.note_caller(&folder.client_ca.signs(during(from, to, with(name, |_| {}))).der);
+        server.report().callers.into_iter().map(|expiry| expiry.name).collect::<Vec<_>>()
+    };
+    assert!(named_after("for a day", -1, 23).is_empty());
+    assert_eq!(named_after("a\"<b>,\n", -1, 240), ["a??b???"]);
+    assert!(named_after("a\"<b>,\n", -1, 2400).is_empty());
+    for number in 0..300 {
+        let names = named_after(&number.to_string(), -900, 400 - number);
+        assert!(names.len() <= 16 && names[0] == number.to_string());
     }
 }

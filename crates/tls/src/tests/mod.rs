@@ -1,7 +1,9 @@
 //! Handshakes with generated certificates.
 
 mod expiry;
+mod forms;
 mod hello;
+mod renewals;
 mod x509_v1;
 
 use std::path::{Path, PathBuf};

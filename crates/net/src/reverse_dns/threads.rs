@@ -1,27 +1,21 @@
-//! Looks up the names of the addresses that members connect from.
+//! The threads that wait for name servers.
 //!
-//! ```text
-//! connection ──its address's turn──> one of LOOKUPS_MAX ──> thread: reverse look-up, then name by name
-//!      └─ gives up after its ten seconds ────────────────────> before the next name the thread sees that, and ends
-//! ```
 //! A look-up can take as long as the name servers take, even after its connection is closed. So it has a thread of its
 //! own, and the number of these threads is limited. Each address has one look-up at a time, so a client with slow name
 //! servers does not block the other threads.
 
 use std::collections::HashMap;
-use std::io;
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use etched_tls::{Identity, Lookup};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Most look-ups at the same time. Further ones wait, and their connections are closed at the timeout.
 const LOOKUPS_MAX: usize = 8;
 
-/// The look-ups for clients or for members.
-pub(crate) struct Lookups {
+/// The look-ups in one direction, for clients or for members.
+pub(super) struct Lookups {
     turns: Arc<Semaphore>,
     addresses: Addresses,
 }
@@ -36,22 +30,11 @@ impl Default for Lookups {
 }
 
 impl Lookups {
-    /// Checks that the certificate of a client is valid for its address.
-    ///
-    /// # Errors
-    /// Why it is not.
-    pub(crate) async fn check(&self, identity: Identity, remote: IpAddr) -> Result<(), String> {
-        let compare = move |is_wanted: &dyn Fn() -> bool| {
-            etched_tls::check_remote(&identity, remote, &System { is_wanted })
-        };
-        self.run(remote, compare).await?.map_err(|error| error.to_string())
-    }
-
-    /// Runs `work` on a thread of its own. `work` gets a function that returns whether anybody still waits.
-    async fn run<T: Send + 'static>(
+    /// Runs `work` on a thread of its own. Once it has begun, it goes on even if nobody waits any more.
+    pub(super) async fn run<T: Send + 'static>(
         &self,
         remote: IpAddr,
-        work: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+        work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, String> {
         let failed = |reason: &dyn std::fmt::Display| {
             format!("cannot look up the names of the client: {reason}")
@@ -63,7 +46,7 @@ impl Lookups {
         let (sender, receiver) = oneshot::channel();
         let thread = std::thread::Builder::new().name("names".to_owned());
         let look = move || {
-            let found = work(&|| !sender.is_closed());
+            let found = work();
             // The caller may have stopped waiting.
             let _ = sender.send(found);
             drop(held);
@@ -102,29 +85,6 @@ impl Drop for AddressEntry {
         if Arc::strong_count(&self.one) == 2 {
             known.remove(&self.remote);
         }
-    }
-}
-
-/// Asks the system's resolver, as long as somebody waits.
-struct System<'a> {
-    is_wanted: &'a dyn Fn() -> bool,
-}
-
-impl System<'_> {
-    fn ask<T>(&self, ask: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        if (self.is_wanted)() { ask() } else { Err(io::Error::other("the client has gone")) }
-    }
-}
-
-impl Lookup for System<'_> {
-    fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
-        self.ask(|| {
-            dns_lookup::lookup_addr(&address).map(|name| vec![name]).map_err(io::Error::from)
-        })
-    }
-
-    fn addresses(&self, name: &str) -> io::Result<Vec<IpAddr>> {
-        self.ask(|| Ok((name, 0).to_socket_addrs()?.map(|address| address.ip()).collect()))
     }
 }
 
@@ -170,7 +130,7 @@ mod tests {
                 let (lookups, begun) = (Arc::clone(&all.lookups), Arc::clone(&all.begun));
                 all.gates.push(gate);
                 all.tasks.spawn(async move {
-                    let hang = move |_: &dyn Fn() -> bool| {
+                    let hang = move || {
                         begun.fetch_add(1, Ordering::SeqCst);
                         let _ = opened.recv();
                     };
@@ -209,7 +169,7 @@ mod tests {
         let hanging = Hanging::from((0..20).map(|_| address(1)));
         rest().await;
         assert_eq!(hanging.lookups.turns.available_permits(), LOOKUPS_MAX - 1);
-        let other = hanging.lookups.run(address(2), |_: &dyn Fn() -> bool| 7).await;
+        let other = hanging.lookups.run(address(2), || 7).await;
         assert_eq!(other, Ok(7));
         let lookups = Arc::clone(&hanging.lookups);
         assert_eq!(hanging.end().await, 20);
@@ -220,28 +180,5 @@ mod tests {
             (done, tries) = (lookups.addresses.lock().is_empty(), tries + 1);
         }
         assert!(done, "no address is remembered");
-    }
-
-    #[tokio::test(flavor = "current_thread")]
-    async fn a_look_up_sees_that_nobody_waits_for_it_any_more() {
-        let lookups = Lookups::default();
-        let (told, tells) = mpsc::channel();
-        let (gate, opened) = mpsc::channel::<()>();
-        let work = move |is_wanted: &dyn Fn() -> bool| {
-            told.send(is_wanted()).expect("the test is there");
-            let _ = opened.recv();
-            let system = System { is_wanted };
-            told.send(system.addresses("localhost").is_ok()).expect("the test is there");
-        };
-        let mut asking = Box::pin(lookups.run(address(1), work));
-        tokio::select! {
-            biased;
-            _ = asking.as_mut() => unreachable!("it hangs"),
-            () = rest() => {}
-        }
-        assert_eq!(tells.recv(), Ok(true));
-        drop(asking);
-        drop(gate);
-        assert_eq!(tells.recv(), Ok(false), "no name is looked up for nobody");
     }
 }

@@ -1,0 +1,87 @@
+package api
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	. "etched.local/compat-tests/harness"
+)
+
+func daysLeft(days int) change {
+	return func(c *x509.Certificate) { c.NotAfter = time.Now().AddDate(0, 0, days) }
+}
+
+func TestTheLogAndTheMetricsNameCertificatesThatExpireSoon(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	files, ca := newFolder(t), root("old ca", p256(), daysLeft(20))
+	flags := files.serverPair(ca.sign("server", p256(), daysLeft(300)))
+	s := Start(t, Etched, append(flags, bothOnOne, "--trusted-ca-file="+files.authorities(ca))...)
+	metricsFor := func(caller *made) string {
+		web := http.Client{Transport: &http.Transport{TLSClientConfig: trusting(ca, caller, 0), DisableKeepAlives: true}}
+		answer := need(web.Get("https://" + s.Client + "/metrics"))
+		defer answer.Body.Close()
+		return string(need(io.ReadAll(answer.Body)))
+	}
+	billing := ca.sign("billing", p256(), daysLeft(10))
+	for kind, of := range map[string]*made{"ca": ca, "caller": billing} {
+		line := fmt.Sprintf(`{kind=%q,name=%q,port="client"} %d`, kind, of.cert.Subject.CommonName, of.cert.NotAfter.Unix())
+		require.Contains(t, metricsFor(billing), "etched_certificate_expiry_timestamp_seconds"+line)
+	}
+	const warning = "a certificate expires soon"
+	Eventually(t, "two warnings", func() bool { return len(s.Lines(warning)) == 2 })
+	require.Equal(t, "old ca", s.Lines(warning)[0].Text("name"))
+	require.Equal(t, "billing", s.Lines(warning)[1].Text("name"))
+	require.NotContains(t, metricsFor(ca.sign("billing", p256(), daysLeft(300))), "billing")
+}
+
+func TestARunningServerRenewsItsGeneratedCertificate(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	s := Start(t, Etched, bothOnOne, "--auto-tls")
+	shown := func() *x509.Certificate {
+		conn := need(tls.Dial("tcp", s.Client, &tls.Config{InsecureSkipVerify: true}))
+		defer conn.Close()
+		return conn.ConnectionState().PeerCertificates[0]
+	}
+	first := shown()
+	folder{t, filepath.Join(s.DataDir, "fixtures", "client")}.serverPair(root("old", p256(), daysLeft(10)))
+	Eventually(t, "a new certificate", func() bool {
+		now := shown()
+		return !now.Equal(first) && now.NotAfter.After(time.Now().AddDate(0, 0, 300))
+	})
+}
+
+func TestACaFileWithoutACertificateIsLogged(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	files, ca := newFolder(t), root("ca", p256())
+	marked := files.write("ca.pem", append([]byte("\xef\xbb\xbf"), ca.pem()...))
+	s := Start(t, Etched, append(files.serverPair(ca.sign("server", p256())), bothOnOne, "--trusted-ca-file="+marked)...)
+	require.NotEmpty(t, s.Lines("the CA file has no certificate"))
+}
+
+func TestChecksOfAPortThatResetTheirConnectionCauseNoWarning(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	s := Start(t, Etched, "--listen-client-urls=https://<client>", "--auto-tls", "--log-level=debug")
+	const checks, message = 5, "rejected connection"
+	for range checks {
+		conn := need(net.Dial("tcp", s.Client)).(*net.TCPConn)
+		require.NoError(t, conn.SetLinger(0))
+		require.NoError(t, conn.Close())
+	}
+	Eventually(t, "a line for each check", func() bool { return len(s.Lines(message)) == checks })
+	for _, line := range s.Lines(message) {
+		require.Equal(t, "debug", line.Text("level"))
+	}
+}

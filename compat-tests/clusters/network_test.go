@@ -1,0 +1,233 @@
+package clusters
+
+import (
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/net/dns/dnsmessage"
+
+	. "etched.local/compat-tests/harness"
+)
+
+// withPeerTLS are the flags for a peer certificate and a file of CAs, which may be none.
+func withPeerTLS(own Pair, trusted string) []string {
+	return []string{"--peer-cert-file=" + own.CertFile, "--peer-key-file=" + own.KeyFile, "--peer-trusted-ca-file=" + trusted}
+}
+
+func onlyFor(name string) func(*x509.Certificate) {
+	return func(c *x509.Certificate) { c.DNSNames, c.IPAddresses = []string{name}, nil }
+}
+
+func twoMembers(t *testing.T, flags ...string) []*Server {
+	return PrepareCluster(t, []Kind{Etched, Etched}, flags...).Members
+}
+
+// startNamed starts prepared members whose peer URLs have this host name, and waits until they have a leader.
+func startNamed(t *testing.T, host string, members []*Server) {
+	t.Helper()
+	url := func(s *Server) string { return strings.Replace(s.PeerURL(), "127.0.0.1", host, 1) }
+	var initial []string
+	for _, s := range members {
+		initial = append(initial, s.Name()+"="+url(s))
+	}
+	for _, s := range members {
+		s.Launch(t, "--initial-advertise-peer-urls="+url(s), "--initial-cluster="+strings.Join(initial, ","))
+	}
+	for _, s := range members {
+		put(t, client(t, s), "k", "v")
+	}
+}
+
+func renewsEverywhere(t *testing.T, members []*Server) {
+	t.Helper()
+	for _, c := range clients(t, members) {
+		lease, err := c.Grant(soon(t), 60)
+		require.NoError(t, err)
+		_, err = c.KeepAliveOnce(soon(t), lease.ID)
+		require.NoError(t, err)
+	}
+}
+
+func fileWith(t *testing.T, text string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "file")
+	require.NoError(t, os.WriteFile(path, []byte(text), 0o644))
+	return path
+}
+
+func TestConnectedMembersNeedNoNameServer(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(names *Names) {
+		ReplaceFile(t, fileWith(t, ""), "/etc/hosts")
+		names.Host("peers.test")
+		ca := NewAuthority(t)
+		members := twoMembers(t, withPeerTLS(ca.SignChanged(t, onlyFor("peers.test")), ca.File)...)
+		startNamed(t, "peers.test", members)
+		names.Ignore(dnsmessage.TypeA, dnsmessage.TypeAAAA, dnsmessage.TypePTR)
+		renewsEverywhere(t, members)
+
+		// A confirmed name is remembered for 15 s. After that, only the name of the connected members is accepted.
+		names.Ignore()
+		names.Host("guest.test")
+		connects := func(own Pair) bool { return answersWithTLS(t, ca, own, members[0]) }
+		guest := ca.SignChanged(t, onlyFor("guest.test"))
+		require.True(t, connects(guest))
+		names.Forget("guest.test")
+		names.Forget("peers.test")
+		require.Eventually(t, func() bool { return !connects(guest) }, time.Minute, time.Second)
+		require.True(t, connects(ca.SignChanged(t, onlyFor("peers.test"))))
+	})
+}
+
+// answersWithTLS is whether the peer port accepts a new connection with this certificate.
+func answersWithTLS(t *testing.T, ca *Authority, own Pair, s *Server) bool {
+	config := ca.Trusting(t, own)
+	config.ServerName = "peers.test"
+	web := http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}, Timeout: Deadline}
+	answer, err := web.Get(s.PeerURL() + "/version")
+	return err == nil && answer.Body.Close() == nil
+}
+
+func TestRenewalsGoOnWhenNoNewConnectionCanBeMade(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	ca := NewAuthority(t)
+	own := ca.Sign(t, "peer", "peers.test")
+	members := twoMembers(t, append(withPeerTLS(own, ca.File), "--peer-crl-file="+ca.Revoke(t))...)
+	startNamed(t, "127.0.0.1", members)
+	probed := regexp.MustCompile(`peer_round_trip_time_seconds_count\S* [1-9]`)
+	for _, s := range members {
+		require.Eventually(t, func() bool { return probed.MatchString(page(s, "/metrics")) }, time.Minute, time.Second/2)
+	}
+	ca.Revoke(t, own)
+	require.False(t, answersWithTLS(t, ca, own, members[0]))
+	renewsEverywhere(t, members)
+}
+
+func TestAClusterFormsWhateverTheReverseNamesAre(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(names *Names) {
+		names.Host("m.peers.test")
+		forms := func(what, hosts, name string) {
+			t.Run(what, func(t *testing.T) {
+				ReplaceFile(t, fileWith(t, hosts), "/etc/hosts")
+				ca := NewAuthority(t)
+				members := twoMembers(t, withPeerTLS(ca.SignChanged(t, onlyFor(name)), ca.File)...)
+				startNamed(t, "m.peers.test", members)
+				renewsEverywhere(t, members)
+			})
+		}
+		forms("the second one of the hosts file fits", "127.0.0.1 other.test m.peers.test\n", "*.peers.test")
+		names.Reverse("other.test", "m.peers.test")
+		forms("the second one of DNS fits", "", "*.peers.test")
+		names.Ignore(dnsmessage.TypePTR)
+		forms("there is no answer", "", "m.peers.test")
+	})
+}
+
+func TestAClusterFormsIfTheFirstAddressOfEachMemberIsSilent(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		ReplaceFile(t, fileWith(t, "::1 peers.test\n127.0.0.1 peers.test\n"), "/etc/hosts")
+		members := twoMembers(t)
+		for _, s := range members {
+			// A listener whose queue is full answers nothing.
+			port := int(netip.MustParseAddrPort(s.Peer).Port())
+			socket, err := syscall.Socket(syscall.AF_INET6, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0)
+			require.NoError(t, err)
+			defer syscall.Close(socket)
+			require.NoError(t, syscall.Bind(socket, &syscall.SockaddrInet6{Port: port, Addr: [16]byte{15: 1}}))
+			require.NoError(t, syscall.Listen(socket, 0))
+			queued, err := net.Dial("tcp", fmt.Sprintf("[::1]:%d", port))
+			require.NoError(t, err)
+			defer queued.Close()
+		}
+		startNamed(t, "peers.test", members)
+	})
+}
+
+func TestMembersOfBothKindsAcceptUnusualCertificates(t *testing.T) {
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		ReplaceFile(t, fileWith(t, "127.0.0.1 m.etcd\n"), "/etc/hosts")
+		ca := NewAuthority(t)
+		text, err := os.ReadFile(ca.File)
+		require.NoError(t, err)
+		usual := ca.Sign(t, "peer", "m.etcd")
+		unusual := ca.SignChanged(t, func(c *x509.Certificate) {
+			c.DNSNames, c.ExtKeyUsage = []string{"*.etcd"}, []x509.ExtKeyUsage{x509.ExtKeyUsageAny}
+			policies := []byte{0x30, 7, 0x30, 5, 6, 3, 42, 3, 4}
+			c.ExtraExtensions = []pkix.Extension{{Id: []int{2, 5, 29, 32}, Critical: true, Value: policies}}
+		})
+		forms := func(what string, own Pair, trusted string, variables ...string) {
+			t.Run(what, func(t *testing.T) {
+				t.Parallel()
+				members := PrepareCluster(t, []Kind{Etched, Etcd}, withPeerTLS(own, trusted)...).Members
+				for _, s := range members {
+					s.SetEnv(variables...)
+				}
+				startNamed(t, "m.etcd", members)
+				// One direction would be enough for a leader.
+				Eventually(t, "a stream to etcd", func() bool { return strings.Contains(members[0].Log(), "stream-reader-type") })
+			})
+		}
+		forms("a short wildcard, any usage and critical policies", unusual, ca.File)
+		forms("cut blocks", usual, fileWith(t, fmt.Sprintf("%s\n%s%[1]s", text[:100], text)))
+		forms("SSL_CERT_FILE", usual, "", "SSL_CERT_FILE="+ca.File)
+		forms("SSL_CERT_DIR", usual, "", "SSL_CERT_DIR="+filepath.Dir(fileWith(t, string(text))))
+	})
+}
+
+func TestABadRenewalLocksNoMemberOut(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	ca := NewAuthority(t)
+	own := ca.Sign(t, "peer")
+	members := twoMembers(t, withPeerTLS(own, ca.File)...)
+	startNamed(t, "127.0.0.1", members)
+	bad := ca.SignChanged(t, func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} })
+	require.NoError(t, os.Rename(bad.KeyFile, own.KeyFile))
+	require.NoError(t, os.Rename(bad.CertFile, own.CertFile))
+	require.NoError(t, os.Truncate(ca.File, 0))
+	renewsEverywhere(t, members)
+	for _, s := range members {
+		require.Contains(t, page(s, "/metrics"), `etched_certificate_reload_failed{port="peer"} 1`)
+		awaitLine(t, s, "lacks the usage clientAuth")
+		awaitLine(t, s, "the file has no certificate")
+	}
+}
+
+func TestAPauseOfTheServerDoesNotCountAgainstALease(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	s := Start(t, Etched)
+	c := client(t, s)
+	abandoned, err := c.Grant(soon(t), 2)
+	require.NoError(t, err)
+	kept, err := c.Grant(soon(t), 6)
+	require.NoError(t, err)
+	signal(t, s, syscall.SIGSTOP)
+	time.Sleep(6500 * time.Millisecond) // The pause itself.
+	signal(t, s, syscall.SIGCONT)
+	Eventually(t, "the expiry of the shorter lease", func() bool {
+		left, err := c.TimeToLive(soon(t), abandoned.ID)
+		return err == nil && left.TTL < 0
+	})
+	_, err = c.KeepAliveOnce(soon(t), kept.ID)
+	require.NoError(t, err)
+}

@@ -1,0 +1,149 @@
+//! Checks that the certificate of a member is valid for the address from which it connects.
+//!
+//! ```text
+//! address in the certificate, or confirmed before? ──no──┬─> addresses of its names ─┬─> the first match confirms
+//!                                                        └─> names of the address ───┘
+//! ```
+//! A confirmation lasts while a connection with the same names from the same address is open. That caller is inside
+//! already, so another look-up would protect nothing. Members that have raft's streams therefore need no name server.
+//! The chain, the time and the revocation of a certificate are still checked at each handshake.
+
+mod system;
+mod threads;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_tls::{Identity, check_remote};
+use parking_lot::Mutex;
+
+use system::{Source, System};
+use threads::Lookups;
+
+/// A confirmation lasts this long without a connection. The caller may have given up during a slow look-up, and try again.
+const KEPT_FOR: Duration = Duration::from_secs(15);
+/// Confirmations that are remembered. Further callers are looked up for each connection.
+const CONFIRMED_MAX: usize = 256;
+/// After this time, the remaining names of a certificate are not looked up.
+const SEARCH_MAX: Duration = Duration::from_secs(30);
+
+/// The checks for clients or for members.
+#[derive(Default)]
+pub(crate) struct AddressChecks {
+    forward: Lookups,
+    reverse: Lookups,
+    confirmed: Arc<Confirmed>,
+}
+
+/// When a name server has confirmed a caller. Each connection of that caller holds it.
+pub(crate) type Confirmation = Arc<Instant>;
+
+/// An address, and the host names of a certificate.
+type Caller = (IpAddr, Vec<String>);
+
+#[derive(Default)]
+struct Confirmed(Mutex<HashMap<Caller, Confirmation>>);
+
+impl Confirmed {
+    fn get(&self, caller: &Caller, now: Instant) -> Option<Confirmation> {
+        let mut all = self.0.lock();
+        all.retain(|_, at| Arc::strong_count(at) > 1 || now < **at + KEPT_FOR);
+        all.get(caller).cloned()
+    }
+
+    fn add(&self, caller: Caller, now: Instant) -> Confirmation {
+        let mut all = self.0.lock();
+        if all.len() >= CONFIRMED_MAX {
+            return Arc::new(now);
+        }
+        Arc::clone(all.entry(caller).or_insert_with(|| Arc::new(now)))
+    }
+}
+
+impl AddressChecks {
+    /// Checks the certificate of a caller. There is a confirmation if this depends on host names.
+    ///
+    /// # Errors
+    /// Why it is not valid for the address.
+    pub(crate) async fn check(
+        &self,
+        identity: &Identity,
+        remote: IpAddr,
+    ) -> Result<Option<Confirmation>, String> {
+        let remote = remote.to_canonical();
+        let offline = System { source: Source::Addresses, is_wanted: &|| false };
+        let checked = check_remote(identity, remote, &offline);
+        if checked.is_ok() || identity.dns_names.is_empty() {
+            return checked.map(|()| None).map_err(|error| error.to_string());
+        }
+        let known = self.confirmed.get(&(remote, identity.dns_names.clone()), Instant::now());
+        if known.is_some() {
+            return Ok(known);
+        }
+        let ask = |lookups, sources| self.ask(lookups, sources, identity.clone(), remote);
+        let mut forward = pin!(ask(&self.forward, &[Source::Addresses]));
+        let mut reverse = pin!(ask(&self.reverse, &[Source::AllNames, Source::FirstName]));
+        let (forward, reverse) = tokio::select! {
+            found = &mut forward => match found {
+                Ok(confirmation) => return Ok(Some(confirmation)),
+                failed => (failed, reverse.await),
+            },
+            found = &mut reverse => match found {
+                Ok(confirmation) => return Ok(Some(confirmation)),
+                failed => (forward.await, failed),
+            },
+        };
+        // A wildcard has no addresses, so then the error of the reverse look-up says more.
+        let has_only_wildcards = identity.dns_names.iter().all(|name| name.starts_with("*."));
+        if has_only_wildcards { forward.or(reverse) } else { reverse.or(forward) }.map(Some)
+    }
+
+    /// Asks one source after the other, until the caller is confirmed.
+    async fn ask(
+        &self,
+        lookups: &Lookups,
+        sources: &'static [Source],
+        identity: Identity,
+        remote: IpAddr,
+    ) -> Result<Confirmation, String> {
+        let confirmed = Arc::clone(&self.confirmed);
+        let search = move || {
+            let (caller, began) = ((remote, identity.dns_names.clone()), Instant::now());
+            let known = || confirmed.get(&caller, Instant::now());
+            let is_wanted = &|| known().is_none() && began.elapsed() < SEARCH_MAX;
+            let mut failure = String::new();
+            for &source in sources {
+                match check_remote(&identity, remote, &System { source, is_wanted }) {
+                    Ok(()) => return Ok(confirmed.add(caller, Instant::now())),
+                    Err(error) => failure = error.to_string(),
+                }
+            }
+            known().ok_or(failure)
+        };
+        lookups.run(remote, search).await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn caller(last: u8, name: &str) -> Caller {
+        (IpAddr::from([192, 0, 2, last]), vec![name.to_owned()])
+    }
+
+    #[test]
+    fn a_confirmation_is_for_one_caller_and_expires_with_its_last_connection() {
+        let (confirmed, now) = (Confirmed::default(), Instant::now());
+        drop(confirmed.add(caller(1, "a"), now));
+        assert!(confirmed.get(&caller(2, "a"), now).is_none());
+        assert!(confirmed.get(&caller(1, "b"), now).is_none());
+        let connection = confirmed.get(&caller(1, "a"), now + KEPT_FOR / 2);
+        assert!(confirmed.get(&caller(1, "a"), now + 100 * KEPT_FOR).is_some());
+        drop(connection);
+        assert!(confirmed.get(&caller(1, "a"), now + 100 * KEPT_FOR).is_none());
+    }
+}

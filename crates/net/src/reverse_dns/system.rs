@@ -1,0 +1,106 @@
+//! Asks the hosts file and the name servers of this machine. Each call blocks its thread.
+
+use std::io::{self, Read as _};
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::sync::Arc;
+
+use etched_tls::Lookup;
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::xfer::{DnsHandle as _, FirstAnswer as _};
+use hickory_resolver::proto::op::{DnsRequestOptions, Query};
+use hickory_resolver::proto::rr::{RData, RecordType};
+use hickory_resolver::system_conf::read_system_conf;
+use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
+
+/// Bytes of the hosts file that are read.
+const HOSTS_BYTES_MAX: u64 = 16 << 20;
+
+/// What is looked up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// The addresses of a name.
+    Addresses,
+    /// The names of an address in the hosts file, or else in DNS, as Go finds them.
+    AllNames,
+    /// The name of an address by the C library. It has further sources, but returns only one name.
+    FirstName,
+}
+
+/// Asks one source, as long as the answer is wanted. The other direction has no results.
+pub(super) struct System<'a> {
+    pub(super) source: Source,
+    pub(super) is_wanted: &'a dyn Fn() -> bool,
+}
+
+impl Lookup for System<'_> {
+    fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
+        match self.source {
+            Source::Addresses => Ok(Vec::new()),
+            _ if !(self.is_wanted)() => Err(io::ErrorKind::TimedOut.into()),
+            Source::FirstName => Ok(vec![dns_lookup::lookup_addr(&address)?]),
+            Source::AllNames => {
+                let names = names_in(&hosts_file().unwrap_or_default(), address);
+                if names.is_empty() { names_in_dns(address) } else { Ok(names) }
+            }
+        }
+    }
+
+    fn addresses(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        match self.source {
+            Source::AllNames | Source::FirstName => Ok(Vec::new()),
+            _ if !(self.is_wanted)() => Err(io::ErrorKind::TimedOut.into()),
+            Source::Addresses => Ok((name, 0).to_socket_addrs()?.map(|found| found.ip()).collect()),
+        }
+    }
+}
+
+fn hosts_file() -> io::Result<String> {
+    let mut bytes = Vec::new();
+    std::fs::File::open("/etc/hosts")?.take(HOSTS_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
+    let lines = hosts.lines().filter_map(|line| {
+        let mut words = line.split('#').next()?.split_whitespace();
+        (words.next()?.parse::<IpAddr>().ok()?.to_canonical() == address).then_some(words)
+    });
+    lines.flatten().map(str::to_owned).collect()
+}
+
+fn names_in_dns(address: IpAddr) -> io::Result<Vec<String>> {
+    let (config, options) = read_system_conf().map_err(io::Error::other)?;
+    let context = Arc::new(PoolContext::new(options, TlsConfig::new().map_err(io::Error::other)?));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // The library's `Resolver` would not ask for loopback addresses, from which proxies beside a member connect.
+    let answer = runtime.block_on(async {
+        let servers = config.name_servers().iter().cloned();
+        let pool = NameServerPool::from_config(servers, context, TokioRuntimeProvider::default());
+        let query = Query::query(address.into(), RecordType::PTR);
+        pool.lookup(query, DnsRequestOptions::default()).first_answer().await
+    });
+    let answer = answer.map_err(io::Error::other)?;
+    let names = answer.answers.iter().filter_map(|record| match &record.data {
+        RData::PTR(name) => Some(name.0.to_ascii()),
+        _ => None,
+    });
+    Ok(names.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_name_of_an_address_in_the_hosts_file_counts() {
+        let hosts = "192.0.2.1 a\tb # c\n192.0.2.10 d\n#192.0.2.1 e\n\n  192.0.2.1 f\r\n";
+        assert_eq!(names_in(hosts, [192, 0, 2, 1].into()), ["a", "b", "f"]);
+    }
+
+    #[test]
+    fn nothing_is_looked_up_when_the_answer_is_not_wanted() {
+        let system = |source| System { source, is_wanted: &|| false };
+        assert!(system(Source::Addresses).addresses("localhost").is_err());
+        assert!(system(Source::AllNames).names([127, 0, 0, 1].into()).is_err());
+    }
+}

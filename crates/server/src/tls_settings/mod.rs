@@ -1,0 +1,88 @@
+//! The certificates of a member, for clients and for other members.
+
+mod monitor;
+mod side;
+
+use std::io;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use etched_api::http::PortKind;
+use etched_api::state::Certificates;
+use etched_datadir::error::StartError;
+use etched_member::config::Config;
+use etched_member::peers::local_address::local_address;
+use etched_transport::{ClientTls, Dialer};
+
+use crate::service::Service;
+use etched_net::tls_accept::{TlsAcceptor, warn_of_suites};
+use side::Side;
+
+/// The settings for clients and for members, if they have certificates.
+#[derive(Clone, Default)]
+pub(crate) struct TlsSettings {
+    client: Option<Side>,
+    peer: Option<Side>,
+    /// The thread of [`monitor`] exits when the last clone of this is dropped.
+    _monitor: Option<mpsc::Sender<()>>,
+}
+
+impl TlsSettings {
+    /// Reads the configured certificates, or generates them.
+    ///
+    /// # Errors
+    /// [`StartError::Tls`].
+    pub(crate) fn new(config: &Config) -> Result<Self, StartError> {
+        let (peer, client) = (Side::for_members(config)?, Side::for_clients(config)?);
+        warn_of_suites(
+            &[&config.client_tls, &config.peer_tls].map(|tls| &tls.info.cipher_suites[..]).concat(),
+        );
+        let sides = client.iter().chain(&peer).cloned().collect();
+        Ok(Self { client, peer, _monitor: monitor::start(sides) })
+    }
+
+    /// Makes the client for connections to other members.
+    ///
+    /// # Errors
+    /// [`StartError::Tls`].
+    pub(crate) fn dialing(&self, config: &Config) -> Result<Dialer, StartError> {
+        let client = match self.peer.as_ref().and_then(|side| side.dialing.clone()) {
+            Some(client) => client,
+            None => Arc::new(side::dialing(config, &config.peer_tls.info, false)?),
+        };
+        let config_now = Arc::new(move || client.config().map_err(io::Error::other));
+        let tls = ClientTls { config: config_now, reason: etched_tls::reason };
+        let timeout = config.election_timeout + Duration::from_secs(1);
+        let dialer = Dialer::new(timeout, Some(tls));
+        Ok(dialer.with_local_address(local_address(config)))
+    }
+
+    /// The state of the certificates for clients and for members, for the metrics.
+    pub(crate) fn expiries(&self) -> Vec<Certificates> {
+        let named = |kind, all: Vec<etched_tls::Expiry>| {
+            all.into_iter().map(move |expiry| (kind, expiry.name, expiry.time))
+        };
+        let state = |side: &Side| {
+            let report = side.report();
+            let others = named("ca", report.authorities).chain(named("caller", report.callers));
+            Certificates {
+                port: side.port,
+                own: report.own.map(|expiry| expiry.time),
+                others: others.collect(),
+                has_refused_files: report.has_refused_files,
+            }
+        };
+        self.client.iter().chain(&self.peer).map(state).collect()
+    }
+
+    /// The acceptor for the addresses of a service. None if there is no certificate.
+    pub(crate) fn acceptor(&self, service: Service) -> Option<TlsAcceptor> {
+        Some(match service {
+            Service::Http(PortKind::Peer) => self.peer.as_ref()?.acceptor.comparing_names(),
+            Service::Http(PortKind::Metrics) => self.client.as_ref()?.acceptor.comparing_names(),
+            Service::Http(PortKind::Client) | Service::Everything | Service::Grpc => {
+                self.client.as_ref()?.acceptor.clone()
+            }
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! The thread that looks at the certificates, also while nobody connects.
+//!
+//! It reads changed files, so that a bad renewal is logged at once. It renews generated certificates, and warns once a
+//! day of each other certificate whose expiry is near.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use etched_tls::Expiry;
+
+use super::side::Side;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after an attempt to renew a generated certificate.
+const RENEW_AGAIN_AFTER: Duration = Duration::from_secs(600);
+const WARN_AGAIN_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// Warnings of one side in a day. After them, callers are only in the metrics.
+const WARNINGS_MAX: usize = 256;
+
+/// Starts the thread, if there are certificates. It exits when the sender is dropped.
+pub(super) fn start(sides: Vec<Side>) -> Option<mpsc::Sender<()>> {
+    if sides.is_empty() {
+        return None;
+    }
+    let monitor = |side| Monitor { side, renewed: None, warned: BTreeMap::new() };
+    let mut monitors: Vec<_> = sides.into_iter().map(monitor).collect();
+    let (sender, dropped) = mpsc::channel();
+    let run = move || {
+        while dropped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            monitors.iter_mut().for_each(Monitor::look);
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("certificates".to_owned()).spawn(run) {
+        tracing::error!(%error, "cannot start the thread that warns of expiring certificates");
+    }
+    Some(sender)
+}
+
+struct Monitor {
+    side: Side,
+    renewed: Option<Instant>,
+    /// When each warning was logged, by its message, the kind of certificate, and the certificate.
+    warned: BTreeMap<(&'static str, &'static str, Expiry), Instant>,
+}
+
+impl Monitor {
+    fn look(&mut self) {
+        let report = self.side.report();
+        if let Some(generated) = &self.side.generated
+            && report.own.as_ref().is_some_and(Expiry::is_near)
+            && self.renewed.is_none_or(|at| at.elapsed() >= RENEW_AGAIN_AFTER)
+        {
+            self.renewed = Some(Instant::now());
+            if let Err(error) = generated.make() {
+                tracing::error!(%error, "failed to renew the generated certificate");
+            }
+            return;
+        }
+        self.warned.retain(|_, at| at.elapsed() < WARN_AGAIN_AFTER);
+        self.warn("own", report.own.as_slice());
+        self.warn("ca", &report.authorities);
+        if self.warned.len() < WARNINGS_MAX {
+            self.warn("caller", &report.callers);
+        }
+    }
+
+    fn warn(&mut self, kind: &'static str, all: &[Expiry]) {
+        for expiry in all.iter().filter(|expiry| expiry.is_near()) {
+            let message = match expiry.left() {
+                0.. => "a certificate expires soon",
+                _ => "a certificate has expired",
+            };
+            self.warned.entry((message, kind, expiry.clone())).or_insert_with(|| {
+                let (port, name) = (self.side.port, &expiry.name);
+                tracing::warn!(port, kind, name, "not-after" = expiry.date(), "{message}");
+                Instant::now()
+            });
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The certificates for clients, or those for other members: from the given files, or generated.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use etched_member::config::{Config, Listen, Tls};
+use etched_net::tls_accept::TlsAcceptor;
+use etched_tls::{Client, Error, Expected, Report, Server, TlsInfo};
+
+#[derive(Clone)]
+pub(super) struct Side {
+    /// `client` or `peer`.
+    pub(super) port: &'static str,
+    pub(super) acceptor: TlsAcceptor,
+    /// For connections to other members.
+    pub(super) dialing: Option<Arc<Client>>,
+    pub(super) generated: Option<Generated>,
+}
+
+/// How this server makes its own certificate.
+#[derive(Clone)]
+pub(super) struct Generated {
+    folder: PathBuf,
+    hosts: Vec<String>,
+    years: u64,
+}
+
+impl Generated {
+    /// Makes the certificate, unless there is one whose expiry is not near.
+    pub(super) fn make(&self) -> Result<TlsInfo, Error> {
+        etched_tls::self_signed(&self.folder, &self.hosts, self.years)
+    }
+}
+
+impl Side {
+    /// None if there is no certificate.
+    pub(super) fn for_clients(config: &Config) -> Result<Option<Self>, Error> {
+        let hosts = config.client.iter().chain(&config.client_http).filter_map(Listen::host);
+        let expected = expected(&config.advertise_client_urls, false);
+        Self::new(config, &config.client_tls, "client", hosts.collect(), expected)
+    }
+
+    /// None if there is no certificate.
+    pub(super) fn for_members(config: &Config) -> Result<Option<Self>, Error> {
+        let hosts = config.peer.iter().filter_map(Listen::host).collect();
+        let expected = expected(&config.advertise_peer_urls, true);
+        let side = Self::new(config, &config.peer_tls, "peer", hosts, expected)?;
+        let Some(side) = side else { return Ok(None) };
+        let client = dialing(config, side.acceptor.tls().info(), side.generated.is_some())?;
+        Ok(Some(Self { dialing: Some(Arc::new(client)), ..side }))
+    }
+
+    fn new(
+        config: &Config,
+        tls: &Tls,
+        port: &'static str,
+        hosts: Vec<String>,
+        mut expected: Expected,
+    ) -> Result<Option<Self>, Error> {
+        etched_tls::check_cipher_suites(&tls.info.cipher_suites)?;
+        let mut info = tls.info.clone();
+        let folder = config.data_dir.join("fixtures").join(port);
+        let years = tls.auto_years.filter(|_| info.is_empty());
+        let generated = years.map(|years| Generated { folder, hosts, years });
+        if let Some(generated) = &generated {
+            // As in etcd, other settings for certificates are ignored then.
+            let TlsInfo { cipher_suites, min_version, max_version, .. } = info;
+            info = TlsInfo { cipher_suites, min_version, max_version, ..generated.make()? };
+            expected = Expected::default();
+        } else if tls.auto_years.is_some() {
+            tracing::warn!("ignoring {port} auto TLS since certs given");
+        }
+        if info.is_empty() {
+            return Ok(None);
+        }
+        tracing::info!(
+            "tls-info" = %info,
+            "cipher-suites" = info.cipher_suites.join(","),
+            "starting with {port} TLS"
+        );
+        let acceptor = TlsAcceptor::new(Server::new(info)?.renewing_for(expected), port);
+        Ok(Some(Self { port, acceptor, dialing: None, generated }))
+    }
+
+    /// Reads changed files, and returns the state of the certificates in both directions.
+    pub(super) fn report(&self) -> Report {
+        let mut report = self.acceptor.tls().report();
+        if let Some(dialing) = self.dialing.as_ref().map(|client| client.report()) {
+            report.own = report.own.into_iter().chain(dialing.own).min();
+            report.has_refused_files |= dialing.has_refused_files;
+        }
+        report
+    }
+}
+
+/// The TLS of connections to other members.
+pub(super) fn dialing(
+    config: &Config,
+    info: &TlsInfo,
+    is_generated: bool,
+) -> Result<Client, Error> {
+    // A certificate that is only for connecting needs no host names.
+    let urls = if info.client_cert_file.is_none() { &config.advertise_peer_urls[..] } else { &[] };
+    let client = Client::new(info, is_generated)?.renewing_for(expected(urls, true));
+    match &config.peer_server_name {
+        Some(name) => client.expecting(name),
+        None => Ok(client),
+    }
+}
+
+fn expected(urls: &[String], is_mutual: bool) -> Expected {
+    let hosts = urls.iter().filter_map(|url| url.strip_prefix("https://")?.rsplit_once(':'));
+    Expected { hosts: hosts.map(|(host, _)| host.to_owned()).collect(), is_mutual }
+}

@@ -1,0 +1,132 @@
+//! Accepts two forms of certificates that Go reads, and webpki does not.
+//!
+//! - X.509 version 1 and 2, which OpenSSL makes for requests without extensions. Such a certificate means the same in
+//!   every version, so it is rewritten as version 3. Without extensions, it is not allowed to sign.
+//! - Policies that are marked as critical. Like etcd, etched accepts any policy, so the mark is removed. Critical
+//!   constraints on policies stay refused.
+//!
+//! webpki then checks path, time and constraints as always. Only the signature is checked over the original bytes.
+
+use std::borrow::Cow;
+
+use rustls::pki_types::{
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
+};
+use x509_parser::asn1_rs::{Sequence, ToDer as _};
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::prelude::{FromDer as _, X509Certificate, X509Version};
+
+/// The field for version 3. The last byte is the version, counted from 0.
+const VERSION: [u8; 5] = [0xa0, 3, 2, 1, 2];
+
+/// The mark of a critical extension. It follows the OID, and its last byte is the value.
+const CRITICAL: [u8; 3] = [1, 1, 0xff];
+
+/// Certificates in forms that webpki can read.
+#[derive(Debug, Default)]
+pub(crate) struct Converted {
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    parts: Vec<SignedPart>,
+}
+
+/// The signed part of a certificate that was rewritten.
+#[derive(Debug)]
+struct SignedPart {
+    rewritten: Vec<u8>,
+    original: Vec<u8>,
+}
+
+impl Converted {
+    pub(crate) fn new<'a>(chain: impl Iterator<Item = &'a CertificateDer<'a>>) -> Self {
+        let mut all = Self::default();
+        for certificate in chain {
+            let (rewritten, part) = rewrite(certificate).unzip();
+            all.chain.push(rewritten.unwrap_or_else(|| certificate.clone().into_owned()));
+            all.parts.extend(part);
+        }
+        all
+    }
+
+    /// The algorithms that verify the signatures on these certificates.
+    pub(crate) fn algorithms(
+        &self,
+        all: &[&'static dyn SignatureVerificationAlgorithm],
+    ) -> Vec<OriginalSignature<'_>> {
+        all.iter().map(|&algorithm| OriginalSignature { algorithm, parts: &self.parts }).collect()
+    }
+}
+
+/// None if the certificate has neither of the two forms.
+fn rewrite(certificate: &CertificateDer<'_>) -> Option<(CertificateDer<'static>, SignedPart)> {
+    let ([], parsed) = X509Certificate::from_der(certificate).ok()? else { return None };
+    let rewritten = as_version_3(&parsed).or_else(|| with_uncritical_policies(&parsed))?;
+    let original = parsed.tbs_certificate.as_ref().to_owned();
+    let (_, whole) = Sequence::from_der(certificate).ok()?;
+    let der = sequence(&[&rewritten, whole.content.get(original.len()..)?])?;
+    Some((der.into(), SignedPart { rewritten, original }))
+}
+
+fn as_version_3(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
+    let tbs = &parsed.tbs_certificate;
+    let has_ids = tbs.issuer_uid.is_some() || tbs.subject_uid.is_some();
+    let is_older = [X509Version::V1, X509Version::V2].contains(&tbs.version());
+    if !is_older || has_ids || !tbs.extensions().is_empty() {
+        return None;
+    }
+    let (_, fields) = Sequence::from_der(tbs.as_ref()).ok()?;
+    let fields = match &*fields.content {
+        [0xa0, 3, 2, 1, _, rest @ ..] => rest,
+        // A certificate of version 1 may omit its version.
+        all => all,
+    };
+    sequence(&[&VERSION, fields])
+}
+
+fn with_uncritical_policies(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
+    let policies = parsed.extensions().iter().find(|one| {
+        one.critical && matches!(one.parsed_extension(), ParsedExtension::CertificatePolicies(_))
+    })?;
+    // The parser borrows the OID from the signed part, which gives its place.
+    let signed = parsed.tbs_certificate.as_ref();
+    let mark = signed.element_offset(policies.oid.as_bytes().last()?)? + 1;
+    let rest = signed[mark..].strip_prefix(&CRITICAL)?;
+    Some([&signed[..mark], &[1, 1, 0], rest].concat())
+}
+
+/// The certificate in a form that webpki can read, to get its key or its names.
+pub(crate) fn readable<'a>(certificate: &'a CertificateDer<'a>) -> Cow<'a, CertificateDer<'a>> {
+    rewrite(certificate).map_or(Cow::Borrowed(certificate), |(der, _)| Cow::Owned(der))
+}
+
+/// A signature algorithm for webpki. If it gets the rewritten certificate, it verifies the signature over the original
+/// bytes. All other messages are verified unchanged.
+#[derive(Debug)]
+pub(crate) struct OriginalSignature<'a> {
+    algorithm: &'static dyn SignatureVerificationAlgorithm,
+    parts: &'a [SignedPart],
+}
+
+impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
+    fn verify_signature(
+        &self,
+        public_key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
+        let part = self.parts.iter().find(|part| part.rewritten == message);
+        let message = part.map_or(message, |part| &part.original);
+        self.algorithm.verify_signature(public_key, message, signature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        self.algorithm.public_key_alg_id()
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.algorithm.signature_alg_id()
+    }
+}
+
+fn sequence(parts: &[&[u8]]) -> Option<Vec<u8>> {
+    Sequence::new(parts.concat().into()).to_der_vec().ok()
+}

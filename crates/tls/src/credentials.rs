@@ -1,0 +1,216 @@
+//! The certificate, the key and the CAs that one side uses now, and the rule for replacing them.
+//!
+//! Other programs renew these files, and may fail halfway. So a changed file is refused if it has a fault that the one in
+//! use does not have. A refused file is judged again each second, because time or another file may mend it. At the start
+//! there is nothing to compare with, so files with such faults are used, as in etcd.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::sign::CertifiedKey;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use crate::chain::{self, Purpose};
+use crate::expiry::{Expiry, Report};
+use crate::files::Pair;
+use crate::reloadable::Reloadable;
+use crate::roots::Roots;
+use crate::verifier::Allowed;
+use crate::{Error, Identity, TlsInfo, files, go_errors};
+
+const INCOMPLETE: &str = "the file has an incomplete or malformed PEM block";
+
+/// What others expect of a side's own certificate. A renewed one is checked against this.
+#[derive(Debug, Clone, Default)]
+pub struct Expected {
+    /// The hosts of the advertised URLs. The certificate must stay valid for one of them.
+    pub hosts: Vec<String>,
+    /// Whether the others have the same CAs and allowed names as this side, as members do.
+    pub is_mutual: bool,
+}
+
+pub(crate) struct Credentials {
+    pub(crate) rules: Rules,
+    pair: Option<(PathBuf, PathBuf, Reloadable<Pair>)>,
+    roots: Option<(PathBuf, Reloadable<Arc<Roots>>)>,
+}
+
+/// What changed files are judged by.
+pub(crate) struct Rules {
+    pub(crate) expected: Expected,
+    purpose: Purpose,
+    allowed: Allowed,
+    provider: Arc<CryptoProvider>,
+}
+
+impl Credentials {
+    /// Reads the certificate and key `own`, which are shown for `purpose`, and the file of CAs.
+    pub(crate) fn new(
+        info: &TlsInfo,
+        own: Option<(&Path, &Path)>,
+        trusted: Option<&Path>,
+        purpose: Purpose,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, Error> {
+        let pair = own.map(|(cert, key)| {
+            let pair = Reloadable::new(&[cert, key], || files::pair(cert, key, provider));
+            pair.map(|pair| (cert.to_owned(), key.to_owned(), pair))
+        });
+        let roots = trusted.map(|path| {
+            let roots = Reloadable::new(&[path], || Roots::load(path).map(Arc::new));
+            roots.map(|roots| (path.to_owned(), roots))
+        });
+        let (allowed, provider) = (Allowed::new(info), Arc::clone(provider));
+        let rules = Rules { expected: Expected::default(), purpose, allowed, provider };
+        Ok(Self { rules, pair: pair.transpose()?, roots: roots.transpose()? })
+    }
+
+    pub(crate) fn own(&self) -> Option<&Arc<CertifiedKey>> {
+        self.pair.as_ref().map(|(.., pair)| &pair.value().certified)
+    }
+
+    pub(crate) fn roots(&self) -> Option<&Arc<Roots>> {
+        self.roots.as_ref().map(|(_, roots)| roots.value())
+    }
+
+    /// Logs the faults of the files with which a server starts.
+    pub(crate) fn warn_of_faults(&self) {
+        if let Some((cert, _, pair)) = &self.pair
+            && let Some(error) = time_fault(&pair.value().certified.cert[0])
+        {
+            tracing::warn!(path = %cert.display(), error, "clients will refuse the certificate of this server");
+        }
+        let Some((path, roots)) = &self.roots else { return };
+        let advice = "save complete PEM blocks, without a byte order mark";
+        if roots.value().is_empty() {
+            tracing::warn!(path = %path.display(), "what-to-do" = advice, "the CA file has no certificate, so every certificate is refused");
+        } else if roots.value().broken_blocks > 0 {
+            tracing::warn!(path = %path.display(), "what-to-do" = advice, "ignoring a malformed block of the CA file");
+        }
+    }
+
+    /// Reads the files that have changed. Returns whether something else is in use now.
+    pub(crate) fn refresh(&mut self) -> bool {
+        let (rules, mut changed) = (&self.rules, false);
+        let unfit = |path: &Path, reason| Error::Unfit { path: path.to_owned(), reason };
+        // The CAs come first, because a new certificate is judged by them.
+        if let Some((path, roots)) = &mut self.roots {
+            if roots.has_failed() && self.pair.as_ref().is_some_and(|(.., pair)| pair.has_changed())
+            {
+                roots.retry();
+            }
+            let old = Arc::clone(roots.value());
+            let own = self.pair.as_ref().map(|(cert, _, pair)| (cert.as_path(), pair.value()));
+            changed |= roots.refresh(|| {
+                let new = Roots::load(path)?;
+                match rules.fault_of_roots(&old, &new, own) {
+                    Some(reason) => Err(unfit(path, reason.to_owned())),
+                    None => Ok(Arc::new(new)),
+                }
+            });
+        }
+        if let Some((cert, key, pair)) = &mut self.pair {
+            if changed {
+                pair.retry();
+            }
+            let old = pair.value().clone();
+            let roots = self.roots.as_ref().map(|(_, roots)| &**roots.value());
+            changed |= pair.refresh(|| {
+                let new = files::pair(cert, key, &rules.provider)?;
+                match rules.fault_of_pair(&old, &new, roots) {
+                    Some(reason) => Err(unfit(cert, reason)),
+                    None => Ok(new),
+                }
+            });
+        }
+        changed
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let chain = self.own().into_iter().flat_map(|own| &own.cert);
+        Report {
+            own: chain.filter_map(Expiry::of).min(),
+            authorities: self.roots().map(|roots| roots.expiries()).unwrap_or_default(),
+            callers: Vec::new(),
+            has_refused_files: self.pair.as_ref().is_some_and(|(.., pair)| pair.has_failed())
+                || self.roots.as_ref().is_some_and(|(_, roots)| roots.has_failed()),
+        }
+    }
+}
+
+impl Rules {
+    fn fault_of_roots(
+        &self,
+        old: &Roots,
+        new: &Roots,
+        own: Option<(&Path, &Pair)>,
+    ) -> Option<&'static str> {
+        let now = UnixTime::now();
+        if !old.has_valid(now) {
+            return None;
+        }
+        if new.broken_blocks > old.broken_blocks {
+            return Some(INCOMPLETE);
+        }
+        if new.is_empty() {
+            return Some("the file has no certificate");
+        }
+        // The removed CA may be in the wrong hands, so its removal counts even if it locks everybody out.
+        if new.certificates().all(|certificate| old.contains(certificate)) {
+            return None;
+        }
+        if !new.has_valid(now) {
+            return Some("each CA of the file has expired or is not yet valid");
+        }
+        let (cert, pair) = own.filter(|_| self.expected.is_mutual)?;
+        let trusts = |roots, chain: &[_]| self.distrust(roots, chain).is_none();
+        let in_use = &pair.certified.cert;
+        let fits = !trusts(old, in_use)
+            || trusts(new, in_use)
+            || files::certificates(cert).is_ok_and(|renewed| trusts(new, &renewed));
+        (!fits).then_some("no CA of the file has signed the certificate of this member")
+    }
+
+    fn fault_of_pair(&self, old: &Pair, new: &Pair, roots: Option<&Roots>) -> Option<String> {
+        if old == new || time_fault(&old.certified.cert[0]).is_some() {
+            return None;
+        }
+        let mut faults = self.faults(old, roots).into_iter().zip(self.faults(new, roots));
+        faults.find_map(|(old, new)| new.filter(|_| old.is_none()))
+    }
+
+    /// The result of each check, in a fixed order.
+    fn faults(&self, pair: &Pair, roots: Option<&Roots>) -> [Option<String>; 6] {
+        let Expected { hosts, is_mutual } = &self.expected;
+        let (chain, leaf) = (&pair.certified.cert, &pair.certified.cert[0]);
+        let has_usage =
+            X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| self.purpose.is_allowed(&leaf));
+        let has_host =
+            Identity::of(leaf).is_ok_and(|names| hosts.iter().any(|host| names.is_for(host)));
+        let is_allowed = !is_mutual || self.allowed.check(leaf).is_ok();
+        [
+            (pair.broken_blocks > 0).then(|| INCOMPLETE.to_owned()),
+            time_fault(leaf),
+            (!has_usage)
+                .then(|| format!("the certificate lacks the usage {}", self.purpose.name())),
+            (!has_host).then(|| format!("the certificate is not valid for {}", hosts.join(" or "))),
+            (!is_allowed).then(|| "the certificate has none of the allowed names".to_owned()),
+            roots.filter(|_| *is_mutual).and_then(|roots| self.distrust(roots, chain)),
+        ]
+    }
+
+    /// Why a member with these CAs would refuse the chain.
+    fn distrust(&self, roots: &Roots, chain: &[CertificateDer<'_>]) -> Option<String> {
+        let Some((leaf, rest)) = chain.split_first() else { return Some(INCOMPLETE.to_owned()) };
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let verified = chain::verify(roots, leaf, rest, self.purpose, algorithms, UnixTime::now());
+        verified.err().map(|error| go_errors::reason(&error))
+    }
+}
+
+fn time_fault(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    chain::check_time(&parsed, UnixTime::now()).err().map(|error| go_errors::reason(&error))
+}

@@ -1,0 +1,121 @@
+//! When certificates expire: a side's own, its CAs, and those of its callers.
+//!
+//! Names come from certificates of others, and reach logs, metrics and the console. So they are short, have no quotes,
+//! commas, markup or control characters, and their number is limited.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use time::OffsetDateTime;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use crate::{Identity, go_errors};
+
+/// Seconds of a day.
+pub(crate) const DAY: i64 = 86_400;
+/// An expiry is announced this much earlier. Programs that renew certificates usually do so 30 days earlier.
+const NOTICE: i64 = 28 * DAY;
+/// A certificate that lasts no longer than this is renewed by a program. It is announced in the last quarter of its time.
+const SHORT_LIFE: i64 = 3 * DAY;
+/// Characters of a name. The rest is cut off.
+const NAME_MAX: usize = 64;
+/// Callers that are remembered. With one more, the one that expires last is forgotten.
+const CALLERS_MAX: usize = 256;
+/// CAs, and callers, in a report. Those that expire later are left out.
+const REPORTED_MAX: usize = 16;
+
+/// The expiry of one certificate. An earlier one is smaller.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Expiry {
+    /// Seconds since 1970.
+    pub time: i64,
+    /// The common name, or else the first host name, or else the serial number.
+    pub name: String,
+    /// Seconds for which the certificate was issued.
+    life: i64,
+}
+
+/// The state of the certificates of one side.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The certificate of its own chain that expires first.
+    pub own: Option<Expiry>,
+    /// The CAs of its file.
+    pub authorities: Vec<Expiry>,
+    /// The callers whose certificates expire soon, or have expired within the last day.
+    pub callers: Vec<Expiry>,
+    /// Whether a file has changed and is not used.
+    pub has_refused_files: bool,
+}
+
+impl Expiry {
+    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+        X509Certificate::from_der(certificate).ok().map(|(_, parsed)| Self::in_parsed(&parsed))
+    }
+
+    pub(crate) fn in_parsed(parsed: &X509Certificate<'_>) -> Self {
+        let identity = Identity::in_parsed(parsed).unwrap_or_default();
+        let mut names = std::iter::once(identity.common_name).chain(identity.dns_names);
+        let name = names.find(|name| !name.is_empty());
+        let name = name.unwrap_or_else(|| parsed.raw_serial_as_string());
+        let is_plain = |letter: char| letter.is_alphanumeric() || " .:@/_-*+()".contains(letter);
+        let name = name.chars().map(|letter| if is_plain(letter) { letter } else { '?' });
+        let time = parsed.validity().not_after.timestamp();
+        let life = time - parsed.validity().not_before.timestamp();
+        Self { time, name: name.take(NAME_MAX).collect(), life }
+    }
+
+    /// Seconds until the expiry; negative after it.
+    pub fn left(&self) -> i64 {
+        self.time - OffsetDateTime::now_utc().unix_timestamp()
+    }
+
+    /// Whether it is time to warn.
+    pub fn is_near(&self) -> bool {
+        self.left() < if self.life <= SHORT_LIFE { self.life / 4 } else { NOTICE }
+    }
+
+    /// The time in UTC, as RFC 3339 writes it.
+    pub fn date(&self) -> String {
+        let seconds = u64::try_from(self.time).unwrap_or(0);
+        go_errors::date(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
+    }
+}
+
+/// The expiries for a report: the earliest ones, and one for each name.
+pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry> {
+    let (mut all, mut chosen) = (all.collect::<Vec<_>>(), Vec::<Expiry>::new());
+    all.sort();
+    for expiry in all {
+        if chosen.len() < REPORTED_MAX && chosen.iter().all(|other| other.name != expiry.name) {
+            chosen.push(expiry.clone());
+        }
+    }
+    chosen
+}
+
+/// The last accepted certificate of each name. A connection can last for months, so distant expiries are kept too.
+#[derive(Debug, Default)]
+pub(crate) struct Callers(BTreeMap<String, Expiry>);
+
+impl Callers {
+    pub(crate) fn add(&mut self, expiry: Expiry) {
+        // Such a certificate is often made for one job, and is meant to expire.
+        if expiry.life <= SHORT_LIFE && !expiry.is_near() {
+            self.0.remove(&expiry.name);
+            return;
+        }
+        self.0.insert(expiry.name.clone(), expiry);
+        if self.0.len() > CALLERS_MAX
+            && let Some(last) = self.0.values().max().cloned()
+        {
+            self.0.remove(&last.name);
+        }
+    }
+
+    pub(crate) fn near_expiry(&mut self) -> Vec<Expiry> {
+        self.0.retain(|_, expiry| expiry.left() > -DAY);
+        earliest(self.0.values().filter(|expiry| expiry.is_near()))
+    }
+}

@@ -1,0 +1,44 @@
+//! The CAs of the system, which a connecting side trusts if it has no file of CAs. The places are those of Go.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use crate::files;
+use crate::roots::Roots;
+
+/// The first of these files that exists is used, unless `SSL_CERT_FILE` names another.
+const FILES: [&str; 5] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+/// All files of these folders are used too, unless `SSL_CERT_DIR` names others.
+const FOLDERS: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
+/// Files that are read in one folder. Further ones are ignored.
+const FILES_MAX: usize = 4096;
+
+/// The file and the folders.
+pub(crate) fn places() -> Vec<PathBuf> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let file = variable("SSL_CERT_FILE").map(PathBuf::from);
+    let file = file.or_else(|| FILES.iter().map(PathBuf::from).find(|path| path.exists()));
+    let folders = variable("SSL_CERT_DIR").unwrap_or_else(|| FOLDERS.into());
+    file.into_iter().chain(std::env::split_paths(&folders)).collect()
+}
+
+/// The CAs in these places. What cannot be read is left out.
+pub(crate) fn load(places: &[PathBuf]) -> Roots {
+    let files = places.iter().flat_map(|place| files_in(place)).filter(|path| path.is_file());
+    let all = files.flat_map(|path| files::certificates(&path).unwrap_or_default());
+    let distinct: BTreeSet<Vec<u8>> = all.map(|certificate| certificate.to_vec()).collect();
+    Roots::of_readable(distinct.into_iter().map(Into::into))
+}
+
+fn files_in(place: &Path) -> Vec<PathBuf> {
+    match std::fs::read_dir(place) {
+        Ok(entries) => entries.take(FILES_MAX).flatten().map(|entry| entry.path()).collect(),
+        Err(_) => vec![place.to_owned()],
+    }
+}

@@ -1,0 +1,55 @@
+//! Unusual certificates that Go accepts, and similar ones that must stay refused.
+
+use rcgen::{CertificateParams, CustomExtension, ExtendedKeyUsagePurpose as Eku};
+use rustls::{ClientConnection, ServerConnection};
+
+use super::{CertificateFolder, Issued, authority, params, root, talk, with};
+use crate::Client;
+
+/// Whether two members with this certificate connect, if the URL has this host.
+fn connects(folder: &CertificateFolder, own: &Issued, host: &'static str) -> bool {
+    folder.serve(own);
+    let Ok(client) = Client::new(&folder.info(), false) else { return false };
+    let client = ClientConnection::new(client.config().unwrap(), host.try_into().unwrap()).unwrap();
+    talk(client, ServerConnection::new(folder.server().config()).unwrap()).is_ok()
+}
+
+fn with_critical(id: u64, content: &[u8], mut params: CertificateParams) -> CertificateParams {
+    let mut extension = CustomExtension::from_oid_content(&[2, 5, 29, id], content.to_vec());
+    extension.set_criticality(true);
+    params.custom_extensions.push(extension);
+    params
+}
+
+#[test]
+fn critical_policies_are_accepted_with_the_right_signature_but_their_constraints_are_not() {
+    let policies = |params| with_critical(32, &[0x30, 7, 0x30, 5, 6, 3, 42, 3, 4], params);
+    let (folder, ca) = (CertificateFolder::new(), root(policies(authority("ca"))));
+    folder.write("ca.pem", &ca.pem);
+    let constrained = with_critical(36, &[0x30, 3, 0x80, 1, 0], authority("middle"));
+    for (middle, is_accepted) in [
+        (ca.signs(policies(authority("middle"))), true),
+        (root(authority("ca")).signs(policies(authority("middle"))), false),
+        (ca.signs(policies(constrained)), false),
+    ] {
+        let mut leaf = middle.signs(policies(params("a")));
+        leaf.pem += &middle.pem;
+        assert_eq!(connects(&folder, &leaf, "localhost"), is_accepted);
+    }
+}
+
+#[test]
+fn a_server_needs_the_name_in_the_url_and_a_usage_for_servers() {
+    let folder = CertificateFolder::new();
+    let wildcard = folder.client_ca.signs(CertificateParams::new(["*.etcd".to_owned()]).unwrap());
+    let hosts = ["m.etcd", "etcd", "a.m.etcd", "m.other", "127.0.0.1"];
+    assert_eq!(
+        hosts.map(|host| connects(&folder, &wildcard, host)),
+        [true, false, false, false, false]
+    );
+    for (usage, is_accepted) in [(Eku::Any, true), (Eku::ClientAuth, false)] {
+        let leaf =
+            folder.client_ca.signs(with("a", |params| params.extended_key_usages = vec![usage]));
+        assert_eq!(connects(&folder, &leaf, "localhost"), is_accepted);
+    }
+}

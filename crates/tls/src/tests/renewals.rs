@@ -1,0 +1,108 @@
+//! Which changed files replace those in use.
+
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Eku};
+use time::{Duration, OffsetDateTime};
+
+use super::{CertificateFolder, authority, params, root, shake_hands, with};
+use crate::{Client, Expected, Server, TlsInfo};
+
+/// Both directions of a member whose certificate is that of "m".
+struct Member(Client, Server);
+
+impl Member {
+    fn new(folder: &CertificateFolder, own: CertificateParams) -> Self {
+        folder.serve(&folder.client_ca.signs(own));
+        let info = TlsInfo { allowed_cn: vec!["m".to_owned()], ..folder.info() };
+        let expected = Expected { hosts: vec!["localhost".to_owned()], is_mutual: true };
+        let client = Client::new(&info, false).unwrap().renewing_for(expected.clone());
+        Self(client, Server::new(info).unwrap().renewing_for(expected))
+    }
+
+    fn works(&self) -> bool {
+        shake_hands(self.0.config().unwrap(), &self.1).is_ok()
+    }
+
+    fn refuses_files(&self) -> bool {
+        self.0.report().has_refused_files || self.1.report().has_refused_files
+    }
+}
+
+fn expired(mut params: CertificateParams) -> CertificateParams {
+    params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
+    params
+}
+
+#[test]
+fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
+    let folder = CertificateFolder::new();
+    let (member, ca) = (Member::new(&folder, params("m")), &folder.client_ca);
+    let tomorrow = OffsetDateTime::now_utc() + Duration::days(1);
+    let mut cut = ca.signs(params("m"));
+    cut.pem += &ca.pem[..100];
+    for (fault, renewed) in [
+        ("expired", ca.signs(expired(params("m")))),
+        ("not yet valid", ca.signs(with("m", |new| new.not_before = tomorrow))),
+        ("for servers", ca.signs(with("m", |new| new.extended_key_usages = vec![Eku::ServerAuth]))),
+        ("for clients", ca.signs(with("m", |new| new.extended_key_usages = vec![Eku::ClientAuth]))),
+        ("without the host", ca.signs(with("m", |new| new.subject_alt_names.clear()))),
+        ("not allowed", ca.signs(params("other"))),
+        ("without its issuer", ca.signs(authority("middle")).signs(params("m"))),
+        ("half written", cut),
+    ] {
+        folder.serve(&renewed);
+        assert!(member.works() && member.refuses_files(), "{fault}");
+    }
+    folder.serve(&ca.signs(params("m")));
+    assert!(member.works() && !member.refuses_files());
+}
+
+#[test]
+fn a_fault_does_not_count_if_the_certificate_in_use_has_it_too_or_has_expired() {
+    let nameless = || with("m", |params| params.subject_alt_names.clear());
+    for old in [nameless(), expired(params("m"))] {
+        let folder = CertificateFolder::new();
+        let member = Member::new(&folder, old);
+        folder.serve(&folder.client_ca.signs(nameless()));
+        assert!(!member.refuses_files());
+    }
+}
+
+#[test]
+fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
+    let folder = CertificateFolder::new();
+    let member = Member::new(&folder, params("m"));
+    let (own, other) = (&folder.client_ca.pem, root(authority("other")).pem);
+    folder.write("ca.pem", other.clone() + own);
+    assert!(!member.refuses_files());
+    for text in [
+        String::new(),
+        "<html>503</html>".to_owned(),
+        other.clone() + &own[..200],
+        format!("\u{feff}{own}{other}"),
+        root(expired(authority("ca"))).pem,
+        root(authority("of another cluster")).pem,
+    ] {
+        folder.write("ca.pem", &text);
+        assert!(member.works() && member.refuses_files(), "{text}");
+    }
+    folder.write("ca.pem", other);
+    assert!(!member.works() && !member.refuses_files());
+}
+
+#[test]
+fn a_ca_and_its_certificate_may_arrive_in_any_order() {
+    for order in [[true, false], [false, true]] {
+        let (folder, ca) = (CertificateFolder::new(), root(authority("new")));
+        let member = Member::new(&folder, params("m"));
+        for is_ca in order {
+            assert!(member.works());
+            if is_ca {
+                folder.write("ca.pem", &ca.pem)
+            } else {
+                folder.serve(&ca.signs(params("m")))
+            }
+        }
+        assert!(member.works() && !member.refuses_files());
+        assert_eq!(member.1.report().authorities[0].name, "new");
+    }
+}
