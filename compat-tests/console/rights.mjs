@@ -48,6 +48,11 @@ const tests = {
     await page.getByRole("list", { name: "Latest values" }).waitFor();
   },
 
+  async "a certificate that expires soon is named, if the server reports it"({ page }) {
+    const metrics = await (await fetch(`${process.argv[2].split(",")[0]}/metrics`)).text();
+    if (metrics.includes("\netched_")) await page.getByText('The certificate of the CA "ca" expires on').waitFor();
+  },
+
   async "a user of one prefix is led to it, and cannot change it"() {
     const console = await startConsole("--write", "--user", "reader:secret");
     const page = await newPage(console.address);

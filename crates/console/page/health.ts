@@ -26,6 +26,8 @@ export interface Metrics {
   calls: Record<string, number>;
   slow_watchers: number;
   clients: Record<string, Client>;
+  certificates: { port: string; kind: string; name: string; expiry: number }[];
+  failed_reloads: string[];
 }
 
 export interface Member {
@@ -69,6 +71,8 @@ const PAUSE_MILLIS = 2000;
 const SAMPLES = 6;
 /** A member that has applied so many entries less than another one is behind. etcd refuses proposals from this gap on. */
 const LAG_ENTRIES = 5000;
+/** A certificate is named so long before it expires, as by the alert. */
+const NOTICE_MILLIS = 14 * 86400 * 1000;
 
 export const nameOf = ({ name, id }: Member): string => (name ? `${name} (${id})` : id);
 export const answers = (member: Member): boolean => Boolean(member.status || member.metrics || member.is_denied);
@@ -129,6 +133,22 @@ function ofRepairs(member: Member): Finding[] {
   return [{ what, next: "Read in its log what was damaged, and check its disk and memory.", isNote: true }];
 }
 
+function ofCertificates(member: Member): Finding[] {
+  const near = (member.metrics?.certificates ?? []).filter(({ expiry }) => expiry * 1000 < Date.now() + NOTICE_MILLIS);
+  const expiries = near.map(({ port, kind, name, expiry }) => {
+    const own = `The ${port} certificate of member ${nameOf(member)}`;
+    const which = kind === "" ? own : `The certificate of the ${kind === "ca" ? "CA" : port} "${name}"`;
+    const isPast = expiry * 1000 < Date.now();
+    const what = `${which} ${isPast ? "has expired" : "expires"} on ${new Date(expiry * 1000).toUTCString()}.`;
+    return { what, next: "Renew it. New connections fail after that time.", isNote: !isPast || kind !== "" };
+  });
+  const failures = (member.metrics?.failed_reloads ?? []).map((port) => ({
+    what: `Member ${nameOf(member)} refuses a changed TLS file of its ${port} port.`,
+    next: "Its log says why. Correct the file before the member restarts.",
+  }));
+  return [...expiries, ...failures];
+}
+
 /** What is wrong with a member of a cluster that has a leader. */
 function ofMember(member: Member, all: Member[]): Finding[] {
   const name = `Member ${nameOf(member)}`;
@@ -170,6 +190,8 @@ function findings({ members, alarms }: Sample): Finding[] {
     ...(isLeaderless ? [] : ofReach(members)),
     ...alarms.map((alarm) => ofAlarm(alarm, members)),
     ...members.flatMap(ofRepairs),
+    // All members name the same CAs.
+    ...new Map(members.flatMap(ofCertificates).map((finding) => [finding.what, finding])).values(),
   ];
 }
 

@@ -25,6 +25,19 @@ pub(crate) struct Metrics {
     slow_watchers: f64,
     /// By their address.
     clients: BTreeMap<String, Client>,
+    certificates: Vec<Certificate>,
+    /// The ports whose changed TLS files cannot work.
+    failed_reloads: Vec<String>,
+}
+
+/// The member's own certificate has no kind and no name.
+#[derive(Debug, PartialEq, Serialize)]
+struct Certificate {
+    port: String,
+    kind: String,
+    name: String,
+    /// Seconds since 1970.
+    expiry: f64,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize)]
@@ -73,6 +86,13 @@ impl Metrics {
                 *self.calls.entry(label("grpc_method")).or_default() += value;
             }
             "etcd_debugging_mvcc_slow_watcher_total" => self.slow_watchers = value,
+            "etched_certificate_expiry_timestamp_seconds" => {
+                let [port, kind, name] = ["port", "kind", "name"].map(label);
+                self.certificates.push(Certificate { port, kind, name, expiry: value });
+            }
+            "etched_certificate_reload_failed" if value > 0.0 => {
+                self.failed_reloads.push(label("port"));
+            }
             _ => {
                 if let Some(name) = name.strip_prefix("etched_client_") {
                     self.add_of_client(label("client"), name, value);
@@ -110,6 +130,17 @@ mod tests {
                     etcd_disk_wal_fsync_duration_seconds_sum 0.01\n";
         let syncs = vec![("0.001".to_owned(), 5.0), ("+Inf".to_owned(), 1.2e6)];
         assert_eq!(Metrics::of(page), Metrics { syncs, ..Metrics::default() });
+    }
+
+    #[test]
+    fn certificates_are_found_with_their_names() {
+        let page = "etched_certificate_expiry_timestamp_seconds{kind=\"ca\",name=\"a b\",port=\"peer\"} 7\n\
+                    etched_certificate_reload_failed{port=\"client\"} 0\n\
+                    etched_certificate_reload_failed{port=\"peer\"} 1\n";
+        let [port, kind, name] = ["peer", "ca", "a b"].map(str::to_owned);
+        let metrics = Metrics::of(page);
+        assert_eq!(metrics.certificates, [Certificate { port, kind, name, expiry: 7.0 }]);
+        assert_eq!(metrics.failed_reloads, ["peer"]);
     }
 
     #[test]

@@ -5,6 +5,7 @@ import { number } from "./text.js";
 const PAUSE_MILLIS = 2000;
 const SAMPLES = 6;
 const LAG_ENTRIES = 5000;
+const NOTICE_MILLIS = 14 * 86400 * 1000;
 export const nameOf = ({ name, id }) => (name ? `${name} (${id})` : id);
 export const answers = (member) => Boolean(member.status || member.metrics || member.is_denied);
 const hasLeader = ({ status, metrics }) => status?.has_leader ?? metrics?.has_leader ?? undefined;
@@ -54,6 +55,21 @@ function ofRepairs(member) {
     const what = `Member ${nameOf(member)} has repaired itself earlier (${repairs.join(", ")}).`;
     return [{ what, next: "Read in its log what was damaged, and check its disk and memory.", isNote: true }];
 }
+function ofCertificates(member) {
+    const near = (member.metrics?.certificates ?? []).filter(({ expiry }) => expiry * 1000 < Date.now() + NOTICE_MILLIS);
+    const expiries = near.map(({ port, kind, name, expiry }) => {
+        const own = `The ${port} certificate of member ${nameOf(member)}`;
+        const which = kind === "" ? own : `The certificate of the ${kind === "ca" ? "CA" : port} "${name}"`;
+        const isPast = expiry * 1000 < Date.now();
+        const what = `${which} ${isPast ? "has expired" : "expires"} on ${new Date(expiry * 1000).toUTCString()}.`;
+        return { what, next: "Renew it. New connections fail after that time.", isNote: !isPast || kind !== "" };
+    });
+    const failures = (member.metrics?.failed_reloads ?? []).map((port) => ({
+        what: `Member ${nameOf(member)} refuses a changed TLS file of its ${port} port.`,
+        next: "Its log says why. Correct the file before the member restarts.",
+    }));
+    return [...expiries, ...failures];
+}
 function ofMember(member, all) {
     const name = `Member ${nameOf(member)}`;
     const old = member.is_read ? " This page reads from it, so its keys may be old." : "";
@@ -94,6 +110,7 @@ function findings({ members, alarms }) {
         ...(isLeaderless ? [] : ofReach(members)),
         ...alarms.map((alarm) => ofAlarm(alarm, members)),
         ...members.flatMap(ofRepairs),
+        ...new Map(members.flatMap(ofCertificates).map((finding) => [finding.what, finding])).values(),
     ];
 }
 function line({ what, next, isNote }) {
