@@ -8,7 +8,7 @@ use etched_cli::go_values::io_reason;
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
-use crate::{about, backup, console, migrate, offline, recover, restore};
+use crate::{about, backup, cluster, console, migrate, offline, recover, restore};
 use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
 use etched_cli::completion::SHELLS;
 use etched_cli::spelling::nearest;
@@ -96,6 +96,7 @@ const ROOT: Command = Command {
     flags: &[],
     subcommands: &[
         backup::BACKUP,
+        cluster::CLUSTER,
         COMPLETION,
         CONSOLE,
         DEFRAG,
@@ -142,9 +143,12 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     if path.ends_with(" backup") {
         return backup::run(command.name(), &given, &rest, usage);
     }
-    // A mistyped check of a backup must not succeed.
-    if let Some(word) = given.words.first().filter(|_| command.name() == backup::BACKUP.name()) {
-        return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} backup") });
+    if path.ends_with(" cluster") {
+        return cluster::run(command, &given);
+    }
+    // A mistyped check of a backup, or a mistyped renewal, must not succeed.
+    if let (Some(word), name @ ("backup" | "cluster")) = (given.words.first(), command.name()) {
+        return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} {name}") });
     }
     // etcdutl prints its usage and succeeds, so a script would believe that it has a snapshot.
     if command.name() == SNAPSHOT.name() && given.words.first().is_some_and(|word| word == "save") {

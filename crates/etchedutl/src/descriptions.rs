@@ -56,6 +56,59 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         &["backup verify --from /var/backups/etcd --endpoints http://127.0.0.1:2379"],
     ),
     (
+        "cluster",
+        "Makes and maintains the certificates and settings of a cluster with TLS and users. It only writes\nfiles into one folder, and never replaces a key.",
+        &["cluster init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3", "cluster list"],
+    ),
+    (
+        "cluster add-client",
+        "Writes a folder with a certificate and etcdctl's variables. The name is that of the client's user.",
+        &["cluster add-client web"],
+    ),
+    (
+        "cluster add-member",
+        "Writes the folder of a member that joins the running cluster, and prints the next commands.",
+        &["cluster add-member n4=10.0.0.4"],
+    ),
+    (
+        "cluster change-ca",
+        "Replaces both CAs. The step trust adds new CAs, sign renews all certificates with them, and finish\nremoves the old CAs. After each step, install the files at all members and clients.",
+        &["cluster change-ca trust"],
+    ),
+    (
+        "cluster init",
+        "Writes a CA for members, a CA for clients, a folder for each member, and one for the administrator.\nThe first host of a member is in its URLs. All of its hosts are in its certificates.",
+        &[
+            "cluster init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
+            "cluster init n1=n1.example.com,10.0.0.1 --dir store",
+        ],
+    ),
+    (
+        "cluster list",
+        "Shows when each certificate of the folder expires, the earliest first.",
+        &["cluster list -w json"],
+    ),
+    (
+        "cluster move-member",
+        "Gives a member other hosts, with new certificates and settings.",
+        &["cluster move-member n1=10.0.0.11"],
+    ),
+    (
+        "cluster new-token",
+        "Writes a new cluster token into the settings. It keeps old members out of a restored cluster.",
+        &["cluster new-token"],
+    ),
+    (
+        "cluster remove",
+        "Takes members or clients out of the settings, and moves their files away. It revokes nothing.",
+        &["cluster remove n3"],
+    ),
+    (
+        "cluster renew",
+        "Makes new certificates for the same keys: of all members and clients, or of the named ones.",
+        &["cluster renew", "cluster renew web root"],
+    ),
+    (
         "completion",
         "Prints a script that completes commands and flags in a shell.",
         &["completion bash"],

@@ -8,6 +8,7 @@
 //!                  │    ├──> console
 //!                  │    ├──> recover ──> report
 //!                  │    ├──> backup
+//!                  │    ├──> cluster
 //!                  │    └──> about (completion, man)
 //!                  └──> usage ──> descriptions
 //! ```
@@ -17,6 +18,7 @@
 mod about;
 mod access;
 mod backup;
+mod cluster;
 mod commands;
 mod console;
 mod descriptions;

@@ -93,8 +93,9 @@ impl Command {
         text += &format!("\nFlags:\n{}", list(own, Some(name)));
         if !is_tool {
             // The commands that etcdutl lacks do not show a flag that has no effect.
-            let is_own =
-                path.ends_with(" backup") || matches!(name, "backup" | "console" | "recover");
+            let is_own = path.ends_with(" backup")
+                || path.ends_with(" cluster")
+                || matches!(name, "backup" | "cluster" | "console" | "recover");
             let global: &[Flag] = if is_own { &[WRITE_OUT] } else { &GLOBAL };
             text += &format!("\nGlobal Flags:\n{}", list(global, None));
         }

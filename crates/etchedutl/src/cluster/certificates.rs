@@ -1,0 +1,153 @@
+//! Makes keys, CAs and certificates.
+//!
+//! Keys are of P-256. Certificates have key identifiers, key usages and basic constraints, as strict checks demand.
+
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _, SerialNumber,
+};
+use time::{Duration, OffsetDateTime};
+use x509_parser::pem::parse_x509_pem;
+
+use super::files::{self, PUBLIC, SECRET, failure};
+use crate::Failure;
+
+/// For how long a CA is valid, unless its certificates are to last longer.
+const CA_DAYS: u16 = 3650;
+/// A certificate is valid from so much earlier, for machines whose clocks are behind.
+const BACKDATED: Duration = Duration::hours(1);
+
+/// The paths of a certificate and of its key.
+pub(super) struct Pair {
+    pub(super) certificate: PathBuf,
+    pub(super) key: PathBuf,
+}
+
+impl Pair {
+    pub(super) fn new(folder: &Path, name: &str) -> Self {
+        let [certificate, key] = ["crt", "key"].map(|kind| folder.join(format!("{name}.{kind}")));
+        Self { certificate, key }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        files::exists(&self.certificate) && files::exists(&self.key)
+    }
+
+    fn read_key(&self) -> Result<KeyPair, Failure> {
+        KeyPair::from_pem(&files::read(&self.key)?)
+            .map_err(|_| failure(&self.key, "this is no key in PEM"))
+    }
+
+    /// The key, which is made if there is none.
+    fn key(&self) -> Result<KeyPair, Failure> {
+        if !files::exists(&self.key) {
+            let key = KeyPair::generate().map_err(|error| failure(&self.key, error))?;
+            files::write(&self.key, SECRET, &key.serialize_pem())?;
+        }
+        self.read_key()
+    }
+
+    fn write(&self, made: Result<rcgen::Certificate, rcgen::Error>) -> Result<(), Failure> {
+        let made = made.map_err(|error| failure(&self.certificate, error))?;
+        files::write(&self.certificate, PUBLIC, &made.pem())
+    }
+}
+
+/// What is read from a certificate.
+pub(super) struct Facts {
+    pub(super) expiry: Timestamp,
+    common_name: Option<String>,
+    public_key: Vec<u8>,
+}
+
+impl Facts {
+    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+        let parse = |text: String| {
+            let (_, block) = parse_x509_pem(text.as_bytes()).ok()?;
+            let parsed = block.parse_x509().ok()?;
+            let name = parsed.subject().iter_common_name().find_map(|name| name.as_str().ok());
+            Some(Self {
+                expiry: Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()?,
+                common_name: name.map(str::to_owned),
+                public_key: parsed.public_key().raw.to_vec(),
+            })
+        };
+        parse(files::read(path)?).ok_or_else(|| failure(path, "this is no certificate in PEM"))
+    }
+}
+
+/// Makes a CA for certificates that last so many `days`, unless an interrupted command has made it.
+pub(super) fn make_authority(pair: &Pair, name: &str, days: u16) -> Result<(), Failure> {
+    if pair.exists() {
+        return Ok(());
+    }
+    // A client of several clusters tells their CAs apart by name.
+    let name = format!("{name} {}", &random_text()?[..8]);
+    let mut parameters = parameters(Some(&name), Vec::new(), days.max(CA_DAYS))?;
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    pair.write(parameters.self_signed(&pair.key()?))
+}
+
+/// Makes the certificate of a client. With `hosts`, it is also that of a server: etcd's JSON gateway needs both usages.
+pub(super) fn issue(
+    authority: &Pair,
+    pair: &Pair,
+    name: Option<&str>,
+    hosts: Vec<String>,
+    days: u16,
+) -> Result<(), Failure> {
+    let (ca, ca_key) = (Facts::read(&authority.certificate)?, authority.read_key()?);
+    if ca.public_key != ca_key.subject_public_key_info() {
+        return Err(failure(&authority.key, "this is not the key of the CA"));
+    }
+    if ca.expiry < Timestamp::now() {
+        let text = "the CA has expired: run etchedutl cluster change-ca";
+        return Err(failure(&authority.certificate, text));
+    }
+    let serves = (!hosts.is_empty()).then_some(ExtendedKeyUsagePurpose::ServerAuth);
+    let mut own = parameters(name, hosts, days)?;
+    own.not_after =
+        own.not_after.min(OffsetDateTime::UNIX_EPOCH + Duration::seconds(ca.expiry.as_second()));
+    own.is_ca = IsCa::ExplicitNoCa;
+    own.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    own.extended_key_usages =
+        serves.into_iter().chain([ExtendedKeyUsagePurpose::ClientAuth]).collect();
+    own.use_authority_key_identifier_extension = true;
+    let issuer = Issuer::new(parameters(ca.common_name.as_deref(), Vec::new(), days)?, ca_key);
+    pair.write(own.signed_by(&pair.key()?, &issuer))
+}
+
+fn parameters(
+    name: Option<&str>,
+    hosts: Vec<String>,
+    days: u16,
+) -> Result<CertificateParams, Failure> {
+    let mut parameters =
+        CertificateParams::new(hosts).map_err(|error| Failure::Failed(error.to_string()))?;
+    parameters.distinguished_name = DistinguishedName::new();
+    parameters.distinguished_name.push(DnType::OrganizationName, "etched");
+    if let Some(name) = name {
+        parameters.distinguished_name.push(DnType::CommonName, name);
+    }
+    // The library would derive it from the key, which a renewal keeps.
+    parameters.serial_number = Some(SerialNumber::from_slice(&random()?));
+    let now = OffsetDateTime::now_utc();
+    (parameters.not_before, parameters.not_after) =
+        (now - BACKDATED, now + Duration::days(days.into()));
+    Ok(parameters)
+}
+
+fn random() -> Result<[u8; 16], Failure> {
+    let mut bytes = [0; 16];
+    let filled = getrandom::fill(&mut bytes).map(|()| bytes);
+    filled.map_err(|error| Failure::Failed(format!("the system gives no random numbers: {error}")))
+}
+
+/// 128 random bits, as 32 hexadecimal digits.
+pub(super) fn random_text() -> Result<String, Failure> {
+    Ok(format!("{:032x}", u128::from_be_bytes(random()?)))
+}

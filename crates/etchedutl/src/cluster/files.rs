@@ -1,0 +1,64 @@
+//! Reads and writes the files of a cluster's folder. A file appears whole or not at all, and is synced.
+
+use std::fmt::Display;
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+use etched_cli::go_values::io_reason;
+
+use crate::Failure;
+
+/// The modes of files.
+pub(super) const SECRET: u32 = 0o600;
+pub(super) const PUBLIC: u32 = 0o644;
+/// Bytes of a file. A larger one is refused.
+const BYTES_MAX: u64 = 16 << 20;
+
+pub(super) fn failure(path: &Path, reason: impl Display) -> Failure {
+    Failure::Failed(format!("{}: {reason}", path.display()))
+}
+
+pub(super) fn failed(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| failure(path, io_reason(&error))
+}
+
+pub(super) fn read(path: &Path) -> Result<String, Failure> {
+    let (file, mut text) = (File::open(path).map_err(failed(path))?, String::new());
+    match file.take(BYTES_MAX + 1).read_to_string(&mut text).map_err(failed(path))? as u64 {
+        ..=BYTES_MAX => Ok(text),
+        _ => Err(failure(path, "the file is too large")),
+    }
+}
+
+/// Whether anything has this name, even a link to a volume that is not mounted.
+pub(super) fn exists(path: &Path) -> bool {
+    !path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Makes a folder that only its owner can enter.
+pub(super) fn make_folder(path: &Path) -> Result<(), Failure> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))
+}
+
+/// Writes a file, unless it has this text already.
+pub(super) fn write(path: &Path, mode: u32, text: &str) -> Result<(), Failure> {
+    if read(path).is_ok_and(|present| present == text) {
+        return Ok(());
+    }
+    let folder = path.parent().expect("each file is in the cluster's folder");
+    make_folder(folder)?;
+    let new = folder.join(".unfinished");
+    let replace = || {
+        if exists(&new) {
+            std::fs::remove_file(&new)?;
+        }
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        std::fs::rename(&new, path)?;
+        File::open(folder)?.sync_all()
+    };
+    replace().map_err(failed(path))
+}

@@ -1,0 +1,216 @@
+//! The folder of a cluster, and where each file is in it.
+//!
+//! ```text
+//! cluster.json   the plan
+//! ca/            peer-N and client-N: the CAs, with their keys
+//! admin/         the client root, and its first password
+//! clients/NAME/  client.crt, client.key, ca.crt, etcdctl.env
+//! members/NAME/  server and peer: certificates and keys; ca.crt, peer-ca.crt, etched.env, install.sh
+//! removed/       former members and clients
+//! ```
+
+use std::fs::{File, TryLockError};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+
+use super::certificates::{self, Facts, Pair};
+use super::files::{self, PUBLIC, SECRET, failed, failure};
+use super::plan::{Client, FORMAT, Member, Plan, ROOT};
+use super::settings::{self, PASSWORD};
+use crate::Failure;
+
+const PLAN: &str = "cluster.json";
+/// The two CAs. The first one also signs the certificates that members show to clients.
+const CLIENT: &str = "client";
+const PEER: &str = "peer";
+
+pub(super) struct Folder {
+    pub(super) plan: Plan,
+    path: PathBuf,
+    /// Keeps other commands out.
+    _lock: File,
+}
+
+impl Folder {
+    /// Makes the CAs and root's password in a new or empty folder.
+    pub(super) fn create(path: &Path, plan: Plan) -> Result<Self, Failure> {
+        plan.check()?;
+        files::make_folder(path)?;
+        let folder = Self { plan, path: path.to_owned(), _lock: lock(path)? };
+        if path.read_dir().map_err(failed(path))?.next().is_some() {
+            return Err(failure(path, "the folder is not empty; choose another one with --dir"));
+        }
+        folder.make_authorities(folder.plan.signing_ca)?;
+        let password = certificates::random_text()? + "\n";
+        files::write(&folder.of_client(ROOT).join(PASSWORD), SECRET, &password)?;
+        Ok(folder)
+    }
+
+    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
+        let file = path.join(PLAN);
+        if !files::exists(&file) {
+            return Err(failure(
+                &file,
+                "no such file; give the folder of etchedutl cluster init with --dir",
+            ));
+        }
+        let lock = lock(path)?;
+        let plan: Plan =
+            serde_json::from_str(&files::read(&file)?).map_err(|error| failure(&file, error))?;
+        if plan.format != FORMAT {
+            return Err(failure(&file, "this format needs a newer etchedutl"));
+        }
+        plan.check()?;
+        Ok(Self { plan, path: path.to_owned(), _lock: lock })
+    }
+
+    pub(super) fn of_member(&self, name: &str) -> PathBuf {
+        self.path.join("members").join(name)
+    }
+
+    pub(super) fn of_client(&self, name: &str) -> PathBuf {
+        if name == ROOT { self.path.join("admin") } else { self.path.join("clients").join(name) }
+    }
+
+    fn authority(&self, kind: &str, number: u32) -> Pair {
+        Pair::new(&self.path.join("ca"), &format!("{kind}-{number}"))
+    }
+
+    pub(super) fn make_authorities(&self, number: u32) -> Result<(), Failure> {
+        [CLIENT, PEER].into_iter().try_for_each(|kind| {
+            let name = format!("{kind} CA {number}");
+            certificates::make_authority(&self.authority(kind, number), &name, self.plan.days)
+        })
+    }
+
+    /// Writes all files as the plan says. It makes missing certificates, and those of the names that `renews` chooses.
+    pub(super) fn save(&self, renews: impl Fn(&str) -> bool) -> Result<(), Failure> {
+        self.plan.check()?;
+        // The last member may be new. If it cannot get a certificate, the settings of the others must not name it.
+        for member in self.plan.members.iter().rev() {
+            self.save_member(member, renews(&member.name))?;
+        }
+        for client in self.plan.all_clients() {
+            self.save_client(&client, renews(&client.name))?;
+        }
+        let text = serde_json::to_string_pretty(&self.plan).expect("it has only texts and numbers");
+        files::write(&self.path.join(PLAN), PUBLIC, &(text + "\n"))
+    }
+
+    fn save_member(&self, member: &Member, renews: bool) -> Result<(), Failure> {
+        let folder = self.of_member(&member.name);
+        // No client can have a name with a space, so a member is never taken for a user.
+        let common_name = format!("member {}", member.name);
+        for (kind, name, bundle) in [(CLIENT, "server", "ca.crt"), (PEER, "peer", "peer-ca.crt")] {
+            let pair = Pair::new(&folder, name);
+            if renews || !pair.exists() {
+                self.issue(kind, &pair, Some(&common_name), hosts(member, kind))?;
+            }
+            self.write_trusted(kind, &folder.join(bundle))?;
+        }
+        let mut names =
+            vec!["ca.crt", "peer-ca.crt", "server.key", "peer.key", "server.crt", "peer.crt"];
+        // Only a new store needs the password, so the administrator may have deleted it since.
+        let password = self.of_client(ROOT).join(PASSWORD);
+        if !member.joins && files::exists(&password) {
+            files::write(&folder.join(PASSWORD), SECRET, &files::read(&password)?)?;
+            names.push(PASSWORD);
+        }
+        let variables = settings::of_member(&self.plan, member);
+        files::write(&folder.join("etched.env"), PUBLIC, &variables)?;
+        let read = |name| files::read(&folder.join(name)).map(|text| (name, text));
+        let contents: Vec<_> = names.into_iter().map(read).collect::<Result<_, _>>()?;
+        files::write(
+            &folder.join("install.sh"),
+            SECRET,
+            &settings::installer(&contents, &variables),
+        )
+    }
+
+    fn save_client(&self, client: &Client, renews: bool) -> Result<(), Failure> {
+        let folder = self.of_client(&client.name);
+        let folder = std::path::absolute(&folder).map_err(failed(&folder))?;
+        let (pair, trusted) = (Pair::new(&folder, "client"), folder.join("ca.crt"));
+        if renews || !pair.exists() {
+            self.issue(CLIENT, &pair, client.is_user.then_some(&client.name), Vec::new())?;
+        }
+        self.write_trusted(CLIENT, &trusted)?;
+        let variables = settings::of_client(&self.plan, &trusted, &pair);
+        files::write(&folder.join("etcdctl.env"), PUBLIC, &variables)
+    }
+
+    fn issue(
+        &self,
+        kind: &str,
+        pair: &Pair,
+        name: Option<&str>,
+        hosts: Vec<String>,
+    ) -> Result<(), Failure> {
+        let authority = self.authority(kind, self.plan.signing_ca);
+        certificates::issue(&authority, pair, name, hosts, self.plan.days)
+    }
+
+    fn write_trusted(&self, kind: &str, path: &Path) -> Result<(), Failure> {
+        let read = |number| files::read(&self.authority(kind, number).certificate);
+        let text: String = self.plan.trusted().into_iter().map(read).collect::<Result<_, _>>()?;
+        files::write(path, PUBLIC, &text)
+    }
+
+    /// Moves the files of a former member or client away, so that a new one of that name gets new keys.
+    pub(super) fn put_away(&self, name: &str) -> Result<(), Failure> {
+        let removed = self.path.join("removed");
+        files::make_folder(&removed)?;
+        for from in [self.of_member(name), self.of_client(name)].iter().filter(|from| from.exists())
+        {
+            let to = removed.join(format!("{name}-{}", &certificates::random_text()?[..8]));
+            std::fs::rename(from, to).map_err(failed(from))?;
+        }
+        Ok(())
+    }
+
+    /// The expiry and the path of each certificate in use, the earliest first.
+    pub(super) fn expiries(&self) -> Result<Vec<(Timestamp, String)>, Failure> {
+        let mut pairs = Vec::new();
+        for number in self.plan.trusted() {
+            pairs.extend([CLIENT, PEER].map(|kind| self.authority(kind, number)));
+        }
+        for member in &self.plan.members {
+            pairs.extend(
+                ["server", "peer"].map(|name| Pair::new(&self.of_member(&member.name), name)),
+            );
+        }
+        pairs.extend(
+            self.plan.all_clients().map(|one| Pair::new(&self.of_client(&one.name), "client")),
+        );
+        let read = |Pair { certificate, .. }| {
+            Facts::read(&certificate).map(|facts| (facts.expiry, certificate.display().to_string()))
+        };
+        let mut all: Vec<_> = pairs.into_iter().map(read).collect::<Result<_, _>>()?;
+        all.sort();
+        Ok(all)
+    }
+}
+
+/// The names in a certificate of a member. Clients may come through a tunnel, and members on one machine connect from
+/// 127.0.0.1.
+fn hosts(member: &Member, kind: &str) -> Vec<String> {
+    let mut hosts = member.hosts.clone();
+    if kind == CLIENT
+        || hosts.iter().any(|host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
+    {
+        let local = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+        hosts.extend(local.into_iter().filter(|host| !member.hosts.contains(host)));
+    }
+    hosts
+}
+
+fn lock(path: &Path) -> Result<File, Failure> {
+    let folder = File::open(path).map_err(failed(path))?;
+    match folder.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(failure(path, "another command is using the folder")),
+        // Some network file systems cannot lock a folder.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
+    }
+}

@@ -1,0 +1,65 @@
+# Installs the certificates and settings of one member of etched. Run it with sh, as root, on the member's machine.
+# With the argument `start`, it also enables and starts the unit. This file contains the member's keys.
+set -eu
+umask 077
+
+# CONTENTS
+
+fail() {
+    echo "Nothing was installed: $1" >&2
+    exit 1
+}
+
+check_file() {
+    case $1 in *.key)
+        if [ -e "/etc/etched/$1" ] && [ "$(cat "/etc/etched/$1")" != "$2" ]; then
+            fail "/etc/etched/$1 is another key. If this is the right machine, move /etc/etched away."
+        fi
+    esac
+}
+
+# A running server never sees half of a file.
+install_file() {
+    new=/etc/etched/.unfinished
+    rm -f $new
+    printf '%s\n' "$2" >$new
+    case $1 in
+        *.crt) chmod 644 $new ;;
+        *) chown etched:etched $new ;;
+    esac
+    mv $new "/etc/etched/$1"
+}
+
+# Replaces one block of the settings. The other lines stay.
+install_settings() {
+    file=/etc/etched.env
+    touch $file
+    cp -p $file $file.unfinished
+    {
+        printf '%s\n\n' "$(sed '/^# BEGIN etchedutl cluster/,$d' $file)"
+        echo '# BEGIN etchedutl cluster: install.sh replaces this block. To change a value, repeat its line below the block.'
+        printf '%s\n' "$variables"
+        echo '# END etchedutl cluster'
+        sed '1,/^# END etchedutl cluster/d' $file
+    } >$file.unfinished
+    mv $file.unfinished $file
+}
+
+main() {
+    case $* in '' | start) ;; *) fail "the only argument is start." ;; esac
+    id etched >/dev/null || fail "install the package of etched first."
+    each_file check_file
+    # A server with data ignores the list of members, and does not create the user root.
+    if [ "$*" = start ] && [ -e /var/lib/etched/member/snap ] && [ ! -e /etc/etched/peer.key ]; then
+        fail "/var/lib/etched has the data of an earlier server. Stop it and move them away, or leave out start to keep them."
+    fi
+    install -d -m 755 /etc/etched
+    each_file install_file
+    install_settings
+    if [ "$*" = start ]; then
+        # The first member is ready only when a second one runs.
+        systemctl enable --now --no-block etched
+    fi
+}
+
+main "$@"

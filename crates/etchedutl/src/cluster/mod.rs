@@ -1,0 +1,241 @@
+//! `etchedutl cluster`: makes and maintains the certificates and settings of a secure cluster, in one folder.
+//!
+//! ```text
+//! command ──changes──> plan (cluster.json) ──> folder ──> certificates, settings ──> files
+//! ```
+//! All files follow from the plan and the keys. The plan is saved last, so an interrupted change can be run again. No
+//! command replaces or deletes a key, and none connects to anything.
+
+mod certificates;
+mod files;
+mod folder;
+mod plan;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+
+use crate::Failure;
+use crate::output::Format;
+use crate::usage::Command;
+use folder::Folder;
+use plan::{Client, Member, Plan};
+
+const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
+    Flag { name, short: None, kind, default, help }
+}
+
+const DIR: Flag =
+    flag("dir", Kind::Text, "cluster", "The folder with all certificates and settings");
+const DAYS: Flag = flag(
+    "days",
+    Kind::Number32,
+    "365",
+    "Days for which certificates of members and clients are valid",
+);
+const RENEWED_DAYS: Flag = Flag {
+    default: "",
+    help: "Days for which these and later certificates are valid (default: as before)",
+    ..DAYS
+};
+const CLIENT_PORT: Flag = flag("client-port", Kind::Number32, "2379", "The port for clients");
+const PEER_PORT: Flag = flag("peer-port", Kind::Number32, "2380", "The port for other members");
+const NO_USER: Flag = flag(
+    "no-user",
+    Kind::Switch,
+    "",
+    "Name no user in the certificate; the client logs in with a password",
+);
+
+const fn command(usage_line: &'static str, about: &'static str, flags: &'static [Flag]) -> Command {
+    Command { usage_line, about, flags, subcommands: &[], valid_arguments: &[] }
+}
+
+pub(crate) const CLUSTER: Command = Command {
+    subcommands: &[
+        command("add-client <name>", "Makes the certificate of a client", &[DIR, NO_USER]),
+        command(
+            "add-member <name>=<host>[,<host>...]",
+            "Makes the files of a further member",
+            &[DIR],
+        ),
+        command("change-ca trust|sign|finish", "Replaces both CAs, in three steps", &[DIR]),
+        command(
+            "init <name>=<host>[,<host>...]...",
+            "Makes the files of a new cluster",
+            &[DIR, DAYS, CLIENT_PORT, PEER_PORT],
+        ),
+        command("list", "Shows when each certificate expires", &[DIR]),
+        command("move-member <name>=<host>[,<host>...]", "Gives a member other addresses", &[DIR]),
+        command("new-token", "Changes the cluster token, before a restore", &[DIR]),
+        command("remove <name>...", "Takes members or clients out of the folder", &[DIR]),
+        command(
+            "renew [<name>...]",
+            "Renews certificates, and keeps their keys",
+            &[DIR, RENEWED_DAYS],
+        ),
+    ],
+    ..command(
+        "cluster <subcommand>",
+        "Makes the certificates and settings of a secure cluster",
+        &[],
+    )
+};
+
+const INSTALL_ALL: &str =
+    "Run install.sh of each member on its machine, and give each client its files.\n";
+
+/// Runs a subcommand.
+///
+/// # Errors
+/// [`Failure`].
+pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, Failure> {
+    let (path, format) = (Path::new(given.text(&DIR)), Format::simple_or_json(given)?);
+    if format == Format::Json && command.name() != "list" {
+        return Err(Failure::Format("only cluster list has the format json".to_owned()));
+    }
+    let open = || Folder::open(path);
+    match (command.name(), &given.words[..]) {
+        ("init", [_, ..]) => init(path, given),
+        ("add-member", [member]) => add_member(open()?, Member::parse(member)?),
+        ("move-member", [member]) => move_member(open()?, &Member::parse(member)?),
+        ("add-client", [name]) => add_client(open()?, name, !given.is_on(NO_USER.name)),
+        ("remove", names @ [_, ..]) => remove(open()?, names),
+        ("renew", _) => renew(open()?, given),
+        ("change-ca", [step]) => change_ca(open()?, step),
+        ("new-token", []) => new_token(open()?),
+        ("list", []) => list(&open()?, format),
+        _ => Err(Failure::BadArguments(format!(
+            "expected: etchedutl cluster {}",
+            command.usage_line
+        ))),
+    }
+}
+
+fn number(given: &ParsedArguments, flag: &Flag) -> Result<u16, Failure> {
+    let number = given.text(flag).parse().ok().filter(|number| *number > 0);
+    number.ok_or_else(|| Failure::BadArguments(format!("--{} must be from 1 to 65535", flag.name)))
+}
+
+fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
+    let plan = Plan {
+        format: plan::FORMAT,
+        token: certificates::random_text()?,
+        client_port: number(given, &CLIENT_PORT)?,
+        peer_port: number(given, &PEER_PORT)?,
+        days: number(given, &DAYS)?,
+        signing_ca: 1,
+        other_ca: None,
+        members: given.words.iter().map(|word| Member::parse(word)).collect::<Result<_, _>>()?,
+        clients: Vec::new(),
+    };
+    let folder = Folder::create(path, plan)?;
+    folder.save(|_| true)?;
+    let starts: String = folder.plan.members.iter().map(|one| start(&folder, one)).collect();
+    let variables = settings::quoted(&folder.of_client(plan::ROOT).join("etcdctl.env"));
+    Ok(format!(
+        "Wrote {}. It has the keys of the CAs: keep it secret, and keep a copy.\n\
+         Start the members, and set the variables of etcdctl:\n{starts}  . {variables}\n",
+        path.display()
+    ))
+}
+
+/// The command that installs the files of a member, and starts it.
+fn start(folder: &Folder, member: &Member) -> String {
+    let script = settings::quoted(&folder.of_member(&member.name).join("install.sh"));
+    format!("  ssh root@{} sh -s start < {script}\n", member.hosts[0])
+}
+
+fn add_member(mut folder: Folder, member: Member) -> Result<String, Failure> {
+    folder.plan.members.push(Member { joins: true, ..member.clone() });
+    folder.save(|name| name == member.name)?;
+    let (url, start) = (member.url(folder.plan.peer_port), start(&folder, &member));
+    Ok(format!(
+        "Add the member, and start it. Promote it when it has caught up.\n  \
+         etcdctl member add {} --learner --peer-urls {url}\n{start}",
+        member.name
+    ))
+}
+
+fn move_member(mut folder: Folder, moved: &Member) -> Result<String, Failure> {
+    let member = folder.plan.members.iter_mut().find(|member| member.name == moved.name);
+    let unknown = || Failure::BadArguments(format!("there is no member {:?}", moved.name));
+    member.ok_or_else(unknown)?.hosts.clone_from(&moved.hosts);
+    folder.save(|name| name == moved.name)?;
+    let (url, start) = (moved.url(folder.plan.peer_port), start(&folder, moved));
+    Ok(format!(
+        "Stop the member, and then run:\n  etcdctl member update ID --peer-urls {url}\n{start}"
+    ))
+}
+
+fn add_client(mut folder: Folder, name: &str, is_user: bool) -> Result<String, Failure> {
+    folder.plan.clients.push(Client { name: name.to_owned(), is_user });
+    folder.save(|other| other == name)?;
+    let next = match is_user {
+        true => {
+            format!("Add its user, and give it a role:\n  etcdctl user add {name} --no-password")
+        }
+        false => "The client also needs a user with a password.".to_owned(),
+    };
+    Ok(format!("Wrote {}. {next}\n", folder.of_client(name).display()))
+}
+
+fn remove(mut folder: Folder, names: &[String]) -> Result<String, Failure> {
+    folder.plan.require(names)?;
+    if names.iter().any(|name| name == plan::ROOT) {
+        return Err(Failure::BadArguments("root cannot be removed".to_owned()));
+    }
+    folder.plan.members.retain(|member| !names.contains(&member.name));
+    folder.plan.clients.retain(|client| !names.contains(&client.name));
+    folder.save(|_| false)?;
+    names.iter().try_for_each(|name| folder.put_away(name))?;
+    Ok("The files are now in the folder \"removed\". Their certificates stay valid until you change the CAs.\n\
+        In a running cluster, also run etcdctl member remove, or etcdctl user delete.\n"
+        .to_owned())
+}
+
+fn renew(mut folder: Folder, given: &ParsedArguments) -> Result<String, Failure> {
+    let names = &given.words;
+    folder.plan.require(names)?;
+    if !given.text(&RENEWED_DAYS).is_empty() {
+        folder.plan.days = number(given, &RENEWED_DAYS)?;
+    }
+    folder.save(|name| names.is_empty() || names.iter().any(|chosen| chosen == name))?;
+    Ok(INSTALL_ALL.to_owned())
+}
+
+fn change_ca(mut folder: Folder, step: &str) -> Result<String, Failure> {
+    folder.plan.change_ca(step)?;
+    if let ("trust", Some(new)) = (step, folder.plan.other_ca) {
+        folder.make_authorities(new)?;
+    }
+    folder.save(|_| step == "sign")?;
+    Ok(match folder.plan.next_step() {
+        "trust" => INSTALL_ALL.to_owned(),
+        next => format!("{INSTALL_ALL}Only then run: etchedutl cluster change-ca {next}\n"),
+    })
+}
+
+fn new_token(mut folder: Folder) -> Result<String, Failure> {
+    folder.plan.token = certificates::random_text()?;
+    folder.save(|_| false)?;
+    Ok("Run install.sh of each member on its machine, before you restore its data.\n".to_owned())
+}
+
+fn list(folder: &Folder, format: Format) -> Result<String, Failure> {
+    let now = jiff::Timestamp::now();
+    let rows = folder.expiries()?.into_iter().map(|(time, file)| {
+        let days = (time.as_second() - now.as_second()).div_euclid(86_400);
+        (time.to_string(), days, file)
+    });
+    if format == Format::Json {
+        let row = |(time, days, file)| serde_json::json!({ "expires": time, "daysLeft": days, "file": file });
+        return Ok(format!("{}\n", rows.map(row).collect::<serde_json::Value>()));
+    }
+    let rows: String =
+        rows.map(|(time, days, file)| format!("{time}  {days:9}  {file}\n")).collect();
+    Ok(format!("{:20}  DAYS LEFT  FILE\n{rows}", "EXPIRES"))
+}

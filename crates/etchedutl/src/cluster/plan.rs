@@ -1,0 +1,189 @@
+//! The members, the clients and the CAs of a cluster: the contents of `cluster.json`.
+//!
+//! Names and hosts become paths, URLs and parts of shell scripts. [`Plan::check`] allows only characters that are plain in
+//! all of these.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Failure;
+
+/// The version of the folder's layout.
+pub(super) const FORMAT: u32 = 1;
+/// The administrator, who is a client of each cluster.
+pub(super) const ROOT: &str = "root";
+/// Bytes of a name. A common name has at most 64, and that of a member begins with `member `.
+const NAME_MAX: usize = 57;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub(super) format: u32,
+    pub(super) token: String,
+    pub(super) client_port: u16,
+    pub(super) peer_port: u16,
+    /// For how long new certificates are valid.
+    pub(super) days: u16,
+    /// The number of the two CAs that sign.
+    pub(super) signing_ca: u32,
+    /// During a change of the CAs: the number of the next or of the former ones, which are trusted too.
+    pub(super) other_ca: Option<u32>,
+    pub(super) members: Vec<Member>,
+    pub(super) clients: Vec<Client>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) name: String,
+    /// Host names and addresses. The first one is in its URLs, and all are in its certificates.
+    pub(super) hosts: Vec<String>,
+    /// Whether it was added to a running cluster.
+    pub(super) joins: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Client {
+    pub(super) name: String,
+    /// Whether the certificate has the name as its common name.
+    pub(super) is_user: bool,
+}
+
+impl Member {
+    /// Reads `name=host,host`.
+    pub(super) fn parse(text: &str) -> Result<Self, Failure> {
+        let wrong = || format!("{text:?} is no member: write NAME=HOST, such as n1=10.0.0.1");
+        let (name, hosts) = text.split_once('=').ok_or_else(|| Failure::BadArguments(wrong()))?;
+        let usual_form = |host: &str| {
+            let host = host.trim();
+            let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            let address = bare.unwrap_or(host).parse::<IpAddr>();
+            address.map_or_else(|_| host.to_ascii_lowercase(), |ip| ip.to_canonical().to_string())
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            hosts: hosts.split(',').map(usual_form).collect(),
+            joins: false,
+        })
+    }
+
+    pub(super) fn url(&self, port: u16) -> String {
+        url(&self.hosts[0], port)
+    }
+
+    /// The URL with its first IP address. A member that has only host names listens on all addresses.
+    pub(super) fn listen_url(&self, port: u16) -> String {
+        let address = self.hosts.iter().find(|host| host.parse::<IpAddr>().is_ok());
+        url(address.map_or("0.0.0.0", String::as_str), port)
+    }
+}
+
+fn url(host: &str, port: u16) -> String {
+    if host.contains(':') {
+        format!("https://[{host}]:{port}")
+    } else {
+        format!("https://{host}:{port}")
+    }
+}
+
+impl Plan {
+    /// The clients, with the administrator.
+    pub(super) fn all_clients(&self) -> impl Iterator<Item = Client> {
+        let root = Client { name: ROOT.to_owned(), is_user: true };
+        std::iter::once(root).chain(self.clients.iter().cloned())
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> {
+        let members = self.members.iter().map(|member| member.name.clone());
+        self.all_clients().map(|client| client.name).chain(members)
+    }
+
+    /// The numbers of the trusted CAs.
+    pub(super) fn trusted(&self) -> BTreeSet<u32> {
+        self.other_ca.into_iter().chain([self.signing_ca]).collect()
+    }
+
+    /// Fails unless each name is that of a member or a client.
+    pub(super) fn require(&self, names: &[String]) -> Result<(), Failure> {
+        match names.iter().find(|name| self.names().all(|known| known != **name)) {
+            Some(name) => {
+                Err(Failure::BadArguments(format!("there is no member or client {name:?}")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The step of a change of the CAs that may be taken now.
+    pub(super) fn next_step(&self) -> &'static str {
+        match self.other_ca {
+            None => "trust",
+            Some(other) if other > self.signing_ca => "sign",
+            Some(_) => "finish",
+        }
+    }
+
+    pub(super) fn change_ca(&mut self, step: &str) -> Result<(), Failure> {
+        let (next, signing) = (self.next_step(), self.signing_ca);
+        if step != next {
+            let text = format!("the steps are trust, sign and finish, and the next one is {next}");
+            return Err(Failure::BadArguments(text));
+        }
+        (self.signing_ca, self.other_ca) = match self.other_ca {
+            None => (signing, Some(signing.saturating_add(1))),
+            Some(new) if new > signing => (new, Some(signing)),
+            Some(_) => (signing, None),
+        };
+        Ok(())
+    }
+
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let refuse = |text: String| Err(Failure::BadArguments(text));
+        if self.members.is_empty() {
+            return refuse("a cluster needs at least one member".to_owned());
+        }
+        if self.client_port == self.peer_port {
+            return refuse("clients and members need different ports".to_owned());
+        }
+        if let Some(name) = self.names().chain([self.token.clone()]).find(|name| !is_name(name)) {
+            return refuse(format!(
+                "{name:?} is no name: begin with a letter or a digit, and use up to {NAME_MAX} letters, digits and . _ - @ :"
+            ));
+        }
+        // Some file systems ignore case.
+        let (mut names, mut hosts) = (BTreeSet::new(), BTreeSet::new());
+        if let Some(name) = self.names().find(|name| !names.insert(name.to_ascii_lowercase())) {
+            return refuse(format!("there is already a member or client {name:?}"));
+        }
+        for member in &self.members {
+            if let Some(host) = member.hosts.iter().find(|host| !is_host(host)) {
+                return refuse(format!(
+                    "{host:?} is no host: give the name or the IP address of a machine, without a scheme or a port"
+                ));
+            }
+            if !member.hosts.first().is_some_and(|host| hosts.insert(host)) {
+                return refuse(format!("member {:?} needs a first host of its own", member.name));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    name.len() <= NAME_MAX
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-@:".contains(letter))
+}
+
+fn is_host(host: &str) -> bool {
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return !address.is_unspecified() && !address.is_multicast();
+    }
+    let is_label = |label: &str| {
+        (1..64).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
+    };
+    // A last label of digits is a mistyped address.
+    let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
+    host.len() <= 253 && host.split('.').all(is_label) && !host.rsplit('.').take(1).any(is_number)
+}

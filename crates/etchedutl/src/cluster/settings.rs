@@ -1,0 +1,73 @@
+//! The texts of the settings: the variables of a member and of etcdctl, and the script that installs a member's files.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use super::certificates::Pair;
+use super::plan::{Member, Plan};
+
+/// The name of the file with root's first password.
+pub(super) const PASSWORD: &str = "root-password";
+
+/// The variables for the systemd unit.
+pub(super) fn of_member(plan: &Plan, member: &Member) -> String {
+    let (client, peer) = (plan.client_port, plan.peer_port);
+    let all = plan.members.iter().map(|one| format!("{}={}", one.name, one.url(peer)));
+    let file = |name| format!("/etc/etched/{name}");
+    let variables = [
+        ("NAME", member.name.clone()),
+        ("LISTEN_CLIENT_URLS", member.listen_url(client)),
+        ("ADVERTISE_CLIENT_URLS", member.url(client)),
+        ("LISTEN_PEER_URLS", member.listen_url(peer)),
+        ("INITIAL_ADVERTISE_PEER_URLS", member.url(peer)),
+        ("INITIAL_CLUSTER", all.collect::<Vec<_>>().join(",")),
+        ("INITIAL_CLUSTER_STATE", if member.joins { "existing" } else { "new" }.to_owned()),
+        ("INITIAL_CLUSTER_TOKEN", plan.token.clone()),
+        ("CERT_FILE", file("server.crt")),
+        ("KEY_FILE", file("server.key")),
+        ("TRUSTED_CA_FILE", file("ca.crt")),
+        ("CLIENT_CERT_AUTH", "true".to_owned()),
+        ("PEER_CERT_FILE", file("peer.crt")),
+        ("PEER_KEY_FILE", file("peer.key")),
+        ("PEER_TRUSTED_CA_FILE", file("peer-ca.crt")),
+        ("PEER_CLIENT_CERT_AUTH", "true".to_owned()),
+    ];
+    let password = (!member.joins).then(|| ("ROOT_PASSWORD_FILE", file(PASSWORD)));
+    variables
+        .into_iter()
+        .chain(password)
+        .map(|(name, value)| format!("ETCD_{name}={value}\n"))
+        .collect()
+}
+
+/// The variables of etcdctl, for a shell.
+pub(super) fn of_client(plan: &Plan, trusted: &Path, own: &Pair) -> String {
+    let urls: Vec<_> = plan.members.iter().map(|member| member.url(plan.client_port)).collect();
+    let variables = [
+        ("ENDPOINTS", quoted(&urls.join(","))),
+        ("CACERT", quoted(&trusted)),
+        ("CERT", quoted(&own.certificate)),
+        ("KEY", quoted(&own.key)),
+    ];
+    variables.map(|(name, value)| format!("export ETCDCTL_{name}={value}\n")).concat()
+}
+
+/// The script that installs these files, by name and text, and the variables.
+pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
+    let line =
+        |(name, text): &(&str, String)| format!("    \"$1\" {name} {}\n", quoted(&text.trim_end()));
+    let (files, variables) =
+        (files.iter().map(line).collect::<String>(), quoted(&variables.trim_end()));
+    let contents = format!("each_file() {{\n{files}}}\nvariables={variables}\n");
+    include_str!("install.sh").replacen("# CONTENTS\n", &contents, 1)
+}
+
+/// The text as one word for a shell.
+pub(super) fn quoted(text: &impl AsRef<OsStr>) -> String {
+    let text = text.as_ref().to_string_lossy();
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:,@".contains(letter);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}

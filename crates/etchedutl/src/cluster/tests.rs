@@ -1,0 +1,107 @@
+//! What the commands do to the folder. The tests of `compat-tests/clusters` run clusters with these files.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+fn run(folder: &Path, line: &str) -> Result<String, String> {
+    let words =
+        ["cluster"].into_iter().chain(line.split(' ')).chain(["--dir", folder.to_str().unwrap()]);
+    crate::commands::run(&words.map(str::to_owned).collect::<Vec<_>>())
+        .map_err(|error| error.to_string())
+}
+
+fn contents(path: &Path) -> BTreeMap<PathBuf, String> {
+    match path.read_dir() {
+        Ok(entries) => entries.flat_map(|entry| contents(&entry.unwrap().path())).collect(),
+        Err(_) => [(path.to_owned(), std::fs::read_to_string(path).unwrap())].into(),
+    }
+}
+
+#[test]
+fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path();
+    run(path, "init a=192.0.2.1 b=B.example,[2001:db8::2]").unwrap();
+    let first = contents(path);
+    for line in
+        ["renew", "move-member a=a.example", "change-ca trust", "add-client ca", "change-ca sign"]
+    {
+        run(path, line).unwrap();
+    }
+    let last = contents(path);
+    for (file, text) in last.iter().filter(|(_, text)| text.contains("PRIVATE KEY")) {
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{file:?}");
+        assert!(file.ends_with("install.sh") || first.get(file).is_none_or(|old| old == text));
+        if file.starts_with(path.join("ca")) {
+            assert_eq!(last.values().filter(|other| other.contains(text.trim())).count(), 1);
+        }
+    }
+    let settings = &last[&path.join("members/b/etched.env")];
+    assert!(settings.contains("ETCD_LISTEN_PEER_URLS=https://[2001:db8::2]:2380\n"), "{settings}");
+    assert!(
+        settings.contains("=a=https://a.example:2380,b=https://b.example:2380\n"),
+        "{settings}"
+    );
+    run(path, "remove b").unwrap();
+    run(path, "add-member b=b.example").unwrap();
+    let (key, now) = (path.join("members/b/peer.key"), contents(path));
+    assert!(now[&key] != first[&key] && now.values().any(|text| *text == first[&key]));
+}
+
+#[test]
+fn a_mistake_is_named_and_changes_no_file() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), "init a=192.0.2.1").unwrap();
+    std::fs::remove_file(folder.path().join("ca/client-1.key")).unwrap();
+    let before = contents(folder.path());
+    for (line, error) in [
+        ("init b=192.0.2.2", "not empty"),
+        ("init", "expected: etchedutl cluster init"),
+        ("init b=b --peer-port 2379", "different ports"),
+        ("add-member b", "write NAME=HOST"),
+        ("add-member A=192.0.2.2", "already"),
+        ("add-member b=192.0.2.1", "first host of its own"),
+        ("add-member b=https://b:2380", "is no host"),
+        ("add-member b=192.0.2.256", "is no host"),
+        ("add-member b=0.0.0.0", "is no host"),
+        ("add-member b=", "is no host"),
+        ("add-member b=b", "client-1.key: no such file"),
+        ("add-client a/b", "is no name"),
+        ("add-client root", "already"),
+        ("remove a", "at least one member"),
+        ("remove root", "cannot be removed"),
+        ("renew b", "no member or client"),
+        ("renew --days 0", "--days must be"),
+        ("change-ca finish", "the next one is trust"),
+    ] {
+        let said = run(folder.path(), line).unwrap_err();
+        assert!(said.contains(error), "{line}: {said}");
+        assert!(contents(folder.path()) == before, "{line}");
+    }
+}
+
+#[test]
+fn the_list_begins_with_the_next_expiry_and_no_certificate_outlasts_its_ca() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), "init a=192.0.2.1 --days 10").unwrap();
+    run(folder.path(), "renew a --days 9000").unwrap();
+    let rows: Vec<serde_json::Value> =
+        serde_json::from_str(&run(folder.path(), "list -w json").unwrap()).unwrap();
+    assert!(rows[0]["file"].as_str().unwrap().ends_with("admin/client.crt"));
+    let days: Vec<_> = rows.iter().map(|row| row["daysLeft"].as_i64().unwrap()).collect();
+    assert!(matches!(days[..], [9..=10, 3649..=3650, _, _, 3649..=3650]), "{days:?}");
+}
+
+#[test]
+fn a_plan_of_format_1_is_read_and_a_later_one_is_refused() {
+    const PLAN: &str = r#"{"format":1,"token":"t","client_port":1,"peer_port":2,"days":3,"signing_ca":1,
+        "other_ca":null,"members":[{"name":"b","hosts":["b"],"joins":true}],"clients":[{"name":"c","is_user":true}]}"#;
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), "init a=192.0.2.1").unwrap();
+    let file = folder.path().join("cluster.json");
+    std::fs::write(&file, PLAN).unwrap();
+    run(folder.path(), "renew b c").unwrap();
+    std::fs::write(&file, PLAN.replacen('1', "2", 1)).unwrap();
+    assert!(run(folder.path(), "renew").unwrap_err().contains("newer etchedutl"));
+}
