@@ -72,7 +72,9 @@ const tests = {
     await show(page, "#/cluster");
     await page.getByRole("table", { name: "Roles" }).getByText("/team/*").waitFor();
     await page.getByRole("table", { name: "Members" }).waitFor();
-    assert.equal(await page.getByRole("region", { name: "Health" }).locator("p").count(), 0);
+    // The certificates of this test last one day, so their expiry is announced. Nothing else is wrong.
+    const findings = page.getByRole("region", { name: "Health" }).locator("p");
+    assert.equal(await findings.filter({ hasNotText: /certificate of .* expires on/ }).count(), 0);
     await page.close();
     console.close();
   },
