@@ -168,7 +168,7 @@ func altered(t *testing.T, sound, victim Kind, flags ...string) []*Server {
 	sameHash(t, members)
 	last.Stop(t)
 	last.Kind = victim
-	// It would repair itself before an alarm.
+	// It would stop serving before an alarm.
 	last.SetEnv("ETCHED_FEATURE_GATES=SelfRepair=false")
 	corrupt(t, last)
 	return members

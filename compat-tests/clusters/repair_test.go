@@ -200,7 +200,11 @@ func TestAMemberThatHasForgottenPromisesJoinsWithANewID(t *testing.T) {
 			lead(t, members[1:], members[2])
 			require.NoError(t, os.RemoveAll(victim.DataDir))
 			require.NoError(t, os.CopyFS(victim.DataDir, os.DirFS(older)))
-		}, 2},
+			// An older copy may be the first step of a rollback, so the member waits until the operator empties it.
+			victim.Launch(t)
+			staysOut(t, victim, "lost-entries")
+			loseData(t, victim)
+		}, 1},
 	} {
 		before := id(t, victim)
 		victim.Stop(t)
@@ -280,34 +284,24 @@ func TestASingleServerNamesItsDamagedFileAndTheCommandsThatRestore(t *testing.T)
 	}
 }
 
-func TestWhenTwoOfThreeAreDamagedNobodyChangesAFile(t *testing.T) {
+func TestADamagedStoreAndALostLogWaitForTheSoundMemberAndAreThenRepaired(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members := StartCluster(t, threeEtched, autoJoin).Members
-	put(t, client(t, members[0]), "key", "v")
+	members := setup{joins: true}.start(t, 3).Members
+	killAll(members...)
+	cutStore(t, members[0])
+	loseData(t, members[1])
+	launchAll(t, members[:2]...)
 	for _, s := range members[:2] {
-		s.Stop(t)
-	}
-	sound, err := os.ReadFile(storeOf(members[0]))
-	require.NoError(t, err)
-	require.NoError(t, os.Truncate(storeOf(members[0]), 5000))
-	require.NoError(t, os.RemoveAll(members[1].DataDir))
-	for _, s := range members[:2] {
-		s.Launch(t)
-	}
-	for _, s := range members[:2] {
-		awaitLine(t, s, "etchedutl recover")
-		require.Empty(t, setAside(t, s))
+		staysOut(t, s, "etchedutl recover")
 	}
 	require.Contains(t, members[0].Log(), "a whole log of term")
 	require.NoDirExists(t, logOf(members[1]))
 
-	// With one more sound member there is a quorum.
-	members[0].Kill()
-	require.NoError(t, os.WriteFile(storeOf(members[0]), sound, 0o600))
-	members[0].Restart(t)
+	members[2].Launch(t)
+	awaitVoter(t, members[0], "store", 1)
 	awaitVoter(t, members[1], "member", 1)
-	get(t, client(t, members[1]), "key", "v")
+	allServe(t, "first", members...)
 }
 
 func TestASecondProcessAndAMemberOfAnotherClusterReplaceNobody(t *testing.T) {
@@ -352,7 +346,7 @@ func TestThreeMembersGrowToFiveWithoutACommand(t *testing.T) {
 	sameHash(t, cluster.Members)
 }
 
-func TestAFirstMemberThatWasRemovedJoinsAgainWithItsFirstFlagsAndTheAuditLogSaysSo(t *testing.T) {
+func TestAFirstMemberThatWasRemovedJoinsAgainWithAlwaysJoinAndTheAuditLogSaysSo(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, autoJoin, "--audit-log-outputs=stderr").Members
@@ -364,7 +358,7 @@ func TestAFirstMemberThatWasRemovedJoinsAgainWithItsFirstFlagsAndTheAuditLogSays
 		return err == nil
 	})
 	require.NoError(t, os.RemoveAll(victim.DataDir))
-	victim.Launch(t)
+	victim.Launch(t, autoJoin+",AlwaysJoin=true")
 	awaitVoter(t, victim, "member", 0)
 	require.NotEqual(t, before, id(t, victim))
 	for _, call := range []string{`"call":"MemberAdd"`, `"call":"MemberPromote"`} {
@@ -391,34 +385,55 @@ func restoredFrom(t *testing.T, keys ...[]string) *Cluster {
 	return cluster
 }
 
-func TestAMemberWithDifferentDataRepairsItselfAndTheOthersGoOn(t *testing.T) {
+func TestAMemberWithOtherKeysThanAQuorumWaitsUntilItsStoreIsDeleted(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	both := []string{"a", "b"}
-	// The first has another revision. The second has the same one, so only the hash of the whole store shows it.
-	for name, keys := range map[string][]string{"older": {"a"}, "other": {"a", "c"}} {
+	// The revision is the same, so only the hash of the whole store shows the difference.
+	cluster := restoredFrom(t, []string{"a", "b"}, []string{"a", "b"}, []string{"a", "c"})
+	odd := cluster.Members[2]
+	cluster.BeginWithout(t, odd)
+	odd.Launch(t, "--initial-cluster="+cluster.Initial())
+	awaitLine(t, odd, standby)
+	staysOut(t, odd, "differ from those of a quorum", storeOf(odd), "etchedutl recover")
+	odd.Kill()
+	odd.Launch(t)
+	staysOut(t, odd, "differ from those of a quorum")
+
+	odd.Kill()
+	require.NoError(t, os.Remove(storeOf(odd)))
+	odd.Launch(t)
+	awaitVoter(t, odd, "store", 1)
+	get(t, client(t, odd), "b", "v")
+	sameHash(t, cluster.Members)
+	require.Empty(t, alarms(t, odd))
+}
+
+func TestAMemberThatWasRestoredAtAnotherRevisionIsNotOutvoted(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	for name, others := range map[string][]string{"empty": nil, "newer": {"a", "b"}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cluster := restoredFrom(t, both, both, keys)
-			odd := cluster.Members[2]
+			cluster := restoredFrom(t, []string{"key"}, others, others)
+			odd := cluster.Members[0]
 			cluster.BeginWithout(t, odd)
 			odd.Launch(t, "--initial-cluster="+cluster.Initial())
-			awaitVoter(t, odd, "divergence", 1)
-			get(t, client(t, odd), "b", "v")
-			sameHash(t, cluster.Members)
-			require.Empty(t, alarms(t, odd))
+			staysOut(t, odd, "another history")
+			setKey(t, cluster.Members[1], "of the others")
+			stillHas(t, odd, "v")
 		})
 	}
 }
 
-func TestTwoEmptyMembersDoNotOutvoteTheOneThatWasRestored(t *testing.T) {
+func TestDifferentDataWithoutAMajorityRaisesCorrupt(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	cluster := restoredFrom(t, []string{"a"}, nil, nil)
+	cluster := restoredFrom(t, []string{"a"}, []string{"b"}, []string{"c"})
 	cluster.Begin(t)
 	accused(t, cluster.Members, 0)
-	get(t, client(t, cluster.Members[0]), "a", "v")
-	require.Empty(t, setAside(t, cluster.Members[0]))
+	for _, s := range cluster.Members {
+		require.NotContains(t, s.Log(), "repairs itself")
+	}
 
 	// A copy of either side would be one more vote for it.
 	victim := cluster.Members[2]
@@ -430,17 +445,6 @@ func TestTwoEmptyMembersDoNotOutvoteTheOneThatWasRestored(t *testing.T) {
 	Eventually(t, "the member under repair in the metrics of another", func() bool {
 		return strings.Contains(page(cluster.Members[0], "/metrics"), "etched_peer_repair_in_progress{")
 	})
-}
-
-func TestDifferentDataWithoutAMajorityRaisesCorrupt(t *testing.T) {
-	t.Parallel()
-	NeedsEtched(t)
-	cluster := restoredFrom(t, []string{"a"}, []string{"a", "b"}, []string{"a", "b", "c"})
-	cluster.Begin(t)
-	accused(t, cluster.Members, 0)
-	for _, s := range cluster.Members {
-		require.NotContains(t, s.Log(), "repairs itself")
-	}
 }
 
 func TestAMemberThatStartsWithoutAQuorumAnswersWhatNeedsNoneAndNamesIgnoredURLs(t *testing.T) {

@@ -77,7 +77,7 @@ func TestALeaseStaysWhileItsRenewalWaitsInTheConnection(t *testing.T) {
 	require.EqualValues(t, 3, answer.TTL)
 }
 
-func TestAMemberThatLacksEntriesItHasAcknowledgedEndsAndDoesNotStartAgain(t *testing.T) {
+func TestAMemberThatLacksEntriesItHasAcknowledgedWaitsAndDoesNotStartAgain(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	// With a long election timeout, the leader stays. Another one would not know what the member has acknowledged.
@@ -97,16 +97,20 @@ func TestAMemberThatLacksEntriesItHasAcknowledgedEndsAndDoesNotStartAgain(t *tes
 	require.NoError(t, os.RemoveAll(back.DataDir))
 	require.NoError(t, os.CopyFS(back.DataDir, os.DirFS(older)))
 
-	log := back.Refused(t)
-	require.Equal(t, 1, back.Ended(t))
-	require.Contains(t, log, "but its raft log ends at")
-	require.Contains(t, log, fmt.Sprintf("etcdctl member remove %x", backID))
+	back.Launch(t)
+	staysOut(t, back, "lost-entries records", fmt.Sprintf("etcdctl member remove %x", backID))
+	require.Contains(t, back.Log(), "but its raft log ends at")
+	back.Kill()
 	get(t, writer, "key", "v")
 
 	// No leader is left that could notice the loss.
 	first.Kill()
 	third.Kill()
-	require.Contains(t, back.Refused(t), "lost-entries records")
+	back.Launch(t)
+	staysOut(t, back, "lost-entries records")
+	back.Kill()
+	require.Contains(t, back.Refused(t, "--feature-gates=SelfRepair=false"), "lost-entries records")
+	require.Equal(t, 1, back.Ended(t))
 	back.RestartWith(t, "--force-new-cluster")
 	put(t, client(t, back), "key", "alone")
 }

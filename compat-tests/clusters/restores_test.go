@@ -1,0 +1,260 @@
+// Restores and rollbacks: the cluster serves what the operator has chosen, and two histories never mix.
+
+package clusters
+
+import (
+	"context"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/metadata"
+
+	. "etched.local/compat-tests/harness"
+)
+
+// withLeaderAt returns the members in an order that has the leader at this place.
+func withLeaderAt(t *testing.T, members []*Server, place int) []*Server {
+	t.Helper()
+	at := -1
+	Within(t, time.Minute, "a leader", func() bool {
+		at = slices.IndexFunc(members, func(s *Server) bool { return strings.Contains(page(s, "/metrics"), "etcd_server_is_leader 1") })
+		return at >= 0
+	})
+	return slices.Insert(without(members, members[at]), place, members[at])
+}
+
+func TestARestoreMemberByMemberWithTheOldTokenServesTheSnapshot(t *testing.T) {
+	setups := []setup{{}, {joins: true, byEtcdutl: true}, {joins: true, secure: true, distant: true}}
+	inSetups(t, setups, func(t *testing.T, u setup) {
+		cluster := u.start(t, 3)
+		members := cluster.Members
+		file := saveSnapshot(t, members[0])
+		place := slices.IndexFunc(setups, func(other setup) bool { return other.String() == u.String() })
+		// The second time, the running members come from the same snapshot.
+		for again := range 2 {
+			lengthenLog(t, members[0], 20)
+			setKey(t, members[0], "a mistake")
+			for _, s := range withLeaderAt(t, members, (place+again)%3) {
+				u.restore(t, cluster, s, file)
+				awaitVerdict(t, s)
+			}
+			allServe(t, "first", members...)
+		}
+	})
+}
+
+// copyData copies the directory of a stopped member. The result puts the copy in its place.
+func copyData(t *testing.T, s *Server) (putBack func()) {
+	t.Helper()
+	copied := filepath.Join(t.TempDir(), "copy")
+	require.NoError(t, exec.Command("cp", "-a", "--sparse=always", s.DataDir, copied).Run())
+	return func() {
+		loseData(t, s)
+		require.NoError(t, os.Rename(copied, s.DataDir))
+	}
+}
+
+func TestARollbackMemberByMemberServesTheCopies(t *testing.T) {
+	inSetups(t, []setup{{}, {joins: true}}, func(t *testing.T, u setup) {
+		members := u.start(t, 3).Members
+		killAll(members...)
+		putBack := map[*Server]func(){}
+		for _, s := range members {
+			putBack[s] = copyData(t, s)
+		}
+		RestartAll(t, members)
+		setKey(t, members[0], "a mistake")
+		for _, s := range members[:2] {
+			awaitKnown(t, s, members[2])
+		}
+		for _, s := range members[:2] {
+			putBack[s]()
+			s.Launch(t)
+			staysOut(t, s)
+		}
+		putBack[members[2]]()
+		members[2].Launch(t)
+		allServe(t, "first", members...)
+	})
+}
+
+// stillHas stops a member, and expects this value of "key" in a cluster that is recovered from its directory.
+func stillHas(t *testing.T, s *Server, value string, flags ...string) {
+	t.Helper()
+	s.Kill()
+	require.Empty(t, setAside(t, s))
+	recovered := PrepareCluster(t, []Kind{Etched})
+	next := recovered.Members[0]
+	runTool(t, "etchedutl", append([]string{"recover", s.DataDir, "--apply", "--data-dir", next.DataDir, "--name", next.Name(),
+		"--initial-cluster", recovered.Initial(), "--initial-advertise-peer-urls", next.PeerURL()}, flags...)...)
+	recovered.Begin(t)
+	allServe(t, value, next)
+}
+
+func TestTheOnlyMemberWithDataKeepsThemBesideTwoThatBeganAnew(t *testing.T) {
+	inSetups(t, []setup{{}, {secure: true, distant: true}}, func(t *testing.T, u setup) {
+		members := u.start(t, 3).Members
+		survivor := members[0]
+		survivor.Kill()
+		loseData(t, members[1:]...)
+		launchAll(t, members[1:]...)
+		setKey(t, members[1], "anew")
+		lengthenLog(t, members[1], 40)
+		survivor.Launch(t)
+		staysOut(t, survivor, "another history", "etchedutl recover", "member remove")
+		allServe(t, "anew", members[1:]...)
+		stillHas(t, survivor, "first")
+	})
+}
+
+func TestAMemberThatWasDownDuringARestoreStaysOutAndKeepsItsData(t *testing.T) {
+	inSetups(t, []setup{{joins: true}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
+		cluster := u.start(t, 3)
+		old, restored := cluster.Members[0], cluster.Members[1:]
+		file := saveSnapshot(t, old)
+		// With the higher term and the longer log, it would win an election.
+		for _, s := range cluster.Members {
+			lead(t, cluster.Members, s)
+		}
+		lengthenLog(t, old, 40)
+		setKey(t, old, "old")
+		killAll(cluster.Members...)
+		for _, s := range restored {
+			u.restore(t, cluster, s, file)
+		}
+		setKey(t, restored[0], "new")
+		old.Launch(t)
+		staysOut(t, old, "another history")
+		allServe(t, "new", restored...)
+		require.Empty(t, alarms(t, restored[0]))
+		stillHas(t, old, "old")
+	})
+}
+
+func TestAMemberThatWasFrozenDuringARestoreAnswersNoLinearizableRead(t *testing.T) {
+	inSetups(t, []setup{{}, {byEtcdutl: true, secure: true, distant: true}}, func(t *testing.T, u setup) {
+		cluster := u.start(t, 3)
+		members := withLeaderAt(t, cluster.Members, map[bool]int{false: 1, true: 0}[u.distant])
+		old, restored := members[0], members[1:]
+		file := saveSnapshot(t, old)
+		lengthenLog(t, old, 40)
+		setKey(t, old, "old")
+		require.NoError(t, syscall.Kill(old.Pid(), syscall.SIGSTOP))
+		killAll(restored...)
+		for _, s := range restored {
+			u.restore(t, cluster, s, file)
+		}
+		setKey(t, restored[0], "new")
+		require.NoError(t, syscall.Kill(old.Pid(), syscall.SIGCONT))
+		// Readiness is a linearizable read.
+		staysOut(t, old, "another history")
+		allServe(t, "new", restored...)
+	})
+}
+
+func TestEmptyMembersBesideARestoredOneTakeItsDataOrDoNotStart(t *testing.T) {
+	setups := []setup{{}, {joins: true}, {joins: true, byEtcdutl: true, secure: true, distant: true}}
+	inSetups(t, setups, func(t *testing.T, u setup) {
+		cluster := u.start(t, 3)
+		restored, empty := cluster.Members[0], cluster.Members[1:]
+		file := saveSnapshot(t, restored)
+		loseData(t, cluster.Members...)
+		u.restore(t, cluster, restored, file)
+		Within(t, time.Minute, "/livez", func() bool { return page(restored, "/livez") == "ok\n" })
+		if u.joins {
+			launchAll(t, empty...)
+			allServe(t, "first", cluster.Members...)
+			return
+		}
+		for _, s := range empty {
+			require.Contains(t, s.Refused(t), "was restored from a snapshot")
+		}
+	})
+}
+
+func TestAMemberThatIsAddedToARestoredClusterGetsTheDataOfTheSnapshot(t *testing.T) {
+	inSetups(t, []setup{{}, {byEtcdutl: true}}, func(t *testing.T, u setup) {
+		file := saveSnapshot(t, u.start(t, 1).Members[0])
+		// A repair would hide the fault.
+		cluster := PrepareCluster(t, threeEtched, anyChange, "--feature-gates=SelfRepair=false")
+		for _, s := range cluster.Members {
+			u.restore(t, cluster, s, file)
+		}
+		allServe(t, "first", cluster.Members...)
+		next := cluster.Prepare(t, Etched)
+		addByHand(t, cluster.Members[0], next, false)
+		allServe(t, "first", cluster.Members...)
+		cluster.Join(t, next)
+		allServe(t, "first", next)
+	})
+}
+
+func TestATokenFromBeforeARestoreIsRefusedWithoutWaitingForItsIndex(t *testing.T) {
+	inSetups(t, []setup{{secure: true}, {secure: true, byEtcdutl: true}}, func(t *testing.T, u setup) {
+		cluster := u.start(t, 3)
+		first := cluster.Members[0]
+		file := saveSnapshot(t, first)
+		lengthenLog(t, first, 60)
+		login, err := client(t, first).Authenticate(soon(t), "root", "root")
+		require.NoError(t, err)
+		killAll(cluster.Members...)
+		for _, s := range cluster.Members {
+			u.restore(t, cluster, s, file)
+		}
+		allServe(t, "first", cluster.Members...)
+		for _, s := range cluster.Members {
+			// A wait for the index would last for the server's request timeout of seven seconds.
+			ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", login.Token), 6*time.Second)
+			_, err = pb.NewKVClient(s.Dial(t)).Range(ctx, &pb.RangeRequest{Key: []byte("key")})
+			require.NoError(t, ctx.Err())
+			cancel()
+			require.ErrorContains(t, err, "invalid auth token")
+		}
+	})
+}
+
+func TestTheTermDoesNotFallInARestore(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := setup{}.start(t, 1)
+	s := cluster.Members[0]
+	for range 3 {
+		s.Stop(t)
+		s.Restart(t)
+	}
+	before, file := term(t, s), saveSnapshot(t, s)
+	for _, flags := range [][]string{nil, {"--bump-revision=1000", "--mark-compacted"}} {
+		setup{}.restore(t, cluster, s, file, flags...)
+		allServe(t, "first", s)
+		require.Greater(t, term(t, s), before)
+	}
+}
+
+func TestMembersThatDifferentToolsHaveRestoredFormOneCluster(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := setup{}.start(t, 3)
+	members := cluster.Members
+	for _, s := range members {
+		lead(t, members, s)
+	}
+	file := saveSnapshot(t, members[0])
+	killAll(members...)
+	members[0].Kind = Etcd
+	for _, s := range members[:2] {
+		setup{byEtcdutl: true}.restore(t, cluster, s, file)
+	}
+	// The late member has the higher term, and must not undo this write.
+	setKey(t, members[1], "new")
+	setup{}.restore(t, cluster, members[2], file)
+	allServe(t, "new", members...)
+	sameHash(t, members)
+}
