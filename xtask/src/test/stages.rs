@@ -66,6 +66,7 @@ pub(super) const STAGES: &[Stage] = &[
     stage("console", Set::Default, Lane::Alone, || parts(&["console"])),
     stage("lint", Set::Gate, Lane::Sources, lint),
     stage("publish", Set::Gate, Lane::Sources, || only_tests(publish())),
+    stage("operator", Set::Gate, Lane::Alone, || parts(&["operator"])),
     stage("fixtures", Set::Gate, Lane::Alone, fixtures),
     stage("common", Set::Gate, Lane::Alone, || common(&[])),
     stage("systems", Set::All, Lane::Sources, || only_tests(systems())),
@@ -276,7 +277,8 @@ fn search() -> Plan {
     let seeds = ["ETCHED_SEED", "PROPTEST_RNG_SEED"].map(|name| format!("{name}={seed}"));
     let seeded = ["env", "ETCHED_FUZZ_SECONDS=10", &seeds[0], &seeds[1]];
     let mut all = only_tests(vec![tools::cargo(&["xtask", "sim", "--minutes", "5"])]);
-    for plan in [rust(), compat(), crashes(seed), parts(&["--minutes=15", "robust"])] {
+    let operator = parts(&["--rounds=12", "operator"]);
+    for plan in [rust(), compat(), crashes(seed), operator, parts(&["--minutes=15", "robust"])] {
         all.builds.extend(plan.builds);
         all.tests.extend(plan.tests.iter().map(|command| through(&seeded, command)));
     }
