@@ -114,10 +114,21 @@ pub(crate) enum AcceptedStream {
 }
 
 /// Addresses that stay bound while a member restarts. New clients then wait in the backlog and are not refused.
+/// Their certificates stay too, because the files may have a renewal that cannot work.
 #[derive(Default)]
-pub(crate) struct Ports(Mutex<Vec<(Service, ListenAddress, ListenSocket)>>);
+pub(crate) struct Ports(
+    Mutex<Vec<(Service, ListenAddress, ListenSocket)>>,
+    Mutex<Option<TlsSettings>>,
+);
 
 impl Ports {
+    /// The certificates. Each restart gets the same ones.
+    pub(crate) fn tls(&self, config: &Config) -> Result<TlsSettings, StartError> {
+        let mut kept = self.1.lock();
+        let tls = kept.take().map_or_else(|| TlsSettings::new(config), Ok)?;
+        Ok(kept.insert(tls).clone())
+    }
+
     /// The socket of an address. Each restart gets the same one.
     fn listen(
         &self,

@@ -36,7 +36,7 @@ pub(crate) fn prepare(
         .map_err(|source| StartError::Io { action: "start a runtime".to_owned(), source })?;
     let prepared = {
         let _inside = runtime.enter();
-        let tls = TlsSettings::new(config)?;
+        let tls = ports.tls(config)?;
         let process = Process {
             config,
             ports,

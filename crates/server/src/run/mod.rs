@@ -41,7 +41,6 @@ use crate::listen::{
     self, AcceptedStream, ConnectionLimits, Connections, ListenEndpoint, Listener, Ports,
 };
 use crate::service::Service;
-use crate::tls_settings::TlsSettings;
 use crate::{join_cluster, limits, memory_limit};
 use etched_net::systemd;
 
@@ -272,7 +271,7 @@ pub(crate) fn start_on<D: Disk>(
     crate::system::lock_memory(&config)?;
     let connection_limits = ConnectionLimits::of(etched_net::descriptors::descriptors());
     let first = runtime().map_err(io("start a runtime"))?;
-    let tls = TlsSettings::new(&config)?;
+    let tls = ports.tls(&config)?;
     let dialer = tls.dialing(&config)?;
     let peer_client =
         PeerClient::new(dialer.clone()).within(etched_net::descriptors::descriptors());
