@@ -254,7 +254,7 @@ pub fn valid_snapshots_to_damage<D: Disk>(
 
 /// Which terms the entries of a log have.
 #[derive(Default)]
-struct Terms {
+pub(crate) struct Terms {
     /// Where each begins, in order of index.
     begins: Vec<(u64, u64)>,
     last: u64,
@@ -262,7 +262,7 @@ struct Terms {
 
 impl Terms {
     /// An entry replaces all earlier ones from its index on.
-    fn add(&mut self, index: u64, term: u64) {
+    pub(crate) fn add(&mut self, index: u64, term: u64) {
         while self.begins.pop_if(|(first, _)| *first >= index).is_some() {}
         if self.begins.last().is_none_or(|(_, before)| *before != term) {
             self.begins.push((index, term));
@@ -270,7 +270,7 @@ impl Terms {
         self.last = index;
     }
 
-    fn has(&self, index: u64, term: u64) -> bool {
+    pub(crate) fn has(&self, index: u64, term: u64) -> bool {
         let of = self.begins.iter().rev().find(|(first, _)| *first <= index);
         index <= self.last && of.is_some_and(|(_, found)| *found == term)
     }
@@ -291,7 +291,7 @@ pub fn make_durable<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     disk.sync_dir(dir).map_err(|error| Error::io("sync", dir, error))
 }
 
-fn listed<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Error> {
+pub(crate) fn listed<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Error> {
     let names = segment::list(disk, dir)?;
     if names.is_empty() { Err(Error::NotFound { dir: dir.into() }) } else { Ok(names) }
 }

@@ -1,0 +1,123 @@
+//! Reads a range of entries one at a time, from any index, without holding them in memory.
+//!
+//! The log is read twice. The first pass finds which entries were not overwritten later, and the second one passes these on.
+//! It takes no lock and changes nothing.
+
+use std::ops::{ControlFlow, RangeInclusive};
+use std::path::Path;
+
+use crate::disk::{Disk, OpenMode};
+use crate::open::{Terms, listed};
+use crate::segment::{Name, Reader, Record, Step};
+use crate::{Entry, Error};
+
+/// Passes the entries of `range` to `visit`, in order and without a gap. Returns the first index that it has not passed
+/// on. That index is within the range if the log lacks entries, or if `visit` has stopped the reading.
+///
+/// # Errors
+/// [`Error::Io`], [`Error::NotFound`], [`Error::Damaged`] unless it is a torn end.
+pub fn stream<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    range: RangeInclusive<u64>,
+    visit: &mut dyn FnMut(Entry) -> ControlFlow<()>,
+) -> Result<u64, Error> {
+    let (names, mut next) = (listed(disk, dir)?, *range.start());
+    let Some(first) = names.iter().rposition(|name| name.index <= next) else { return Ok(next) };
+    let names = &names[first..];
+    if range.is_empty() || names.windows(2).any(|pair| pair[0].seq + 1 != pair[1].seq) {
+        return Ok(next);
+    }
+    let (mut terms, mut marks) = (Terms::default(), Vec::new());
+    records(disk, dir, names, |record| {
+        match record {
+            Record::Entry(entry) => {
+                // The log has gone on without the snapshot of such a mark.
+                marks.retain(|index| *index < entry.index);
+                terms.add(entry.index, entry.term);
+            }
+            Record::Snapshot(mark) if mark.index >= next && !terms.has(mark.index, mark.term) => {
+                marks.push(mark.index);
+            }
+            _ => {}
+        }
+        ControlFlow::Continue(())
+    })?;
+    // A snapshot of the leader has replaced the entries before its mark, which may never have been committed.
+    if marks.iter().any(|index| range.contains(index)) {
+        return Ok(next);
+    }
+    records(disk, dir, names, |record| match record {
+        _ if !range.contains(&next) => ControlFlow::Break(()),
+        Record::Entry(entry) if entry.index == next && terms.has(next, entry.term) => {
+            visit(entry)?;
+            next += 1;
+            ControlFlow::Continue(())
+        }
+        _ => ControlFlow::Continue(()),
+    })?;
+    Ok(next)
+}
+
+fn records<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    names: &[Name],
+    mut visit: impl FnMut(Record) -> ControlFlow<()>,
+) -> Result<(), Error> {
+    let mut crc = None;
+    for (position, name) in names.iter().enumerate() {
+        let path = name.path(dir);
+        let failed = |error| Error::io("read", &path, error);
+        let file = disk.open(&path, OpenMode::Read).map_err(failed)?;
+        let mut reader = Reader::new(&file, crc).map_err(failed)?;
+        loop {
+            match reader.next().map_err(failed)? {
+                Step::Record { record, .. } => {
+                    if visit(record).is_break() {
+                        return Ok(());
+                    }
+                }
+                Step::End => break,
+                Step::Bad { torn: true, .. } if position == names.len() - 1 => break,
+                Step::Bad { damage, .. } => {
+                    return Err(Error::Damaged { path, offset: reader.offset, damage });
+                }
+            }
+        }
+        crc = reader.crc;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::RealDisk;
+    use crate::{Options, SnapshotMark, Wal};
+
+    #[test]
+    fn overwritten_entries_are_left_out_and_a_received_snapshot_is_a_gap() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path().join("wal");
+        let mut wal = Wal::create(RealDisk, &dir, b"m", &Options::default()).unwrap();
+        let entry = |(index, term)| Entry { index, term, ..Entry::default() };
+        let read = |range| {
+            let mut terms = Vec::new();
+            let next = stream(&RealDisk, &dir, range, &mut |entry| {
+                terms.push(entry.term);
+                ControlFlow::Continue(())
+            });
+            (terms, next.unwrap())
+        };
+        wal.save(None, &[(1, 1), (2, 1), (3, 1), (4, 1)].map(entry), true).unwrap();
+        wal.save(None, &[(3, 2), (4, 2)].map(entry), true).unwrap();
+        assert_eq!(read(2..=3), (vec![1, 2], 4));
+        assert_eq!(read(4..=9), (vec![2], 5));
+        let conf_state = Some(Default::default());
+        wal.save_snapshot(&SnapshotMark { index: 4, term: 3, conf_state }).unwrap();
+        wal.save(None, &[entry((5, 3))], true).unwrap();
+        assert_eq!(read(2..=5), (vec![], 2));
+        assert_eq!(read(5..=5), (vec![3], 6));
+    }
+}
