@@ -3,6 +3,8 @@
 use etched_consensus::Entry;
 
 use crate::fatal::Fatal;
+use crate::raft_request::{AuthRequest, Request};
+use crate::v2_request::OldRequest;
 use crate::{raft_request, v2_request};
 
 fn bad_entry(entry: &Entry, reason: String) -> Fatal {
@@ -39,6 +41,10 @@ pub fn with_decoded<T: Send>(
     }
     match raft_request::decode(entry.data.clone()) {
         Ok(decoded) => then(Some(known(entry, decoded)?)),
+        Err(_) if OldRequest::of(entry).is_some_and(|old| old.is_without_effect()) => {
+            let caller = etched_auth_store::Caller::default();
+            then(Some(raft_request::Decoded { id: 0, caller, request: None, unknown: None }))
+        }
         // Only unusual requests, such as deeply nested transactions, have this form.
         Err(_) => on_large_stack(entry.index, || {
             let decoded = raft_request::decode_as_etcd(&entry.data);
@@ -46,6 +52,26 @@ pub fn with_decoded<T: Send>(
             then(Some(known(entry, decoded)?))
         }),
     }
+}
+
+/// The password in a request of etcd 3.4, where each member hashes it by itself. Apply refuses such a request.
+pub fn clear_password(request: &mut Request) -> Option<&mut String> {
+    let Request::Auth(request) = request else { return None };
+    let (clear, hashed) = match &mut **request {
+        AuthRequest::AuthUserAdd(user) => (&mut user.password, &user.hashed_password),
+        AuthRequest::AuthUserChangePassword(user) => (&mut user.password, &user.hashed_password),
+        _ => return None,
+    };
+    (hashed.is_empty() && !clear.is_empty()).then_some(clear)
+}
+
+/// Whether the entry has a [`clear_password`].
+pub fn has_clear_password(entry: &Entry) -> bool {
+    // etcd writes fields in the order of their numbers. So only requests about users and members begin with the header.
+    const HEADER_TAG: [u8; 2] = [0xa2, 0x06];
+    entry.data.starts_with(&HEADER_TAG)
+        && raft_request::decode(entry.data.clone())
+            .is_ok_and(|mut found| found.request.as_mut().and_then(clear_password).is_some())
 }
 
 fn known(entry: &Entry, decoded: raft_request::Decoded) -> Result<raft_request::Decoded, Fatal> {

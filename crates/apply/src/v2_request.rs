@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use etched_auth_store::Caller;
+use etched_consensus::{Entry, EntryKind};
 use etched_proto::membershippb;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde::Deserialize;
@@ -15,6 +16,11 @@ use crate::raft_request::{Decoded, OLD_REQUEST, Request, take_body};
 const ID: u32 = 1;
 const PATH: u32 = 3;
 const VALUE: u32 = 4;
+const PREVIOUS_VALUE: u32 = 6;
+const PREVIOUS_INDEX: u32 = 7;
+const RECURSIVE: u32 = 12;
+/// The first byte of each request of the old API: the tag of its id. Current requests begin with another byte.
+const BEGIN: u8 = 0x08;
 
 /// A member's attributes as JSON.
 #[derive(Deserialize)]
@@ -25,27 +31,72 @@ struct Attributes {
     client_urls: Option<Vec<String>>,
 }
 
-/// Decodes an entry of this form. The request is unknown if no release of etcd 3.5 proposes it.
+/// A request of the old API.
+#[derive(Debug, Default)]
+pub struct OldRequest {
+    id: u64,
+    pub method: String,
+    pub path: String,
+    value: String,
+    pub has_condition: bool,
+    pub is_recursive: bool,
+}
+
+impl OldRequest {
+    /// The request in an entry. None if the entry has another form.
+    pub fn of(entry: &Entry) -> Option<Self> {
+        if entry.kind != EntryKind::Normal || entry.data.first() != Some(&BEGIN) {
+            return None;
+        }
+        let request = Self::decode(entry.data.clone()).ok()?;
+        let is_write = matches!(request.method.as_str(), "PUT" | "POST" | "DELETE");
+        (is_write || request.is_without_effect()).then_some(request)
+    }
+
+    /// Whether it is a read, as for `/health`, or the tick that expires keys of the old API.
+    pub(crate) fn is_without_effect(&self) -> bool {
+        matches!(self.method.as_str(), "QGET" | "SYNC")
+    }
+
+    fn decode(mut data: Bytes) -> Result<Self, prost::DecodeError> {
+        let mut found = Self::default();
+        let text = |data: &mut Bytes| {
+            take_body(data).map(|body| String::from_utf8_lossy(&body).into_owned())
+        };
+        while !data.is_empty() {
+            match decode_key(&mut data)? {
+                (ID, WireType::Varint) => found.id = decode_varint(&mut data)?,
+                (OLD_REQUEST, WireType::LengthDelimited) => found.method = text(&mut data)?,
+                (PATH, WireType::LengthDelimited) => found.path = text(&mut data)?,
+                (VALUE, WireType::LengthDelimited) => found.value = text(&mut data)?,
+                (PREVIOUS_VALUE, WireType::LengthDelimited) => {
+                    found.has_condition |= !take_body(&mut data)?.is_empty();
+                }
+                (PREVIOUS_INDEX, WireType::Varint) => {
+                    found.has_condition |= decode_varint(&mut data)? != 0
+                }
+                (RECURSIVE, WireType::Varint) => {
+                    found.is_recursive = decode_varint(&mut data)? != 0
+                }
+                (tag, wire) => skip_field(wire, tag, &mut data, DecodeContext::default())?,
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Decodes an entry of this form. The request is unknown if it is about a key of the old API.
 ///
 /// # Errors
 /// The entry is not protobuf.
-pub fn decode(mut data: Bytes) -> Result<Decoded, prost::DecodeError> {
-    let (mut id, mut path, mut value) = (0, Bytes::new(), Bytes::new());
-    while !data.is_empty() {
-        match decode_key(&mut data)? {
-            (ID, WireType::Varint) => id = decode_varint(&mut data)?,
-            (PATH, WireType::LengthDelimited) => path = take_body(&mut data)?,
-            (VALUE, WireType::LengthDelimited) => value = take_body(&mut data)?,
-            (tag, wire) => skip_field(wire, tag, &mut data, DecodeContext::default())?,
-        }
-    }
+pub fn decode(data: Bytes) -> Result<Decoded, prost::DecodeError> {
+    let OldRequest { id, path, value, .. } = OldRequest::decode(data)?;
     let request = request(&path, &value);
     let unknown = request.is_none().then_some(OLD_REQUEST);
     Ok(Decoded { id, caller: Caller::default(), request, unknown })
 }
 
-fn request(path: &[u8], value: &[u8]) -> Option<Request> {
-    let (path, text) = (std::str::from_utf8(path).ok()?, std::str::from_utf8(value).ok()?);
+fn request(path: &str, text: &str) -> Option<Request> {
     if path == "/0/version" {
         let ver = text.to_owned();
         return Some(Request::ClusterVersionSet(membershippb::ClusterVersionSetRequest { ver }));
@@ -75,7 +126,7 @@ mod tests {
         }
         // etcd always writes these fields.
         bytes.extend_from_slice(&[0x28, 0, 0x32, 0, 0x38, 0, 0x48, 0]);
-        let entry = etched_consensus::Entry { data: bytes.into(), ..Default::default() };
+        let entry = Entry { data: bytes.into(), ..Default::default() };
         let found = with_decoded(&entry, Ok);
         Ok(found.map_err(|fatal| fatal.to_string())?.expect("it is not empty"))
     }

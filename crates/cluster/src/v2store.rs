@@ -1,9 +1,12 @@
-//! Writes the members in the form of etcd's v2 store.
+//! Writes the members in the form of etcd's v2 store, and reads such a store.
 //!
 //! etcd up to 3.6 also reads the members from that store, which it expects in raft's snapshots. It ends when the store
 //! is missing, or when a member is removed that the store does not have.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::member::Member;
@@ -21,6 +24,55 @@ pub fn of(cluster: &Cluster) -> Bytes {
     let root = folder("/", vec![folder("/0", known), folder("/1", Vec::new())]);
     let (_, root) = root;
     json!({ "Root": root, "CurrentIndex": 0, "CurrentVersion": 2 }).to_string().into()
+}
+
+/// The contents of a v2 store.
+#[derive(Debug, Default)]
+pub struct V2Store {
+    /// The present and the removed members, without their names and client URLs.
+    pub cluster: Cluster,
+    /// The paths of the keys, users and roles of the v2 API.
+    pub keys: BTreeSet<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct StoredNode {
+    path: String,
+    value: String,
+    children: Option<BTreeMap<String, Self>>,
+}
+
+/// Whether a path has data of clients: a key, a user or a role.
+pub fn is_of_clients(path: &str) -> bool {
+    ["/1/", "/2/users/", "/2/roles/"].iter().any(|folder| path.starts_with(folder))
+}
+
+/// Reads the JSON of a v2 store. None if it is something else.
+pub fn read(json: &[u8]) -> Option<V2Store> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Stored {
+        root: StoredNode,
+    }
+    let mut nodes = vec![serde_json::from_slice::<Stored>(json).ok()?.root];
+    let mut store = V2Store::default();
+    let id = |hex: &str| u64::from_str_radix(hex, 16).ok();
+    while let Some(StoredNode { path, value, children }) = nodes.pop() {
+        match (children, &path.split('/').collect::<Vec<_>>()[..]) {
+            (Some(children), _) => nodes.extend(children.into_values()),
+            (None, ["", "0", "members", hex, "raftAttributes"]) => {
+                let mut fields: Map<String, Value> = serde_json::from_str(&value).ok()?;
+                fields.insert("id".to_owned(), id(hex)?.into());
+                store.cluster.members.insert(id(hex)?, serde_json::from_value(fields.into()).ok()?);
+            }
+            (None, ["", "0", "removed_members", hex]) => {
+                store.cluster.removed.insert(id(hex)?);
+            }
+            _ => store.keys.extend(is_of_clients(&path).then(|| path.clone())),
+        }
+    }
+    Some(store)
 }
 
 /// The name of a node, and its JSON.
@@ -90,5 +142,8 @@ mod tests {
         assert_eq!(of_raft, json!({ "peerURLs": ["http://127.0.0.1:3"], "isLearner": true }));
         assert_eq!(value("/0/removed_members/3c"), "");
         assert_eq!(value("/0/version"), "3.7.0");
+        let again = read(&of(&cluster)).unwrap();
+        assert_eq!(again.cluster.members[&0x2b], cluster.members[&0x2b]);
+        assert_eq!((again.cluster.removed, again.keys.len()), (cluster.removed, 0));
     }
 }

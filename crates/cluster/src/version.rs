@@ -12,6 +12,9 @@ pub const API_VERSION: &str = "3.7";
 /// This server's version, without the patch number.
 pub const OWN: Version = Version { major: 3, minor: 7, patch: 0 };
 
+/// The oldest etcd that can be in one cluster with this server.
+pub const OLDEST_MEMBER: Version = Version::of_minor(5);
+
 /// The lowest version of a cluster. A new cluster has it until the versions of all members are known.
 const MIN_CLUSTER: Version = Version { major: 3, minor: 0, patch: 0 };
 
@@ -24,6 +27,11 @@ pub struct Version {
 }
 
 impl Version {
+    /// The first release of this minor version of etcd 3.
+    pub const fn of_minor(minor: i64) -> Self {
+        Self { major: 3, minor, patch: 0 }
+    }
+
     /// Parses a version such as `3.6.0`, like etcd's library.
     pub fn parse(text: &str) -> Option<Self> {
         let (text, build) = text.split_once('+').unwrap_or((text, ""));
@@ -101,6 +109,12 @@ pub fn decide(
     }
 }
 
+/// The version that a server claims for itself to keep `cluster` at its version. None if there is nothing to hold.
+pub fn held(cluster: Version) -> Option<Version> {
+    // A new cluster has the lowest version only until all members have answered.
+    (MIN_CLUSTER < cluster && cluster < OWN).then(|| cluster.max(OLDEST_MEMBER))
+}
+
 /// The versions of clusters that this server can join. With `downgrade`, the versions of clusters that it can join
 /// during a downgrade to its own version.
 pub fn joinable(downgrade: bool) -> RangeInclusive<Version> {
@@ -155,6 +169,13 @@ mod tests {
     fn the_own_version_is_that_of_etcd_without_its_patch() {
         assert_eq!(version(ETCD_VERSION).without_patch(), OWN);
         assert_eq!(OWN.short(), API_VERSION);
+    }
+
+    #[test]
+    fn only_the_version_of_an_older_etcd_is_held() {
+        let found =
+            [0, 4, 5, 6, 7].map(|minor| held(Version::of_minor(minor)).map(|held| held.minor));
+        assert_eq!(found, [None, Some(5), Some(5), Some(6), None]);
     }
 
     #[test]

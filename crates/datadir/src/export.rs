@@ -7,14 +7,14 @@
 //! ```
 //! etcd starts with the store at index A and applies the later entries of the log, as etched would. Ids, term, vote and
 //! all entries that this member has acknowledged are kept, so this is safe for a member of a cluster too. The new log
-//! begins at A, like one whose older files were removed. A member that is further behind gets a snapshot.
+//! begins at A, like one whose older files were removed. A member that is further behind gets a snapshot. etcd before
+//! 3.7 also needs a `.snap` file at A, and [versions that it knows](crate::release).
 //!
 //! Invariants:
 //! - The source is only read. It is locked as by a server, so nothing changes at the same time.
 //! - `member` appears complete or not at all, after the checks of a conversion from etcd.
 //! - `member.restore` has the name of an unfinished restore. So etched does not start with it, and the next export
-//!   removes
-//!   it.
+//!   removes it.
 //!
 //! The memory holds a page of each level of the database, and the log entries after the store's index.
 
@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etched_bolt::Database;
+use etched_cluster::state::Cluster;
 use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{Contents, Entry, HardState, SnapshotMark, Wal};
@@ -30,10 +31,11 @@ use etched_wal::{Contents, Entry, HardState, SnapshotMark, Wal};
 use crate::error::RestoreError;
 use crate::paths::{self, Paths};
 use crate::progress::Progress;
+use crate::release::Release;
 use crate::restore::{self, Restore};
-use crate::snapshot;
 use crate::takeover::error::{self, TwoLogs};
-use crate::takeover::{self, DiskSource, two_logs};
+use crate::takeover::{self, DiskSource, Examined, two_logs};
+use crate::{snap_file, snapshot};
 
 /// Bytes of entries in one write. A file of the log ends after the write that fills it, so this limits its size.
 const BATCH_BYTES: usize = 8 << 20;
@@ -157,8 +159,22 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Export
 /// # Errors
 /// [`ExportError`]. Then nothing is left behind except an empty folder.
 pub fn export(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, ExportError> {
+    export_for(Release::OWN, plan, progress).map(|(made, _)| made)
+}
+
+/// As [`export`], for this release of etcd. Also returns whether the member now has a lower cluster version than its
+/// peers. Then it must not start before they are stopped and exported too.
+///
+/// # Errors
+/// As [`export`].
+pub fn export_for(
+    release: Release,
+    plan: &Export,
+    progress: &Progress,
+) -> Result<(Exported, bool), ExportError> {
     refuse_overlap(plan)?;
-    let source = SourceDirectory::open(plan)?;
+    let mut source = SourceDirectory::open(plan, release)?;
+    let needs_all = source.lower();
     refuse_full(&plan.out_dir)?;
     RealDisk.create_dir(&plan.out_dir).map_err(failed("mkdir", &plan.out_dir))?;
     // Locked until the end. So an unfinished folder belongs to an export that was killed, or to this one.
@@ -175,6 +191,31 @@ pub fn export(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, Expor
         // The first error is the one to report.
         let _ = RealDisk.remove_dir(dir);
     }
+    drop(held);
+    Ok((made?, needs_all))
+}
+
+/// Restores a snapshot for a new cluster of this release of etcd. The log is always in the data directory.
+///
+/// # Errors
+/// [`ExportError`]. Then nothing is left behind except an empty folder.
+pub fn restore_for(
+    release: Release,
+    plan: &Restore,
+    progress: &Progress,
+) -> Result<(), ExportError> {
+    RealDisk.create_dir(&plan.data_dir).map_err(failed("mkdir", &plan.data_dir))?;
+    let held = restore::lock_folder(&plan.data_dir)?;
+    let work = plan.data_dir.join(Restore::UNFINISHED);
+    RealDisk.remove_dir(&work).map_err(failed("remove", &work))?;
+    let own = Export { data_dir: work.join("etched"), wal_dir: None, out_dir: work.join("etcd") };
+    let inner = Restore { data_dir: own.data_dir.clone(), wal_dir: None, ..plan.clone() };
+    let made = restore::restore(&inner, &mut |done, total| progress.set(done, total))
+        .map_err(ExportError::from)
+        .and_then(|()| export_for(release, &own, progress))
+        .and_then(|_| publish(&Paths::below(&own.out_dir, None), &plan.data_dir));
+    // After an error, that one is reported. After a success, a leftover does no harm.
+    let _ = RealDisk.remove_dir(&work);
     drop(held);
     made
 }
@@ -224,10 +265,13 @@ struct SourceDirectory {
     found: OpenedState,
     mark: SnapshotMark,
     log: Contents,
+    /// The members and versions in the store.
+    cluster: Cluster,
+    release: Release,
 }
 
 impl SourceDirectory {
-    fn open(plan: &Export) -> Result<Self, ExportError> {
+    fn open(plan: &Export, release: Release) -> Result<Self, ExportError> {
         let paths = Paths::below(&plan.data_dir, plan.wal_dir.clone());
         let (storage, found) = Storage::open_read_only(&paths.store, Options::default())?;
         if !etched_wal::exists(&RealDisk, &paths.wal)? {
@@ -254,7 +298,22 @@ impl SourceDirectory {
             return Err(ExportError::Term { index: store, term: found.applied.term });
         }
         let view = storage.view();
-        Ok(Self { _storage: storage, view, found, mark, log })
+        let cluster = Cluster::restore(|table| Ok::<_, snapshot::Error>(view.rows(table)?))
+            .map_err(|error| ExportError::Database(error.to_string()))?;
+        Ok(Self { _storage: storage, view, found, mark, log, cluster, release })
+    }
+
+    /// Lowers the versions in the entries. Returns whether the release gets a lower version than other members have.
+    fn lower(&mut self) -> bool {
+        let mut is_lower = self.release.is_below(&self.cluster.version);
+        for entry in &mut self.log.entries {
+            if let Some(data) = self.release.lowered(entry) {
+                (entry.data, is_lower) = (data, true);
+            }
+        }
+        let mut cluster = self.cluster.clone();
+        let followed = cluster.follow(self.behind(), takeover::LEARNERS_UNKNOWN);
+        is_lower && (followed.is_err() || cluster.members.len() > 1)
     }
 
     /// Writes and syncs everything, and checks it like a conversion from etcd.
@@ -264,10 +323,11 @@ impl SourceDirectory {
             RealDisk.create_new_dir(dir).map_err(failed("mkdir", dir))?;
         }
         self.write_database(&to.store, progress)?;
+        snap_file::write(&RealDisk, to, &self.view, self.release).map_err(failed("write", snap))?;
         RealDisk.sync_dir(snap).map_err(failed("sync", snap))?;
         self.write_log(&to.wal)?;
         let file = RealDisk.open(&to.store, OpenMode::Read).map_err(failed("open", &to.store))?;
-        let found = Database::open(DiskSource(file))
+        let Examined { found, .. } = Database::open(DiskSource(file))
             .map_err(error::TakeOverError::from)
             .and_then(|database| {
                 takeover::examine(&RealDisk, to, &database, takeover::LEARNERS_UNKNOWN)
@@ -287,7 +347,7 @@ impl SourceDirectory {
         let file = RealDisk.open(path, OpenMode::CreateNew).map_err(failed("create", path))?;
         let mut written = Ok(());
         let (result, file) = (&mut written, &file);
-        let made = snapshot::database(&self.view, &|| true, |size| {
+        let made = snapshot::database_for(self.release, &self.view, &|| true, |size| {
             progress.set(0, size);
             let mut offset = 0;
             move |part: Vec<u8>| {

@@ -14,6 +14,7 @@ use etched_cluster::state::BadRow;
 use etched_storage::View;
 
 use crate::buckets::{self, Sink};
+use crate::release::{Lowering, Release};
 
 /// Bytes of a part, as etcd sends them.
 const PART_BYTES: usize = 32 << 10;
@@ -52,9 +53,10 @@ pub struct Part {
 /// # Errors
 /// [`Error`], also that of `send`.
 pub fn write(view: &View, mut send: impl FnMut(Part) -> io::Result<()>) -> Result<u64, Error> {
-    let (layout, _) = filled(view, &|| true, Builder::measure())?;
+    let (layout, _) = filled(view, Release::OWN, &|| true, Builder::measure())?;
     let parts = Parts { remaining: layout.size(), bytes: Vec::new(), send: &mut send };
-    let (_, hashed) = filled(view, &|| true, Builder::write(layout, Hashed::new(parts))?)?;
+    let (_, hashed) =
+        filled(view, Release::OWN, &|| true, Builder::write(layout, Hashed::new(parts))?)?;
     let (mut parts, hash): (_, [u8; HASH_BYTES]) = hashed.finish();
     parts.hand_over().map_err(etched_bolt::Error::Io)?;
     send(Part { remaining: 0, bytes: hash.to_vec() }).map_err(etched_bolt::Error::Io)?;
@@ -71,21 +73,35 @@ pub fn database<F: FnMut(Vec<u8>) -> io::Result<()>>(
     goes_on: &dyn Fn() -> bool,
     begin: impl FnOnce(u64) -> F,
 ) -> Result<(), Error> {
-    let (layout, _) = filled(view, goes_on, Builder::measure())?;
+    database_for(Release::OWN, view, goes_on, begin)
+}
+
+/// As [`database`], for this release of etcd.
+///
+/// # Errors
+/// As [`write()`].
+pub fn database_for<F: FnMut(Vec<u8>) -> io::Result<()>>(
+    release: Release,
+    view: &View,
+    goes_on: &dyn Fn() -> bool,
+    begin: impl FnOnce(u64) -> F,
+) -> Result<(), Error> {
+    let (layout, _) = filled(view, release, goes_on, Builder::measure())?;
     let mut send = begin(layout.size());
     let mut part = |part: Part| send(part.bytes);
     let parts = Parts { remaining: layout.size(), bytes: Vec::new(), send: &mut part };
-    let (_, mut parts) = filled(view, goes_on, Builder::write(layout, parts)?)?;
+    let (_, mut parts) = filled(view, release, goes_on, Builder::write(layout, parts)?)?;
     Ok(parts.hand_over().map_err(etched_bolt::Error::Io)?)
 }
 
 fn filled<W: io::Write>(
     view: &View,
+    release: Release,
     goes_on: &dyn Fn() -> bool,
     builder: Builder<W>,
 ) -> Result<(Layout, W), Error> {
     let mut filling = DatabaseWriter { builder, goes_on, pairs: 0 };
-    buckets::write_to(view, &mut filling)?;
+    buckets::write_to(view, &mut Lowering::new(release, &mut filling))?;
     Ok(filling.builder.finish()?)
 }
 

@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_client::Access;
+pub use etched_datadir::export::{export_for, restore_for};
+pub use etched_datadir::release::Release;
 use etched_datadir::restore::Restore;
 use signal_hook::consts::SIGINT;
 use tokio::task::{JoinError, JoinSet};
@@ -118,7 +120,7 @@ impl UnversionedState {
     async fn compare(&self, source: &mut Source) -> Result<(i64, bool), Stop> {
         let (session, now) = source.open().await?;
         // If the source has enabled authentication since then, it may refuse the later requests.
-        let changed = now.auth != self.auth
+        let changed = now.auth.is_some_and(|auth| auth != self.auth)
             || session.alarms().await? != self.alarms
             || session.leases().await?.iter().any(|lease| !self.leases.contains(lease));
         Ok((now.revision, changed))
@@ -212,6 +214,11 @@ impl Copying<'_> {
         drop(session);
         (self.tell)("importing the snapshot");
         self.target.fill(file, cluster_id)?;
+        if self.target.may_have_had_v2_keys()? {
+            (self.tell)(
+                "if the source runs with --enable-v2, its keys of the v2 API are not copied",
+            );
+        }
         let revision = self.target.revision().unwrap_or_default();
         (self.tell)(&format!("the snapshot has everything up to revision {revision}"));
         let (session, now) = self.source.open().await?;
@@ -219,16 +226,21 @@ impl Copying<'_> {
         Ok(session)
     }
 
+    /// A watch does not report changes of users and roles, so the copy begins again after one.
+    fn check_auth(&self, now: AuthState) -> Result<(), Stop> {
+        let copied = self.target.auth()?;
+        let what = match now.revision == copied.revision {
+            _ if now == copied => return Ok(()),
+            true => "authentication was enabled",
+            false => "users or roles have changed",
+        };
+        Err(Stop::Restart(what.to_owned()))
+    }
+
     /// Copies all changes up to the present revision of the source, which it returns.
     async fn reach(&mut self, session: &Session, watch: &mut Watch) -> Result<i64, Stop> {
-        let (now, copied) = (session.now().await?, self.target.auth()?);
-        if now.auth != copied {
-            let what = match now.auth.revision == copied.revision {
-                true => "authentication was enabled",
-                false => "users or roles have changed",
-            };
-            return Err(Stop::Restart(what.to_owned()));
-        }
+        let now = session.now().await?;
+        now.auth.map_or(Ok(()), |auth| self.check_auth(auth))?;
         let mut told = Instant::now();
         while self.target.revision() < Some(now.revision) {
             self.target.take(watch.next().await?)?;
@@ -296,6 +308,14 @@ impl Copying<'_> {
 
     /// Gets the data that a watch does not report, and then the last changes.
     async fn compare(&mut self, session: &Session, watch: &mut Watch) -> Result<SourceCheck, Stop> {
+        if session.now().await?.auth.is_none() {
+            (self.tell)(
+                "fetching a second snapshot, because etcd 3.4 has no other way to compare the users",
+            );
+            let mut file = self.target.spare_file()?;
+            session.snapshot(&mut file, &mut |_, _| ()).await?;
+            self.check_auth(target::auth_of_snapshot(&file)?)?;
+        }
         let hash = session.hash().await?;
         let alarms = session.alarms().await?;
         self.target.forget_leases();

@@ -28,7 +28,8 @@ pub(super) struct Source {
 pub(super) struct ClusterStatus {
     pub(super) cluster_id: u64,
     pub(super) revision: i64,
-    pub(super) auth: AuthState,
+    /// None for etcd 3.4, which cannot be asked for it.
+    pub(super) auth: Option<AuthState>,
 }
 
 /// The revision of users and roles, and whether authentication is enabled. Enabling it does not change the revision.
@@ -42,12 +43,13 @@ pub(super) struct AuthState {
 #[derive(Clone)]
 pub(super) struct Session {
     channel: Channel,
+    has_auth_status: bool,
 }
 
 impl From<etched_client::ClusterStatus> for ClusterStatus {
     fn from(status: etched_client::ClusterStatus) -> Self {
         let auth = AuthState { enabled: status.auth_enabled, revision: status.auth_revision };
-        Self { cluster_id: status.cluster_id, revision: status.revision, auth }
+        Self { cluster_id: status.cluster_id, revision: status.revision, auth: Some(auth) }
     }
 }
 
@@ -65,16 +67,40 @@ impl Source {
 
     /// Connects to the next endpoint that can answer a linearizable read, and logs in.
     pub(super) async fn open(&mut self) -> Result<(Session, ClusterStatus), Stop> {
-        let (channel, status) = self.client.connect().await?;
+        let refusal = match self.client.connect().await {
+            Err(refusal @ Error::Refused(_)) => refusal,
+            connected => {
+                let (channel, status) = connected?;
+                self.client.fail_over();
+                return Ok((Session { channel, has_auth_status: true }, status.into()));
+            }
+        };
+        let channel = self.client.connect_to_any().await?;
         self.client.fail_over();
-        Ok((Session { channel }, status.into()))
+        let status = channel.in_time(channel.maintenance().status(pb::StatusRequest {})).await;
+        if !status.is_ok_and(|status| status.version.starts_with("3.4.")) {
+            return Err(refusal.into());
+        }
+        let session = Session { channel, has_auth_status: false };
+        let now = session.now().await?;
+        Ok((session, now))
     }
 }
 
 impl Session {
     /// The state of the source. The member of this connection has applied at least that much.
     pub(super) async fn now(&self) -> Result<ClusterStatus, Stop> {
-        Ok(self.channel.status().await?.into())
+        let channel = &self.channel;
+        if self.has_auth_status {
+            return Ok(channel.status().await?.into());
+        }
+        let read = pb::RangeRequest {
+            key: Bytes::from_static(&[0]),
+            count_only: true,
+            ..Default::default()
+        };
+        let header = channel.in_time(channel.kv().range(read)).await?.header.unwrap_or_default();
+        Ok(ClusterStatus { cluster_id: header.cluster_id, revision: header.revision, auth: None })
     }
 
     /// Writes a snapshot into `file`. Calls `progress` with the received and the remaining bytes.
@@ -232,7 +258,7 @@ mod tests {
             let mut source = of(&handle.addresses()[0]);
             let (session, now) = source.open().await.ok().expect("it serves");
             let (leases, alarms) = (BTreeSet::new(), BTreeSet::new());
-            let mut copied = UnversionedState { auth: now.auth, leases, alarms };
+            let mut copied = UnversionedState { auth: now.auth.unwrap(), leases, alarms };
             let mut look = async |copied: &UnversionedState| copied.compare(&mut source).await.ok();
             assert_eq!(look(&copied).await, Some((1, false)));
 
@@ -255,7 +281,7 @@ mod tests {
             auth.user_add(user).await.expect("a user");
             let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
             auth.user_grant_role(role).await.expect("a role");
-            copied.auth = session.now().await.ok().expect("it serves").auth;
+            copied.auth = session.now().await.ok().expect("it serves").auth.unwrap();
             assert_eq!(look(&copied).await, Some((1, false)));
             auth.auth_enable(pb::AuthEnableRequest {}).await.expect("there is root");
             assert_eq!(look(&copied).await, Some((1, true)));

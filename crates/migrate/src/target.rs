@@ -38,6 +38,24 @@ const DOWNGRADE: &[u8] = b"downgrade";
 /// A copy that is killed loses at most the changes of this time.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The state of users and roles in a snapshot.
+pub(super) fn auth_of_snapshot(file: &File) -> Result<AuthState, CopyError> {
+    let database = Database::open(file).map_err(ImportError::from)?;
+    auth_state(|name| {
+        let Some(rows) = database.root().bucket(Table::Auth.name().as_bytes())? else {
+            return Ok(None);
+        };
+        Ok(rows.get(name)?.map(Bytes::from))
+    })
+}
+
+fn auth_state(
+    row: impl Fn(&[u8]) -> Result<Option<Bytes>, ImportError>,
+) -> Result<AuthState, CopyError> {
+    let revision = row(AUTH_REVISION)?.and_then(number).unwrap_or_default();
+    Ok(AuthState { enabled: row(AUTH_ENABLED)?.is_some_and(|value| value == [1][..]), revision })
+}
+
 /// A data directory that is being made.
 pub(super) struct Target {
     plan: Restore,
@@ -120,9 +138,13 @@ impl Target {
 
     /// The state of users and roles in the copy.
     pub(super) fn auth(&self) -> Result<AuthState, CopyError> {
-        let revision = self.row(Table::Auth, AUTH_REVISION)?.and_then(number).unwrap_or_default();
-        let enabled = self.row(Table::Auth, AUTH_ENABLED)?.is_some_and(|value| value == [1][..]);
-        Ok(AuthState { enabled, revision })
+        auth_state(|name| self.row(Table::Auth, name))
+    }
+
+    /// Whether the source has a version that can serve the v2 API.
+    pub(super) fn may_have_had_v2_keys(&self) -> Result<bool, CopyError> {
+        let version = self.row(Table::Cluster, etcd::CLUSTER_VERSION.as_bytes())?;
+        Ok(matches!(version.as_deref(), Some(b"3.4.0" | b"3.5.0")))
     }
 
     fn row(&self, table: Table, name: &[u8]) -> Result<Option<Bytes>, ImportError> {
@@ -148,6 +170,12 @@ impl Target {
         let path = self.snapshot_file();
         let made = File::options().read(true).write(true).create_new(true).open(&path);
         Ok(made.map_err(restore::io("create", &path))?)
+    }
+
+    /// Creates a file without a name beside the copy.
+    pub(super) fn spare_file(&self) -> Result<File, CopyError> {
+        let folder = &self.unfinished.member;
+        Ok(tempfile::tempfile_in(folder).map_err(restore::io("create", folder))?)
     }
 
     fn snapshot_file(&self) -> PathBuf {

@@ -37,6 +37,7 @@ mod listen;
 mod memory_limit;
 #[cfg(target_os = "linux")]
 mod memory_lock;
+mod preflight;
 mod repair;
 mod run;
 mod service;
@@ -79,6 +80,7 @@ pub use {
     etched_migrate::plan::{Copied, CopyError, CopyPlan},
     etched_mvcc::KvHash,
     etched_tls::{check_cipher_suites, self_signed},
+    preflight::{check_older_members, refused_certificates},
     run::report_damage_on_panic,
     terminal::has_window,
 };

@@ -29,9 +29,10 @@ pub(crate) const ROWS: &str = "rows-1";
 /// Bytes of an answer's body that are read; the body is a sentence.
 const ANSWER_BYTES_MAX: usize = 4 << 10;
 
-/// The oldest version of a cluster that this member can be in.
-const MIN_CLUSTER: &str = "3.0.0";
-const MIN: Version = Version { major: 3, minor: 0 };
+/// The oldest version of a peer. etcd 3.4 panics on the entry with which this member publishes its name, also after each
+/// restart. It reads this version in our requests, and refuses them.
+const MIN_CLUSTER: &str = "3.5.0";
+const MIN: Version = Version { major: 3, minor: 5 };
 /// The version of a peer that does not send one.
 const UNSTATED: Version = Version { major: 2, minor: 0 };
 

@@ -44,7 +44,7 @@ pub enum TakeOverError {
     #[error("member/snap/db: {0}")]
     Rows(String),
     /// A schema that is not known.
-    #[error("its storage version is {version}; those of etcd 3.5 to 3.8 can be taken over")]
+    #[error("its storage version is {version}; those of etcd 3.4 to 3.8 can be taken over")]
     Version {
         /// As it stands there.
         version: String,
@@ -61,9 +61,20 @@ pub enum TakeOverError {
     },
     /// Older than what is known.
     #[error(
-        "it was written by an etcd older than 3.5: start it with etcd 3.5, 3.6 and 3.7, one after the other"
+        "it was written by an etcd older than 3.4: upgrade that etcd to 3.4, or restore a snapshot of it"
     )]
     TooOld,
+    /// Keys, users or roles of the v2 API would be lost.
+    #[error(
+        "it has data of the v2 API, such as {key:?}, which etched does not serve. Copy what you need with etcd. To convert the \
+         directory without these data, create the empty file {}", consent.display()
+    )]
+    V2Data {
+        /// One of them.
+        key: String,
+        /// The file that allows the conversion.
+        consent: PathBuf,
+    },
     /// Members that only a file beside the database has, and it does not.
     #[error(
         "its last snapshot is of etcd 3.4, and the members then are not in {} ({source}): run etcd 3.5 with --snapshot-count=10 \

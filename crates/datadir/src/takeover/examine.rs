@@ -1,45 +1,45 @@
 //! Examines a data directory of etcd without changing it.
 //!
 //! Index and members come from the database, the term and later entries from the log. Both must belong to one
-//! history. Only with etcd 3.5 do differing member lists stop the start.
+//! history. Only with etcd 3.5 do differing member lists stop the start. With 3.4, the members come from the v2 store.
 
 use std::io;
 
 use bytes::Bytes;
-use etched_apply::entry::with_decoded;
+use etched_apply::entry::{has_clear_password, with_decoded};
 use etched_apply::raft_request::{Decoded, Request};
+use etched_apply::v2_request::OldRequest;
 use etched_bolt::etcd::{self, meta};
 use etched_bolt::{Bucket, Database, Source};
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_cluster::version::{self, Version};
 use etched_proto::etcdserverpb::Metadata;
-use etched_proto::raftpb::{self, ConfState};
-use etched_proto::snappb;
+use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, Table};
-use etched_wal::disk::{Disk, DiskFile, OpenMode};
+use etched_wal::disk::{Disk, DiskFile};
 use etched_wal::{Contents, Entry, EntryKind, SnapshotMark};
 use prost::Message as _;
 
 use super::error::TakeOverError;
 use super::rows::check_rows;
-use super::two_logs;
+use super::{two_logs, v2};
 use crate::known_versions::known;
 use crate::paths::Paths;
+use crate::snap_file;
 use crate::takeover::Ids;
-
-/// A larger `.snap` file is not read for its members. The file also has the data of the v2 API.
-const SNAP_BYTES_MAX: u64 = 256 << 20;
 
 /// The version that stores the members twice.
 const OLD: &str = "3.5";
-/// The number of learners in a cluster of that version, which has no flag for it.
+/// The version that stores no term, and whose index can be behind its leases, alarms and members.
+pub const OLDEST: &str = "3.4";
+/// The number of learners in a cluster of these versions, which have no flag for it.
 const OLD_LEARNERS_MAX: usize = 1;
 
 /// A data directory of etcd that can be converted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EtcdDirectory {
-    /// Version of the schema, such as `3.7`. 3.5 if the database names none; None for an empty database.
+    /// Version of the schema, such as `3.7`. 3.4 or 3.5 if the database names none; None for an empty database.
     pub version: Option<String>,
     /// Id of the member.
     pub member_id: u64,
@@ -69,6 +69,16 @@ impl EtcdDirectory {
     }
 }
 
+/// The result of [`examine`].
+#[derive(Debug)]
+pub struct Examined {
+    pub found: EtcdDirectory,
+    /// The last index that the log calls committed.
+    pub committed: u64,
+    /// The present and removed members at the database's index, if they replace those in the database.
+    pub(super) members: Option<Cluster>,
+}
+
 /// A file as the source of a [`Database`].
 #[derive(Debug)]
 pub struct DiskSource<F>(pub F);
@@ -93,8 +103,8 @@ pub fn examine<D: Disk, S: Source>(
     paths: &Paths,
     database: &Database<S>,
     learners_max: usize,
-) -> Result<EtcdDirectory, TakeOverError> {
-    let state = DatabaseState::read(database)?;
+) -> Result<Examined, TakeOverError> {
+    let mut state = DatabaseState::read(database)?;
     let learners_max = state.learners_max().unwrap_or(learners_max);
     check_rows(|table| table_rows(database, table))?;
     if !etched_wal::exists(disk, &paths.wal)? {
@@ -107,8 +117,16 @@ pub fn examine<D: Disk, S: Source>(
     let term = term_at(&state, &mark, &log)?;
     check_commit(&mark, &log)?;
     let (before, behind) = log.entries.split_at((state.index - mark.index) as usize);
-    let at_index = Ids::of(&state.cluster);
-    compare(&state, &Ids::of(&members_by_log(&mark, before, &state.cluster, learners_max)?))?;
+    if !state.cluster.version_at_least(3, 6) {
+        v2::refuse_keys(disk, paths, &mark, state.index + behind.len() as u64)?;
+    }
+    if state.is_oldest() {
+        state.cluster = members_of_oldest(disk, paths, &mark, before, state.cluster)?;
+    } else {
+        compare(&state, &Ids::of(&members_by_log(&mark, before, &state.cluster, learners_max)?))?;
+    }
+    let (at_index, members) =
+        (Ids::of(&state.cluster), state.is_oldest().then(|| state.cluster.clone()));
     if state.index > 0 {
         is_member(member_id, &at_index)?;
     }
@@ -119,7 +137,7 @@ pub fn examine<D: Disk, S: Source>(
         is_member(member_id, &Ids::of(&cluster))?;
     }
     check_requests(behind)?;
-    Ok(EtcdDirectory {
+    let found = EtcdDirectory {
         version: state.version,
         member_id,
         cluster_id,
@@ -128,7 +146,8 @@ pub fn examine<D: Disk, S: Source>(
         waiting: behind.len() as u64,
         database_bytes: database.size(),
         conf_state: (state.index > 0).then(|| at_index.conf_state()),
-    })
+    };
+    Ok(Examined { found, committed: log.hard_state.commit, members })
 }
 
 /// The position, version and members in the database.
@@ -145,21 +164,29 @@ impl DatabaseState {
         let rows = rows.ok_or(TakeOverError::NoMeta)?;
         let index = number(&rows, meta::CONSISTENT_INDEX)?;
         let term = number(&rows, meta::TERM)?;
+        let cluster = Cluster::restore(|table| table_rows(database, table))?;
         let version = rows.get(meta::STORAGE_VERSION.as_bytes())?;
         let version = match version.map(|text| String::from_utf8_lossy(&text).into_owned()) {
+            // That release leaves a version and a term as they are, if a restored snapshot had them.
+            _ if cluster.version_at_least(3, 4) && !cluster.version_at_least(3, 5) => {
+                Some(OLDEST.to_owned())
+            }
             Some(version) => Some(known(&version).ok_or(TakeOverError::Version { version })?),
             // Without a version the schema is that of 3.5 if it has a term, which 3.5 added.
             None if term > 0 => Some(OLD.to_owned()),
             None if index > 0 => return Err(TakeOverError::TooOld),
             None => None,
         };
-        let cluster = Cluster::restore(|table| table_rows(database, table))?;
         Ok(Self { index, term, version, cluster })
     }
 
     /// The allowed number of learners, if the version has no flag for it.
     fn learners_max(&self) -> Option<usize> {
-        (self.version.as_deref() == Some(OLD)).then_some(OLD_LEARNERS_MAX)
+        matches!(self.version.as_deref(), Some(OLD | OLDEST)).then_some(OLD_LEARNERS_MAX)
+    }
+
+    fn is_oldest(&self) -> bool {
+        self.version.as_deref() == Some(OLDEST)
     }
 }
 
@@ -181,7 +208,7 @@ fn number<S: Source>(rows: &Bucket<'_, S>, name: &'static str) -> Result<u64, Ta
 }
 
 /// The rows for a table, from the bucket of the same name; empty without that bucket.
-fn table_rows<S: Source>(
+pub(super) fn table_rows<S: Source>(
     database: &Database<S>,
     table: Table,
 ) -> Result<Vec<(Bytes, Bytes)>, TakeOverError> {
@@ -218,31 +245,29 @@ fn members_of_snap_file<D: Disk>(
     paths: &Paths,
     mark: &SnapshotMark,
 ) -> Result<ConfState, TakeOverError> {
-    let path = paths.store.with_file_name(format!("{:016x}-{:016x}.snap", mark.term, mark.index));
-    let read = || {
-        let file = disk.open(&path, OpenMode::Read)?;
-        let size = file.size()?;
-        if size > SNAP_BYTES_MAX {
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        let mut bytes = vec![0; size as usize];
-        DiskSource(file).read_at(&mut bytes, 0)?;
-        Ok(bytes)
-    };
-    let none = |source| TakeOverError::NoMembers { path: path.clone(), source };
-    let bytes = Bytes::from(read().map_err(none)?);
-    members_in(bytes).ok_or_else(|| none(io::ErrorKind::InvalidData.into()))
+    let none = |source| TakeOverError::NoMembers { path: snap_file::path(paths, mark), source };
+    let metadata = snap_file::read(disk, paths, mark).map_err(none)?.metadata;
+    metadata.and_then(|at| at.conf_state).ok_or_else(|| none(io::ErrorKind::InvalidData.into()))
 }
 
-/// The members in a `.snap` file; None if etcd would refuse the file.
-fn members_in(file: Bytes) -> Option<ConfState> {
-    let snappb::Snapshot { crc, data } = snappb::Snapshot::decode(file).ok()?;
-    let data = data?;
-    // For etcd, a checksum of 0 is a missing one.
-    if crc.unwrap_or_default() == 0 || crc != Some(crc32c::crc32c(&data)) {
-        return None;
+/// The members of etcd 3.4 after `entries`, which follow the mark.
+///
+/// That release goes by its v2 store. Its database may have former members. It may also have later ones, because its index
+/// only counts changes of keys and users. So only names and client URLs come from `database`.
+fn members_of_oldest<D: Disk>(
+    disk: &D,
+    paths: &Paths,
+    mark: &SnapshotMark,
+    entries: &[Entry],
+    database: Cluster,
+) -> Result<Cluster, TakeOverError> {
+    let none = |source| TakeOverError::NoMembers { path: snap_file::path(paths, mark), source };
+    let mut cluster = v2::at_mark(disk, paths, mark).map_err(none)?.cluster;
+    cluster.follow(entries, OLD_LEARNERS_MAX)?;
+    for Member { id, name, client_urls, .. } in database.members.into_values() {
+        cluster.set_attributes(id, name, client_urls);
     }
-    raftpb::Snapshot::decode(data).ok()?.metadata?.conf_state
+    Ok(Cluster { version: database.version, ..cluster })
 }
 
 /// Ids of the member and of its cluster.
@@ -264,7 +289,7 @@ fn term_at(
         _ if index > last => return Err(TakeOverError::Ahead { database: index, last }),
         place => log.entries[place as usize - 1].term,
     };
-    if index > 0 && term != database {
+    if index > 0 && term != database && !state.is_oldest() {
         return Err(TakeOverError::Term { index, log: term, database });
     }
     Ok(term)
@@ -334,6 +359,12 @@ fn check_requests(entries: &[Entry]) -> Result<(), TakeOverError> {
             }
             _ => Ok(None),
         });
+        if has_clear_password(entry) || (version.is_err() && OldRequest::of(entry).is_some()) {
+            return Err(TakeOverError::Entry(format!(
+                "only etcd can apply entry {} of the log: start etcd again, write any key with the v3 API, and stop it",
+                entry.index
+            )));
+        }
         if let Some(version) = version.map_err(|fatal| TakeOverError::Entry(fatal.to_string()))? {
             let index = entry.index;
             version::accept(&version).map_err(|reason| match known(&version) {
@@ -348,6 +379,7 @@ fn check_requests(entries: &[Entry]) -> Result<(), TakeOverError> {
 #[cfg(test)]
 mod tests {
     use etched_fuzz::{Target, shape};
+    use etched_proto::{raftpb, snappb};
     use etched_sim::SimDisk;
 
     use super::*;
@@ -427,6 +459,10 @@ mod tests {
         raftpb::Snapshot { data: Some(data), metadata: Some(metadata) }.encode_to_vec()
     }
 
+    fn members_in(file: Bytes) -> Option<ConfState> {
+        snap_file::decode(file)?.metadata?.conf_state
+    }
+
     fn snap_file(data: &[u8]) -> Vec<u8> {
         let crc = Some(crc32c::crc32c(data));
         snappb::Snapshot { crc, data: Some(Bytes::copy_from_slice(data)) }.encode_to_vec()
@@ -450,6 +486,17 @@ mod tests {
         let at = file.windows(2).position(|bytes| bytes == b"\xbc\x15").expect("it is there");
         file[at + 1] = 0x14;
         assert!(matches!(members(&file), Err(TakeOverError::NoMembers { .. })));
+    }
+
+    #[test]
+    fn fuzzed_v2_stores_are_read_or_refused() {
+        let seeds =
+            [etched_cluster::v2store::of(&state_of(OLDEST, &[(1, false), (2, true)]).cluster)
+                .to_vec()];
+        Target::new(env!("CARGO_MANIFEST_DIR"), "v2-stores").seeds(seeds).run(|input| {
+            let store = etched_cluster::v2store::read(input).unwrap_or_default();
+            shape(&[store.cluster.members.len(), store.keys.len()])
+        });
     }
 
     /// Hardly any change leaves the checksum right, so each input is also put into a file of its own.

@@ -18,14 +18,17 @@ pub mod error;
 pub mod examine;
 pub mod rows;
 pub mod two_logs;
+mod v2;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etched_bolt::{Database, Source as _};
+use etched_cluster::member::Member;
+use etched_cluster::state::Cluster;
 use etched_mvcc::IndexLoader;
-use etched_storage::{BlockChecksums, Durability, Options, Storage};
+use etched_storage::{BlockChecksums, Durability, Options, Storage, Table};
 use etched_wal::disk::{Disk, DiskFile, OpenMode, open_to_read};
 
 use crate::error::StartError;
@@ -38,7 +41,7 @@ use crate::takeover::error::{TakeOverError, io_error};
 use crate::takeover::rows::check_rows;
 
 pub use error::Ids;
-pub use examine::{DiskSource, EtcdDirectory, examine};
+pub use examine::{DiskSource, EtcdDirectory, Examined, examine};
 
 /// Name of the store's file until it is complete.
 const UNFINISHED: &str = "db.takeover";
@@ -96,13 +99,28 @@ pub fn check(
     wal_dir: Option<PathBuf>,
     progress: &Progress,
 ) -> Result<Option<EtcdDirectory>, TakeOverError> {
-    let paths = Paths::below(data_dir, wal_dir);
-    let (disk, began) = (&etched_wal::disk::RealDisk, Instant::now());
+    Ok(check_paths(&Paths::below(data_dir, wal_dir), progress)?.map(|examined| examined.found))
+}
+
+/// The members and versions in etcd's database. None if there is no such database, or if it is in use.
+pub fn cluster_of(paths: &Paths) -> Option<Cluster> {
+    let (disk, progress) = (&etched_wal::disk::RealDisk, &Progress::default());
     let conversion =
-        Conversion { disk, paths: &paths, learners_max: LEARNERS_UNKNOWN, progress, began };
+        Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began: Instant::now() };
+    let database = Database::open(conversion.lock(open_to_read).ok()??).ok()?;
+    Cluster::restore(|table| examine::table_rows(&database, table)).ok()
+}
+
+/// As [`check`], with all results.
+///
+/// # Errors
+/// The directory cannot be converted.
+pub fn check_paths(paths: &Paths, progress: &Progress) -> Result<Option<Examined>, TakeOverError> {
+    let (disk, began) = (&etched_wal::disk::RealDisk, Instant::now());
+    let conversion = Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began };
     let Some(file) = conversion.lock(open_to_read)? else { return Ok(None) };
     let database = Database::open(&file)?;
-    let found = examine(conversion.disk, &paths, &database, conversion.learners_max)?;
+    let found = examine(conversion.disk, paths, &database, conversion.learners_max)?;
     conversion.transfer(&database, &found, None, &mut None)?;
     Ok(Some(found))
 }
@@ -128,7 +146,8 @@ impl<D: Disk> Conversion<'_, D> {
         let to_write = |disk: &D, path: &Path| disk.open(path, OpenMode::Write);
         let Some(file) = self.lock(to_write)? else { return Ok(None) };
         let database = Database::open(&file)?;
-        let found = examine(self.disk, self.paths, &database, self.learners_max)?;
+        let examined = examine(self.disk, self.paths, &database, self.learners_max)?;
+        let found = &examined.found;
         tracing::info!(
             version = found.version.as_deref().unwrap_or("none yet"),
             "member-id" = %format!("{:x}", found.member_id),
@@ -139,8 +158,8 @@ impl<D: Disk> Conversion<'_, D> {
             "this is a data directory of etcd's; taking it over"
         );
         self.remove_unfinished()?;
-        let filled = self.fill(&database, &found, open);
-        match filled.and_then(|prepared| Ok((prepared, self.put_in_place(&found)?))) {
+        let filled = self.fill(&database, &examined, open);
+        match filled.and_then(|prepared| Ok((prepared, self.put_in_place(found)?))) {
             Ok((prepared, kept)) => {
                 tracing::info!(
                     "kept-as" = %kept.display(),
@@ -194,22 +213,22 @@ impl<D: Disk> Conversion<'_, D> {
     fn fill(
         &self,
         database: &Database<&DiskSource<D::File>>,
-        found: &EtcdDirectory,
+        examined: &Examined,
         open: &OpenStore<'_>,
     ) -> Result<Option<PreparedIndex>, TakeOverError> {
         let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
         let options = Options { sums: Some(sums.clone()), ..import::options() };
         let (storage, _) = open(&self.sibling(UNFINISHED), options).map_err(ImportError::from)?;
-        self.transfer(database, found, Some(&storage), &mut indexing)?;
+        self.transfer(database, examined, Some(&storage), &mut indexing)?;
         check_rows(|table| storage.rows(table))?;
-        Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: found.index }))
+        Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: examined.found.index }))
     }
 
     /// Reads the whole database, and imports it if there is a store.
     fn transfer(
         &self,
         database: &Database<&DiskSource<D::File>>,
-        found: &EtcdDirectory,
+        Examined { found, members, .. }: &Examined,
         storage: Option<&Storage>,
         indexing: &mut Option<IndexLoader>,
     ) -> Result<(), TakeOverError> {
@@ -220,12 +239,21 @@ impl<D: Disk> Conversion<'_, D> {
             self.progress.set(read, total);
             report.show(read);
         };
-        import::fill(storage, Members::Kept, indexing, &mut progress, |filling| {
+        let kept = if members.is_some() { Members::Others } else { Members::Kept };
+        import::fill(storage, kept, indexing, &mut progress, |filling| {
             // Only a cluster of one member can have a higher version here.
             filling.lowers_version = true;
             // The start needs this memory next anyway.
             filling.indexing_bytes_max = usize::MAX;
             filling.take(database)?;
+            if let Some(Cluster { members, removed, .. }) = members {
+                let row =
+                    |id| (Table::MembersRemoved, format!("{id:x}").into(), Some("removed".into()));
+                filling
+                    .commit
+                    .rows
+                    .extend(members.values().map(Member::row).chain(removed.iter().map(row)));
+            }
             (filling.commit.applied, filling.commit.conf_state) =
                 (found.applied(), found.conf_state.clone());
             filling.commit(Durability::Checkpoint)

@@ -6,18 +6,17 @@
 //! it makes a snapshot for each downgrade, and opens its log there.
 //!
 //! The log of a member that was converted from etcd 3.5 has requests of the old API. etcd 3.7 skips them, and a new member
-//! of etcd 3.8.0-alpha.0 ends on them, also in a cluster of etcd. So they are left out too.
+//! of etcd 3.8.0-alpha.0 ends on them, also in a cluster of etcd. So they are left out too, like the clear passwords
+//! of etcd 3.4.
 
-use etched_apply::entry::with_decoded;
-use etched_apply::raft_request::{Decoded, OLD_REQUEST, Request, decode};
+use etched_apply::entry::{has_clear_password, with_decoded};
+use etched_apply::raft_request::{Decoded, Request};
+use etched_apply::v2_request::OldRequest;
 use etched_cluster::version::{OWN, Version};
 use etched_wal::{Entry, EntryKind};
 
 /// Longer entries do not set a version.
 const BYTES_MAX: usize = 64;
-/// The first byte of each request of the old API. It is the tag of the field `id`. Current requests begin with another
-/// byte.
-const OLD_BEGIN: u8 = 0x08;
 
 /// Removes all entries up to the last one that a new member could not apply. `follows` is the index and term before the
 /// first entry; `applied` is the store's index.
@@ -39,9 +38,7 @@ fn above_clusters_version(passed: &[Entry]) -> Option<usize> {
 }
 
 fn is_of_old_api(entry: &Entry) -> bool {
-    entry.kind == EntryKind::Normal
-        && entry.data.first() == Some(&OLD_BEGIN)
-        && decode(entry.data.clone()).is_ok_and(|found| found.unknown == Some(OLD_REQUEST))
+    OldRequest::of(entry).is_some() || has_clear_password(entry)
 }
 
 /// The cluster version that an entry sets.

@@ -608,10 +608,10 @@ fn a_single_member_of_a_newer_cluster_is_taken_over_with_the_version_of_this_ser
 }
 
 #[test]
-fn a_directory_from_before_3_5_is_refused() {
-    // Neither row was there in 3.4; what has another name nobody looks for.
+fn a_directory_from_before_3_4_is_refused() {
+    // Neither row exists before 3.5, and the version of this cluster is not 3.4.
     let rows = [("storageVersion", "storageVersioN"), ("term\0", "tern\0")];
-    refused(&Etcds::new().edited(&rows), "it was written by an etcd older than 3.5");
+    refused(&Etcds::new().edited(&rows), "it was written by an etcd older than 3.4");
 }
 
 #[test]

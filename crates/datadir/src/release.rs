@@ -1,0 +1,117 @@
+//! The release of etcd that a database or a log is written for.
+//!
+//! The releases store keys, leases and users alike. But each refuses a cluster version or a downgrade above its own. So
+//! these are lowered, in the rows and in the entries of the log. The result depends on the release alone, so all members
+//! get the same.
+
+use std::fmt;
+
+use bytes::Bytes;
+use etched_apply::entry::with_decoded;
+use etched_apply::raft_request::{Field, Request, encode_message};
+use etched_bolt::etcd;
+use etched_cluster::state::{Cluster, has_storage_version};
+use etched_cluster::version::{OWN, Version};
+use etched_proto::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
+use etched_wal::{Entry, EntryKind};
+
+use crate::buckets::Sink;
+
+/// A minor release of etcd, up to the one that this server behaves like.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Release(Version);
+
+impl Release {
+    /// The release that this server behaves like.
+    pub const OWN: Self = Self(OWN);
+    /// The oldest one. It can begin a new cluster with our data, but cannot apply our log.
+    pub const OLDEST: Self = Self(Version::of_minor(4));
+
+    /// Reads `etcd`, or a name such as `etcd-3.5`.
+    pub fn parse(name: &str) -> Option<Self> {
+        if name == "etcd" {
+            return Some(Self::OWN);
+        }
+        let version = Version::parse_target(name.strip_prefix("etcd-")?)?;
+        (Self::OLDEST.0..=OWN).contains(&version).then_some(Self(version))
+    }
+
+    /// Whether this release refuses that version.
+    pub fn is_below(self, version: &str) -> bool {
+        Version::parse(version).is_some_and(|version| self.0 < version.without_patch())
+    }
+
+    /// The cluster as this release gets it.
+    pub(crate) fn cluster(self, mut cluster: Cluster) -> Cluster {
+        if self.is_below(&cluster.version) {
+            cluster.version = self.0.to_string();
+        }
+        cluster
+    }
+
+    /// The data that this release needs in place of those of `entry`. None if it can apply the entry.
+    pub(crate) fn lowered(self, entry: &Entry) -> Option<Bytes> {
+        if entry.kind != EntryKind::Normal || self == Self::OWN {
+            return None;
+        }
+        let lowered = with_decoded(entry, |decoded| {
+            Ok(decoded.and_then(|decoded| match decoded.request? {
+                Request::ClusterVersionSet(set) if self.is_below(&set.ver) => {
+                    let set = ClusterVersionSetRequest { ver: self.0.to_string() };
+                    Some(encode_message(decoded.id, Field::ClusterVersionSet, &set))
+                }
+                Request::DowngradeInfoSet(set) if self.is_below(&set.ver) => {
+                    let cancel = DowngradeInfoSetRequest::default();
+                    Some(encode_message(decoded.id, Field::DowngradeInfoSet, &cancel))
+                }
+                _ => None,
+            }))
+        });
+        lowered.ok().flatten()
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "etcd-{}", self.0.short())
+    }
+}
+
+/// Passes buckets on, with the versions of a release.
+pub(crate) struct Lowering<'s, S> {
+    release: Release,
+    sink: &'s mut S,
+    bucket: &'static str,
+}
+
+impl<'s, S> Lowering<'s, S> {
+    pub(crate) const fn new(release: Release, sink: &'s mut S) -> Self {
+        Self { release, sink, bucket: "" }
+    }
+}
+
+impl<S: Sink> Sink for Lowering<'_, S> {
+    type Error = S::Error;
+
+    fn bucket(&mut self, name: &'static str) -> Result<(), S::Error> {
+        self.bucket = name;
+        self.sink.bucket(name)
+    }
+
+    fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), S::Error> {
+        let release = self.release;
+        if release == Release::OWN || !matches!(self.bucket, etcd::CLUSTER | etcd::META) {
+            return self.sink.pair(key, value);
+        }
+        let (own, is_newer) =
+            (release.0.to_string(), release.is_below(&String::from_utf8_lossy(value)));
+        match &*String::from_utf8_lossy(key) {
+            // Before 3.6 there are no downgrades, and no version of the schema.
+            "downgrade" | etcd::meta::STORAGE_VERSION if !has_storage_version(&own) => Ok(()),
+            etcd::CLUSTER_VERSION | etcd::meta::STORAGE_VERSION if is_newer => {
+                self.sink.pair(key, own.as_bytes())
+            }
+            _ => self.sink.pair(key, value),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The files `member/snap/*.snap`. etcd before 3.7 needs one for the snapshot mark at which it opens its log.
+//!
+//! Such a file has raft's members at the mark, and the v2 store.
+
+use std::io;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use etched_cluster::state::Cluster;
+use etched_cluster::v2store;
+use etched_proto::{raftpb, snappb};
+use etched_storage::View;
+use etched_wal::SnapshotMark;
+use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
+use prost::Message as _;
+
+use crate::paths::Paths;
+use crate::release::Release;
+use crate::snapshot;
+
+/// A larger file is not read. Only data of the v2 API make it that large.
+const BYTES_MAX: u64 = 256 << 20;
+
+pub(crate) fn path(paths: &Paths, mark: &SnapshotMark) -> PathBuf {
+    paths.store.with_file_name(format!("{:016x}-{:016x}.snap", mark.term, mark.index))
+}
+
+pub(crate) fn read(
+    disk: &impl Disk,
+    paths: &Paths,
+    mark: &SnapshotMark,
+) -> io::Result<raftpb::Snapshot> {
+    let file = disk.open(&path(paths, mark), OpenMode::Read)?;
+    let size = file.size()?;
+    if size > BYTES_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    let mut bytes = vec![0; size as usize];
+    let read = file.read_at(0, &mut bytes)?;
+    bytes.truncate(read);
+    decode(bytes.into()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// None if etcd would refuse the file.
+pub(crate) fn decode(file: Bytes) -> Option<raftpb::Snapshot> {
+    let snappb::Snapshot { crc, data } = snappb::Snapshot::decode(file).ok()?;
+    let data = data?;
+    // For etcd, a checksum of 0 is a missing one.
+    if crc.unwrap_or_default() == 0 || crc != Some(crc32c::crc32c(&data)) {
+        return None;
+    }
+    raftpb::Snapshot::decode(data).ok()
+}
+
+/// Writes the file for the index of `view`, and syncs it, but not its folder. A log from index 0 needs none.
+///
+/// # Errors
+/// The store cannot be read, or the file cannot be written.
+pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> io::Result<()> {
+    let at = view.applied();
+    if at.index == 0 {
+        return Ok(());
+    }
+    let cluster = Cluster::restore(|table| Ok::<_, snapshot::Error>(view.rows(table)?));
+    let cluster = &release.cluster(cluster.map_err(io::Error::other)?);
+    let mark =
+        &SnapshotMark { index: at.index, term: at.term, conf_state: view.conf_state().cloned() };
+    let (index, term, conf_state) = (Some(mark.index), Some(mark.term), mark.conf_state.clone());
+    let metadata = Some(raftpb::SnapshotMetadata { conf_state, index, term });
+    let data = raftpb::Snapshot { data: Some(v2store::of(cluster)), metadata }.encode_to_vec();
+    let whole = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };
+    let file = disk.open(&path(paths, mark), OpenMode::CreateNew)?;
+    file.write_at(0, &whole.encode_to_vec())?;
+    file.sync_data()
+}

@@ -1,0 +1,75 @@
+//! The v2 store of etcd 3.4 and 3.5: it has the members, and may have keys that a conversion would leave behind.
+//!
+//! The store is not in the database. etcd makes it from its last `.snap` file and the later entries, and so does this module.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::ControlFlow;
+
+use etched_apply::v2_request::OldRequest;
+use etched_cluster::v2store::{self, V2Store};
+use etched_wal::SnapshotMark;
+use etched_wal::disk::{Disk, OpenMode};
+
+use super::error::{TakeOverError, io_error};
+use crate::paths::Paths;
+use crate::snap_file;
+
+/// A file in the folder `member`, with which an operator gives up the keys of the v2 API.
+const CONSENT: &str = "drop-v2-data";
+
+/// The store at a mark.
+pub(super) fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V2Store> {
+    if mark.index == 0 {
+        return Ok(V2Store::default());
+    }
+    let json = snap_file::read(disk, paths, mark)?.data.unwrap_or_default();
+    v2store::read(&json).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// Fails if the store has keys after the entry `last`, unless the operator has given them up.
+pub(super) fn refuse_keys(
+    disk: &impl Disk,
+    paths: &Paths,
+    mark: &SnapshotMark,
+    last: u64,
+) -> Result<(), TakeOverError> {
+    let consent = paths.member.join(CONSENT);
+    if disk.open(&consent, OpenMode::Read).is_ok() {
+        tracing::warn!(file = %consent.display(), "data of the v2 API are not converted, as this file asks");
+        return Ok(());
+    }
+    let mut keys = match at_mark(disk, paths, mark) {
+        // A newer etcd in a cluster of an old version needs no such file.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
+        store => {
+            store.map_err(io_error("look for v2 data in", &snap_file::path(paths, mark)))?.keys
+        }
+    };
+    etched_wal::stream(disk, &paths.wal, mark.index + 1..=last, &mut |entry| {
+        if let Some(request) = OldRequest::of(&entry) {
+            follow(&mut keys, &request);
+        }
+        ControlFlow::Continue(())
+    })?;
+    let Some(key) = keys.first() else { return Ok(()) };
+    Err(TakeOverError::V2Data { key: key.strip_prefix("/1").unwrap_or(key).to_owned(), consent })
+}
+
+/// Follows a request. In doubt a key stays: conditions and expiries are not evaluated.
+fn follow(keys: &mut BTreeSet<String>, request: &OldRequest) {
+    let path = &request.path;
+    match request.method.as_str() {
+        "PUT" if v2store::is_of_clients(path) => drop(keys.insert(path.clone())),
+        // The server chooses the name below this folder.
+        "POST" => drop(keys.insert(format!("{path}/"))),
+        "DELETE" if !request.has_condition => {
+            keys.remove(path);
+            if request.is_recursive {
+                let folder = format!("{path}/");
+                keys.retain(|key| !key.starts_with(&folder));
+            }
+        }
+        _ => {}
+    }
+}
