@@ -50,6 +50,7 @@ gates! {
     AutoDefrag, Own, true, "defragment when much of the store's file is unused";
     CompactNearQuota, Own, false, "compact the oldest revisions near the quota";
     KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of log in memory for them";
+    HoldClusterVersion, Own, false, "keep the cluster version of an older etcd, so that this etcd can come back";
 }
 
 impl Gate {

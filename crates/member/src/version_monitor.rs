@@ -9,6 +9,9 @@
 //! The cluster version is the lowest version of its members. During a downgrade it is the target version, so that
 //! members of that version may join. The downgrade ends when all members have the target version, or when it is
 //! cancelled. The version of the stored data follows the cluster version. This module changes it by log entries only.
+//!
+//! A member with the gate `HoldClusterVersion` tells the other members that it runs the cluster's version. So no leader
+//! raises that version, whether it is etcd or etched, and whether it has the gate or not.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +20,12 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_authentication::{HasCredentials, NoCredentials};
 use etched_cluster::member::Member;
-use etched_cluster::version::{Decision, OWN, Version, decide};
+use etched_cluster::version::{Decision, ETCD_VERSION, Version, decide, held};
 use etched_proto::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use prost::Message;
 use tokio::sync::watch;
 
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::peers::versions::versions_of;
 
@@ -31,9 +35,20 @@ const VERSION_INTERVAL: Duration = Duration::from_secs(4);
 /// The cluster version that a single member sets as soon as it is the leader.
 pub fn initial_version(shared: &MemberState) -> Option<ClusterVersionSetRequest> {
     let (cluster, target) = cluster_and_target(shared);
-    match decide(cluster, Some(OWN), target) {
+    match decide(cluster, Version::parse(&for_peers(shared)), target) {
         Decision::Set(version) => Some(ClusterVersionSetRequest { ver: version.to_string() }),
         Decision::Keep | Decision::Impossible => None,
+    }
+}
+
+/// The version of this server, as the other members are to know it.
+pub fn for_peers(shared: &MemberState) -> String {
+    let (cluster, downgrade) = cluster_and_target(shared);
+    // A downgrade holds the version by itself, and must see which members still have to be replaced.
+    let holds = shared.config.has(Gate::HoldClusterVersion) && downgrade.is_none();
+    match cluster.and_then(held).filter(|_| holds) {
+        Some(version) => format!("{version}+held"),
+        None => ETCD_VERSION.to_owned(),
     }
 }
 
@@ -131,7 +146,7 @@ async fn member_versions(shared: &MemberState) -> Vec<(u64, Option<Version>)> {
     let mut found = Vec::with_capacity(members.len());
     for member in members {
         let version = if member.id == shared.member_id {
-            Version::parse(etched_cluster::version::ETCD_VERSION)
+            Version::parse(&for_peers(shared))
         } else {
             let versions = versions_of(&shared.peer_client, &member, wait).await;
             versions.and_then(|versions| Version::parse(&versions.server))

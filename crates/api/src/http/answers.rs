@@ -33,16 +33,22 @@ pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
 }
 
 pub(super) fn version(shared: &Api) -> String {
+    versions(shared, etched_cluster::version::ETCD_VERSION)
+}
+
+/// The body of `/version` at a peer URL.
+pub(super) fn version_for_peers(shared: &Api) -> String {
+    versions(shared, &etched_member::version_monitor::for_peers(shared))
+}
+
+fn versions(shared: &Api, server: &str) -> String {
     let cluster = shared.cluster().version.clone();
     let (cluster, storage) = if cluster.is_empty() {
         ("not_decided".to_owned(), "unknown".to_owned())
     } else {
         (cluster, shared.storage_version())
     };
-    format!(
-        r#"{{"etcdserver":"{}","etcdcluster":"{cluster}","storage":"{storage}"}}"#,
-        etched_cluster::version::ETCD_VERSION
-    )
+    format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
 }
 
 /// The body of `/debug/vars`: Go's expvar layout, one key a line.

@@ -22,7 +22,7 @@ use hyper::body::Incoming;
 use prost::Message;
 use serde_json::{Map, Value};
 
-use super::answers::{get_only, json, not_get, to_folder, version};
+use super::answers::{get_only, json, not_get, to_folder, version_for_peers};
 use crate::state::Api;
 use etched_net::grpc::Body;
 use etched_net::plain::{set_type, text};
@@ -45,7 +45,7 @@ pub(super) async fn serve(
             }
             None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         },
-        "/version" => get_only(&request, || json(version(shared))),
+        "/version" => get_only(&request, || json(version_for_peers(shared))),
         "/members" => get_only(&request, || members(shared)),
         "/downgrade/enabled" => match not_get(&request) {
             Some(refused) => refused,
