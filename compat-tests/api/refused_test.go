@@ -74,7 +74,6 @@ nope
 --initial-cluster-state=nope
 --initial-cluster-state=
 --discovery-fallback=nope
---discovery-fallback=proxy
 --v2-deprecation=nope
 --metrics=nope --heartbeat-interval=0
 --listen-client-urls=nope
@@ -108,7 +107,6 @@ nope
 --tls-min-version=TLS1.3 --tls-max-version=TLS1.2
 --tls-min-version=TLS1.3 --cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
 --tls-max-version=TLS1.3 --cipher-suites=nope --heartbeat-interval=0
---logger=capnslog
 --logger=nope
 --log-format=nope
 --log-outputs=default,stderr

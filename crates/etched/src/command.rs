@@ -18,7 +18,9 @@ use crate::logging::{Level, LogSubscriber, Options, Output};
 use crate::settings::{Logging, Refused, Settings, logging};
 use crate::terminal::{default_format, print_err, print_out};
 use crate::values::Values;
-use crate::{banner, config_file, flags, help, proxies, start, starting, terminal, texts};
+use crate::{
+    banner, config_file, flags, help, old_settings, proxies, start, starting, terminal, texts,
+};
 use etched_cli::go_values::quote;
 
 /// Runs the command of this process to its end.
@@ -101,7 +103,7 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
         if values.bool("version") {
             return Plan::Print { out: help::version(), err: String::new() };
         }
-        match gather(values, environment) {
+        match gather(values, environment).and_then(translated) {
             Ok(values) => plan_start(arguments, &values, environment),
             Err(error @ Failure::Environment(EnvironmentError::Shadowed { .. })) => {
                 let Failure::Environment(EnvironmentError::Shadowed { variable }) = &error else {
@@ -117,8 +119,9 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
 
 /// Why no server starts.
 #[derive(Debug)]
-enum Failure {
+pub(crate) enum Failure {
     LeftOver(String),
+    OldSetting(String),
     Environment(EnvironmentError),
     ConfigFile(config_file::ConfigFileError),
     Settings(Refused),
@@ -128,6 +131,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LeftOver(word) => write!(out, "{} is not a valid flag", quote(word)),
+            Self::OldSetting(reason) => reason.fmt(out),
             Self::Environment(error) => error.fmt(out),
             Self::ConfigFile(error) => error.fmt(out),
             Self::Settings(error) => error.fmt(out),
@@ -148,7 +152,7 @@ impl Failure {
 }
 
 /// Adds the environment to what the arguments said, or takes the config file instead of both.
-fn gather(mut values: Values, environment: &Environment) -> Result<Values, Failure> {
+pub(crate) fn gather(mut values: Values, environment: &Environment) -> Result<Values, Failure> {
     let path = match values.text("config-file") {
         "" => environment::config_file(environment),
         path => Some(path),
@@ -160,9 +164,16 @@ fn gather(mut values: Values, environment: &Environment) -> Result<Values, Failu
             "loaded server configuration, other configuration command line flags and \
              environment variables will be ignored if provided"
         );
+        environment::warn_of_unused_gates(environment);
         return Ok(from_file);
     }
     environment::apply(environment, &mut values).map_err(Failure::Environment)?;
+    Ok(values)
+}
+
+fn translated(mut values: Values) -> Result<Values, Failure> {
+    let data = old_settings::Data::of(&values);
+    old_settings::translate(&mut values, data).map_err(Failure::OldSetting)?;
     Ok(values)
 }
 

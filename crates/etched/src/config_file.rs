@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use tracing::warn;
 
+use crate::flags::old::{self, OldSetting, Successor};
 use crate::flags::{self, Flag, Kind};
 use crate::values::{Value, ValueOrigin, Values, parse_origins, parse_urls, set_of};
 use crate::yaml::Node;
@@ -98,7 +99,7 @@ pub fn load(path: &str) -> Result<Values, ConfigFileError> {
 /// [`ConfigFileError`].
 pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
     let syntax = |reason| ConfigFileError::Syntax { path: String::new(), reason };
-    let root = match Node::parse(text.as_ref()).map_err(syntax)? {
+    let mut root = match Node::parse(text.as_ref()).map_err(syntax)? {
         Node::Null => Node::Map(BTreeMap::new()),
         root @ Node::Map(_) => root,
         other => return Err(syntax(format!("it holds {} instead of settings", other.kind()))),
@@ -111,8 +112,26 @@ pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
             values.put(flag, value, ValueOrigin::File);
         }
     }
+    take_old_keys(&mut root, &mut values);
     warn_of_unknown_keys(&root, "");
     Ok(values)
+}
+
+/// Moves the keys of an older etcd from the document to `values`.
+fn take_old_keys(root: &mut Node, values: &mut Values) {
+    let Node::Map(entries) = root else { return };
+    entries.retain(|key, node| {
+        let Some(successor) = old::successor(&key.to_ascii_lowercase()) else { return true };
+        let Some(mut text) = node.as_argument() else { return *node != Node::Null };
+        if matches!(
+            (successor, node),
+            (Successor::Flag(Flag { kind: Kind::Duration, .. }), Node::Number(_))
+        ) {
+            text.push_str("ns");
+        }
+        values.add_old(OldSetting { written: key.clone(), successor, text });
+        false
+    });
 }
 
 /// Warns of the keys of a map that have no effect. `section` is the key of the map, and empty at the top level.

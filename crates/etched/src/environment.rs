@@ -14,6 +14,7 @@ use etched_server::RootPassword;
 use tracing::{info, warn};
 
 use crate::feature_gates::FeatureGates;
+use crate::flags::old::{self, OldSetting};
 use crate::flags::{self, Flag};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{self, ValueError, quote};
@@ -89,15 +90,17 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
 /// without it, the store would be open to everybody.
 pub fn root_password(environment: &Environment) -> Option<RootPassword> {
     let given = |name| environment.get(name).filter(|value| !value.is_empty());
-    // Most editors end the last line of a file, and Kubernetes makes variables from files.
-    let password = |text: &str| text.trim_end_matches(['\r', '\n']).to_owned().into();
+    // Editors add a line break or a byte order mark to a file, and Kubernetes makes variables from files.
+    let password = |text: &str| {
+        text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned().into()
+    };
     if let Some(text) = given(ROOT_PASSWORD) {
         return Some(password(text));
     }
     let path = given(ROOT_PASSWORD_FILE)?;
-    Some(std::fs::read_to_string(path).map_or_else(
-        |error| {
-            let reason = go_values::io_reason(&error);
+    let bytes = std::fs::read(path).map_err(|error| go_values::io_reason(&error));
+    Some(bytes.and_then(|bytes| Ok(crate::yaml::utf8(&bytes)?.into_owned())).map_or_else(
+        |reason| {
             let text = format!("cannot read {path}, which {ROOT_PASSWORD_FILE} names: {reason}");
             RootPassword::unreadable(text)
         },
@@ -143,10 +146,22 @@ pub fn apply(environment: &Environment, values: &mut Values) -> Result<(), Envir
         failure = Some(error);
     }
     environment.retain(|name, _| name != ROOT_PASSWORD && name != ROOT_PASSWORD_FILE);
-    for name in environment.keys().filter(|name| name.starts_with("ETCD_")) {
-        warn!("environment-variable" = name, "unrecognized environment variable");
+    for (name, text) in environment {
+        let Some(flag) = name.strip_prefix("ETCD_") else { continue };
+        match old::successor(&flag.to_ascii_lowercase().replace('_', "-")) {
+            Some(_) if text.is_empty() => {}
+            Some(successor) => values.add_old(OldSetting { written: name, successor, text }),
+            None => warn!("environment-variable" = name, "unrecognized environment variable"),
+        }
     }
     failure.map_or(Ok(()), Err)
+}
+
+/// Warns that a config file takes the place of [`BASE_GATES`].
+pub(crate) fn warn_of_unused_gates(environment: &Environment) {
+    if environment.get(BASE_GATES).is_some_and(|list| !list.is_empty()) {
+        warn!("{BASE_GATES} has no effect with a config file: use its key feature-gates");
+    }
 }
 
 /// Switches the gates of [`BASE_GATES`] that `--feature-gates` does not name.

@@ -41,7 +41,12 @@ pub fn start(mut settings: Settings) -> ExitCode {
     };
     etched_server::report_damage_on_panic();
     signals::ignore();
-    let builder = audit.into_iter().fold(Builder::new(config(settings)), Builder::audit);
+    let config = config(settings);
+    if let Err(reason) = etched_server::check_older_members(&config) {
+        error!(level = "fatal", error = reason, "the server cannot go on");
+        return ExitCode::FAILURE;
+    }
+    let builder = audit.into_iter().fold(Builder::new(config), Builder::audit);
     let secret = crate::environment::join_secret(&crate::environment::of_process());
     match secret.into_iter().fold(builder, Builder::join_secret).run() {
         Ok(()) => ExitCode::SUCCESS,
@@ -62,7 +67,7 @@ pub(crate) fn has_log(dir: &Path) -> bool {
 }
 
 /// What the server is told. Values that the settings refuse, or warn of, are not looked at here.
-fn config(settings: Settings) -> Config {
+pub(crate) fn config(settings: Settings) -> Config {
     let discovery = discovery(&settings);
     let peer_server_name = peer_server_name(&settings);
     let Settings {

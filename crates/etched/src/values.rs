@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::feature_gates::FeatureGates;
+use crate::flags::old::OldSetting;
 use crate::flags::{self, Flag, Kind};
 use etched_cli::go_values::{GoDuration, ValueError, parse_bool, parse_signed, parse_unsigned};
 use etched_cli::urls::Url;
@@ -66,12 +67,14 @@ pub enum ValueOrigin {
 #[derive(Debug, Clone)]
 pub struct Values {
     entries: Vec<(&'static Flag, Value, ValueOrigin)>,
+    /// Settings of an older etcd that are not translated yet.
+    old: Vec<OldSetting>,
 }
 
 impl Default for Values {
     fn default() -> Self {
         let entry = |flag: &'static Flag| (flag, default_of(flag), ValueOrigin::Default);
-        Self { entries: flags::all().map(entry).collect() }
+        Self { entries: flags::all().map(entry).collect(), old: Vec::new() }
     }
 }
 
@@ -91,6 +94,16 @@ impl Values {
     pub fn put(&mut self, flag: &Flag, value: Value, source: ValueOrigin) {
         let entry = &mut self.entries[position(flag.name)];
         (entry.1, entry.2) = (value, source);
+    }
+
+    /// Notes a setting of an older etcd. If it is given twice, the last one counts.
+    pub(crate) fn add_old(&mut self, setting: OldSetting) {
+        self.old.retain(|earlier| earlier.written != setting.written);
+        self.old.push(setting);
+    }
+
+    pub(crate) fn take_old(&mut self) -> Vec<OldSetting> {
+        std::mem::take(&mut self.old)
     }
 
     /// Who set the flag.
@@ -240,7 +253,8 @@ pub(crate) fn set_of(text: &str) -> Vec<String> {
     items.into_iter().map(str::to_owned).collect()
 }
 
-const STAGES: [&str; 4] = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
+const STAGES: [&str; 5] =
+    ["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
 
 fn parse_stages(text: &str) -> Result<String, ValueError> {
     match text.split(',').find(|word| !STAGES.contains(word)) {

@@ -68,6 +68,18 @@ impl Node {
         entries.filter(move |(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, node)| node)
     }
 
+    /// The node as the value of a flag on the command line. None for null and for a map.
+    pub(crate) fn as_argument(&self) -> Option<String> {
+        match self {
+            Self::Null | Self::Map(_) => None,
+            Self::Bool(value) => Some(value.to_string()),
+            Self::Number(text) | Self::Text(text) => Some(text.clone()),
+            Self::List(items) => {
+                Some(items.iter().map(Self::as_argument).collect::<Option<Vec<_>>>()?.join(","))
+            }
+        }
+    }
+
     /// What it is, in a word.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
@@ -82,7 +94,7 @@ impl Node {
 }
 
 /// The text, in whichever encoding its byte order mark names; UTF-8 without one.
-fn utf8(text: &[u8]) -> Result<Cow<'_, str>, String> {
+pub(crate) fn utf8(text: &[u8]) -> Result<Cow<'_, str>, String> {
     let units = |of: fn([u8; 2]) -> u16| {
         let (pairs, odd) = text[2..].as_chunks::<2>();
         let units = char::decode_utf16(pairs.iter().copied().map(of));

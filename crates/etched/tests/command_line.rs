@@ -38,29 +38,6 @@ fn an_argument_that_cannot_be_read_is_answered_with_the_usage() {
 }
 
 #[test]
-fn who_comes_from_etcd_3_5_hears_what_a_flag_is_called_now() {
-    for (argument, now) in [
-        ("--experimental-initial-corrupt-check=true", "--feature-gates=InitialCorruptCheck=true"),
-        ("--experimental-watch-progress-notify-interval=5s", "--watch-progress-notify-interval"),
-    ] {
-        let output = run(&[argument], &[]);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains(&format!("is {now} now")), "{said}");
-    }
-}
-
-#[test]
-fn who_brings_a_flag_that_etcd_has_given_up_is_told_to_remove_it() {
-    for argument in
-        ["--enable-v2=false", "--proxy=off", "--proxy-read-timeout=0", "--debug", "--discovery=x"]
-    {
-        let output = run(&[argument], &[]);
-        let said = text(&output.stderr);
-        assert!(said.lines().nth(1).is_some_and(|line| line.ends_with(": remove it")), "{said}");
-    }
-}
-
-#[test]
 fn the_version_is_printed_in_lines_that_scripts_know() {
     let output = run(&["--version"], &[]);
     assert_eq!(output.status.code(), Some(0));

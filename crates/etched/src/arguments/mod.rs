@@ -4,6 +4,7 @@ pub mod hints;
 
 use std::fmt;
 
+use crate::flags::old::{self, OldSetting};
 use crate::flags::{Flag, Kind, find};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{ValueError, quote};
@@ -16,7 +17,7 @@ pub enum ArgumentError {
     /// There is no such flag.
     NotDefined(String),
     /// It stands last and needs a value.
-    NeedsArgument(&'static str),
+    NeedsArgument(String),
     /// Its value is of the wrong kind.
     InvalidValue {
         /// The flag.
@@ -38,11 +39,11 @@ impl fmt::Display for ArgumentError {
             Self::Syntax(argument) => write!(formatter, "bad flag syntax: {argument}"),
             Self::NotDefined(name) => {
                 write!(formatter, "flag provided but not defined: -{name}")?;
-                match (renamed(name), removed(name)) {
-                    (Some(now), _) => write!(formatter, "\nit was etcd 3.5's, and is --{now} now"),
-                    (_, Some(why)) => write!(formatter, "\n{why}: remove it"),
-                    _ => write_hint(formatter, hints::for_flag(name)),
-                }
+                let hint = match name.strip_suffix("ca-file") {
+                    Some(side @ ("" | "peer-")) => Some(format!("use --{side}trusted-ca-file")),
+                    _ => hints::for_flag(name),
+                };
+                write_hint(formatter, hint)
             }
             Self::NeedsArgument(name) => write!(formatter, "flag needs an argument: -{name}"),
             Self::InvalidValue { flag, value, reason } => {
@@ -66,45 +67,6 @@ impl std::error::Error for ArgumentError {}
 
 fn write_hint(formatter: &mut fmt::Formatter<'_>, hint: Option<String>) -> fmt::Result {
     hint.map_or(Ok(()), |hint| write!(formatter, "\n{hint}"))
-}
-
-/// Switches of etcd 3.5 that are feature gates since.
-const GATES_OF_3_5: [(&str, &str); 6] = [
-    ("compact-hash-check-enabled", "CompactHashCheck"),
-    ("enable-lease-checkpoint", "LeaseCheckpoint"),
-    ("enable-lease-checkpoint-persist", "LeaseCheckpointPersist"),
-    ("initial-corrupt-check", "InitialCorruptCheck"),
-    ("stop-grpc-service-on-defrag", "StopGRPCServiceOnDefrag"),
-    ("txn-mode-write-with-shared-buffer", "TxnModeWriteWithSharedBuffer"),
-];
-
-/// What a flag that began with `experimental-` is called now, for who comes from etcd 3.5.
-fn renamed(name: &str) -> Option<String> {
-    let name = name.strip_prefix("experimental-")?;
-    let gate = GATES_OF_3_5.iter().find(|(switch, _)| *switch == name);
-    match gate {
-        Some((_, gate)) => Some(format!("feature-gates={gate}=true")),
-        None => find(name).map(|flag| flag.name.to_owned()),
-    }
-}
-
-/// Why a flag of an older etcd has no place any more.
-fn removed(name: &str) -> Option<&'static str> {
-    Some(match name {
-        "enable-v2" | "experimental-enable-v2v3" => "etcd has no v2 API since 3.6",
-        "proxy" => "etcd has no v2 proxy since 3.6",
-        name if name.starts_with("proxy-") => "etcd has no v2 proxy since 3.6",
-        "discovery" | "discovery-proxy" => {
-            "etcd has no v2 discovery since 3.6, but --discovery-token and --discovery-endpoints"
-        }
-        "debug" => "etcd has --log-level=debug in its place since 3.5",
-        "log-output" => "etcd has --log-outputs in its place since 3.5",
-        "log-package-levels" => "etcd has one --log-level for all packages since 3.5",
-        "ca-file" | "peer-ca-file" => {
-            "etcd has --trusted-ca-file and --peer-trusted-ca-file in its place"
-        }
-        _ => return None,
-    })
 }
 
 /// Sets `values` from the arguments behind the program's name and returns the words left over.
@@ -132,15 +94,23 @@ pub fn parse(arguments: &[String], values: &mut Values) -> Result<Vec<String>, A
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (text, None),
         };
+        let value = |is_switch| match value {
+            Some(value) => Ok(value),
+            None if is_switch => Ok("true".to_owned()),
+            None => {
+                rest.next().cloned().ok_or_else(|| ArgumentError::NeedsArgument(name.to_owned()))
+            }
+        };
+        if let Some(successor) = old::successor(name) {
+            let text = value(old::is_switch(name))?;
+            values.add_old(OldSetting { written: format!("--{name}"), successor, text });
+            continue;
+        }
         let flag = find(name).ok_or_else(|| match name {
             "help" | "h" => ArgumentError::Help,
             _ => ArgumentError::NotDefined(name.to_owned()),
         })?;
-        let value = match value {
-            Some(value) => value,
-            None if flag.is_switch() => "true".to_owned(),
-            None => rest.next().cloned().ok_or(ArgumentError::NeedsArgument(flag.name))?,
-        };
+        let value = value(flag.is_switch())?;
         values
             .set(flag, &value, ValueOrigin::Given)
             .map_err(|reason| ArgumentError::InvalidValue { flag, value, reason })?;

@@ -26,7 +26,7 @@ pub(super) const CLUSTERING: &[Flag] = &[
     Flag::new(Group::Clustering, "pre-vote", Kind::Bool, "true", "Ask for votes only when an election can be won (raft's pre-vote).").yaml("pre-vote"),
     Flag::new(Group::Clustering, "auto-compaction-retention", Kind::Text, "0", "History to keep: hours or a duration (periodic), or a number of revisions (revision); 0 for all.").yaml("auto-compaction-retention"),
     Flag::new(Group::Clustering, "auto-compaction-mode", Kind::Text, "periodic", "How auto-compaction-retention is meant: periodic or revision.").yaml("auto-compaction-mode"),
-    Flag::new(Group::Clustering, "discovery-fallback", Kind::Choice(&["exit", "proxy"]), "exit", "What to do when discovery fails; only exit."),
+    Flag::new(Group::Clustering, "discovery-fallback", Kind::Choice(&["exit", "proxy"]), "exit", "What to do when discovery fails; the server always exits."),
     Flag::new(Group::Clustering, "initial-cluster-state", Kind::Choice(&["new", "existing"]), "new", "new to make a cluster, existing to join one; ignored once there is data.").yaml("initial-cluster-state"),
     Flag::new(Group::Clustering, "v2-deprecation", Kind::V2Deprecation, "write-only", "Has no effect any more. Deprecated in etcd.").yaml("v2-deprecation"),
 ];

@@ -5,6 +5,7 @@
 
 mod clustering;
 mod member;
+pub(crate) mod old;
 mod operation;
 mod security;
 

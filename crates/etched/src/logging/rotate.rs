@@ -54,6 +54,16 @@ impl Default for Json {
 }
 
 impl Rotation {
+    /// The keys that [`Self::parse`] ignores.
+    pub(crate) fn unknown_keys(json: &str) -> impl Iterator<Item = String> {
+        const KEYS: [&str; 5] = ["maxsize", "maxage", "maxbackups", "localtime", "compress"];
+        let given: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
+        given
+            .into_iter()
+            .map(|(key, _)| key)
+            .filter(|key| !KEYS.contains(&&*key.to_ascii_lowercase()))
+    }
+
     /// What `--log-rotation-config-json` says.
     ///
     /// # Errors

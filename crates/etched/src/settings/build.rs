@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tracing::info;
+use tracing::{info, warn};
 
 use super::token;
 use super::{
@@ -26,10 +26,6 @@ const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// # Errors
 /// [`Refused`] when the logging flags do not go together.
 pub fn logging(values: &Values) -> Result<Logging, Refused> {
-    // etcd looks at this before it has a log.
-    if values.text("discovery-fallback") == "proxy" {
-        return Err(Refused::FallbackProxy);
-    }
     let logger = values.text("logger");
     if logger != "zap" {
         return Err(Refused::Logger(logger.to_owned()));
@@ -50,9 +46,16 @@ pub fn logging(values: &Values) -> Result<Logging, Refused> {
 
 /// `taken` are the outputs of the server's log.
 fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, String> {
-    let given =
-        |flag| Vec::from_iter(values.texts(flag).iter().filter(|text| !text.is_empty()).cloned());
-    let (names, excluded) = (given("audit-log-outputs"), given("audit-log-exclude-prefixes"));
+    let given = |flag| {
+        // An item of a list in a config file is exact. In a text, a space may follow a comma.
+        let is_exact = values.source(flag) == ValueOrigin::File;
+        let items = values
+            .texts(flag)
+            .iter()
+            .map(|text| if is_exact { text.as_str() } else { text.trim() });
+        Vec::from_iter(items.filter(|text| !text.is_empty()).map(str::to_owned))
+    };
+    let (mut names, excluded) = (given("audit-log-outputs"), given("audit-log-exclude-prefixes"));
     if names.is_empty() {
         let other = values.changed().find(|(flag, _)| {
             flag.group == crate::flags::Group::Audit && flag.name != "audit-log-outputs"
@@ -61,14 +64,22 @@ fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, Stri
             Err(format!("--{} needs --audit-log-outputs", flag.name))
         });
     }
+    // Among the outputs of the server's log it silences all others, as in etcd. An audit log must not get lost so.
+    if names.iter().any(|name| name != "/dev/null") {
+        names.retain(|name| name != "/dev/null");
+    }
     let outputs = Output::parse_list(&names).map_err(|error| {
         format!("--audit-log-outputs: {}", error.0.replace("--log", "--audit-log"))
     })?;
     if outputs.iter().any(|output| matches!(output, Output::File(_)) && taken.contains(output)) {
         return Err("--audit-log-outputs and --log-outputs name the same file".to_owned());
     }
-    let rotation = Rotation::parse(values.text("audit-log-rotation-config-json"))
+    let json = values.text("audit-log-rotation-config-json");
+    let rotation = Rotation::parse(json)
         .map_err(|error| format!("--audit-log-rotation-config-json: {error}"))?;
+    for key in Rotation::unknown_keys(json) {
+        warn!(key, "a key of --audit-log-rotation-config-json has no effect");
+    }
     Ok(Some(AuditOptions { outputs, rotation, excluded }))
 }
 

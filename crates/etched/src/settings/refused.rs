@@ -7,11 +7,8 @@ use etched_cli::urls::{Url, join};
 /// A combination of settings that no server starts with.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// `--discovery-fallback=proxy`.
-    #[error("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"")]
-    FallbackProxy,
     /// `--logger` is not `zap`.
-    #[error("{}", logger(.0))]
+    #[error("unknown logger option {}", quote(.0))]
     Logger(String),
     /// `--log-level` is no level.
     #[error("unrecognized level: {}", quote(.0))]
@@ -145,11 +142,4 @@ pub enum Refused {
     /// `--auth-token` cannot be read.
     #[error("auth: invalid auth options")]
     AuthToken,
-}
-
-fn logger(name: &str) -> String {
-    match name {
-        "capnslog" => "--logger=capnslog is removed in v3.5".into(),
-        other => format!("unknown logger option {}", quote(other)),
-    }
 }

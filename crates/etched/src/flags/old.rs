@@ -1,0 +1,91 @@
+//! The flags of etcd 3.4 to 3.6 that etcd 3.7 lacks, and what each of them means today.
+
+use super::Flag;
+
+/// What became of an old flag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Successor {
+    /// This flag takes its value.
+    Flag(&'static Flag),
+    /// It switches this feature gate.
+    Gate(&'static str),
+    /// It switches the log level `debug` on.
+    Debug,
+    /// It has no effect, for this reason.
+    Nothing(&'static str),
+    /// It makes the server a server or a proxy of the v2 API, unless it is off.
+    V2Api,
+    /// It names the v2 service through which a new member finds its cluster.
+    V2Discovery,
+}
+
+/// Flags whose names began with `experimental-`.
+const GRADUATED: [&str; 19] = [
+    "backend-bbolt-freelist-type",
+    "bootstrap-defrag-threshold-megabytes",
+    "compact-hash-check-time",
+    "compaction-batch-limit",
+    "compaction-sleep-interval",
+    "corrupt-check-time",
+    "distributed-tracing-address",
+    "distributed-tracing-instance-id",
+    "distributed-tracing-sampling-rate",
+    "distributed-tracing-service-name",
+    "downgrade-check-time",
+    "enable-distributed-tracing",
+    "max-learners",
+    "memory-mlock",
+    "peer-skip-client-san-verification",
+    "snapshot-catchup-entries",
+    "warning-apply-duration",
+    "warning-unary-request-duration",
+    "watch-progress-notify-interval",
+];
+
+/// The successor of the old flag or config key `name`. None if there was no such setting.
+pub(crate) fn successor(name: &str) -> Option<Successor> {
+    use Successor::{Debug, Gate, Nothing, V2Api, V2Discovery};
+    let flag = |name| super::find(name).map(Successor::Flag);
+    Some(match name {
+        "experimental-compact-hash-check-enabled" => Gate("CompactHashCheck"),
+        "experimental-enable-lease-checkpoint" => Gate("LeaseCheckpoint"),
+        "experimental-enable-lease-checkpoint-persist" => Gate("LeaseCheckpointPersist"),
+        "experimental-initial-corrupt-check" => Gate("InitialCorruptCheck"),
+        "experimental-stop-grpc-service-on-defrag" => Gate("StopGRPCServiceOnDefrag"),
+        "experimental-txn-mode-write-with-shared-buffer" => Gate("TxnModeWriteWithSharedBuffer"),
+        // The key of a config file has one more dash than the flag.
+        "experimental-snapshot-catch-up-entries" => flag("snapshot-catchup-entries")?,
+        "log-output" => flag("log-outputs")?,
+        "debug" => Debug,
+        "log-package-levels" => Nothing("--log-level counts for the whole log"),
+        "next-cluster-version-compatible" => Nothing("it only lets etcd 3.4 read data of 3.5"),
+        "enable-v2" | "experimental-enable-v2v3" | "proxy" => V2Api,
+        "discovery" => V2Discovery,
+        "discovery-proxy" => Nothing("there is no v2 discovery"),
+        "proxy-dial-timeout"
+        | "proxy-failure-wait"
+        | "proxy-read-timeout"
+        | "proxy-refresh-interval"
+        | "proxy-write-timeout" => Nothing("there is no v2 proxy"),
+        _ => flag(name.strip_prefix("experimental-").filter(|now| GRADUATED.contains(now))?)?,
+    })
+}
+
+/// Whether the old flag `name` stands for true when no value follows.
+pub(crate) fn is_switch(name: &str) -> bool {
+    match successor(name) {
+        Some(Successor::Flag(flag)) => flag.is_switch(),
+        Some(Successor::Gate(_) | Successor::Debug) => true,
+        _ => matches!(name, "enable-v2" | "next-cluster-version-compatible"),
+    }
+}
+
+/// An old setting that somebody has given.
+#[derive(Debug, Clone)]
+pub(crate) struct OldSetting {
+    /// The flag with its dashes, the variable or the key.
+    pub(crate) written: String,
+    pub(crate) successor: Successor,
+    /// The value, in the form of the command line.
+    pub(crate) text: String,
+}

@@ -1,0 +1,95 @@
+//! The settings of older releases of etcd, and our own settings as people type them.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
+
+use etched::Settings;
+use etched::command::{Plan, plan};
+
+/// The settings of a start; None if it is refused.
+fn start(arguments: &[&str], variables: &[(&str, &str)]) -> Option<Settings> {
+    let arguments: Vec<String> =
+        ["etched"].iter().chain(arguments).map(ToString::to_string).collect();
+    let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    match plan(&arguments, &variables.collect()) {
+        Plan::Start { settings, .. } => Some(*settings),
+        _ => None,
+    }
+}
+
+fn with_file(text: &str) -> Option<Settings> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    start(&["--config-file", file.path().to_str().unwrap()], &[])
+}
+
+#[test]
+fn an_old_flag_variable_or_key_has_the_effect_of_its_successor() {
+    let nothing = "--name=default";
+    for (name, value, in_file, now) in [
+        ("experimental-corrupt-check-time", "2s", "2000000000", "--corrupt-check-time=2s"),
+        (
+            "experimental-initial-corrupt-check",
+            "True",
+            "true",
+            "--feature-gates=InitialCorruptCheck=true",
+        ),
+        ("experimental-compaction-batch-limit", "7", "7", "--compaction-batch-limit=7"),
+        ("log-output", "/dev/null", "[/dev/null]", "--log-outputs=/dev/null"),
+        ("debug", "true", "true", "--log-level=debug"),
+        ("enable-v2", "false", "false", nothing),
+        ("proxy", "off", "off", nothing),
+        ("discovery", "", "", nothing),
+        ("proxy-failure-wait", "5000", "5000", nothing),
+        ("logger", "capnslog", "capnslog", nothing),
+        ("discovery-fallback", "proxy", "proxy", nothing),
+        ("v2-deprecation", "not-yet", "not-yet", nothing),
+    ] {
+        let wanted = Some(start(&[now], &[]).unwrap());
+        let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+        assert_eq!(start(&[&format!("--{name}={value}")], &[]), wanted, "{name}");
+        assert_eq!(start(&[], &[(&variable, value)]), wanted, "{variable}");
+        assert_eq!(with_file(&format!("{name}: {in_file}")), wanted, "key {name}");
+    }
+}
+
+#[test]
+fn a_setting_of_today_wins_over_the_old_one() {
+    let now = ["--corrupt-check-time=1s", "--feature-gates=InitialCorruptCheck=false"];
+    let old = ["--experimental-initial-corrupt-check", "--experimental-corrupt-check-time", "2s"];
+    assert_eq!(start(&[&now[..], &old].concat(), &[]).unwrap(), start(&now, &[]).unwrap());
+}
+
+#[test]
+fn the_v2_api_is_refused_unless_the_member_has_run_without_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, snap) =
+        (format!("--data-dir={}", folder.path().display()), folder.path().join("member/snap"));
+    let starts = || {
+        let by_flag = ["--enable-v2", "--proxy=on", "--discovery=x"]
+            .map(|flag| start(&[&dir, flag], &[]).is_some());
+        (by_flag, start(&[&dir], &[("ETCD_ENABLE_V2", "true")]).is_some())
+    };
+    assert_eq!(starts(), ([false; 3], false));
+    std::fs::create_dir_all(&snap).unwrap();
+    for (magic, is_etched) in [("bolt", false), ("redb", true)] {
+        std::fs::write(snap.join("db"), magic).unwrap();
+        assert_eq!(starts(), ([false, false, true], is_etched));
+    }
+}
+
+#[test]
+fn spaces_in_a_list_and_a_byte_order_mark_are_no_part_of_a_value() {
+    let audit = |outputs, prefixes| {
+        start(&["--audit-log-outputs", outputs, "--audit-log-exclude-prefixes", prefixes], &[])
+            .unwrap()
+            .logging
+            .audit
+    };
+    assert_eq!(audit("a.log, stdout, /dev/null", "/b/, /a/, "), audit("a.log,stdout", "/a/,/b/"));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for bytes in [&b"\xef\xbb\xbf p\r\n"[..], b"\xff\xfe \0p\0\r\0\n\0"] {
+        std::fs::write(&file, bytes).unwrap();
+        let settings = start(&[], &[("ETCD_ROOT_PASSWORD_FILE", file.path().to_str().unwrap())]);
+        assert_eq!(settings.unwrap().auth.root_password, Some(" p".to_owned().into()));
+    }
+}
