@@ -6,9 +6,6 @@
 //!           contents ──restore──> etched/member ──store becomes a database──> etched/member ─┐
 //!         <data-dir>/member <─────────────────── one rename, after all is synced ────────────┘
 //! ```
-//! `etchedutl migrate --to etcd` writes a log that begins after the entries that the database has. etcd before 3.7 needs
-//! one more file for that. The log of a restore has all its entries, so every etcd can read it.
-//!
 //! `member` appears complete or not at all. Until then, `member.restore` stops any start of etched, and the next restore
 //! removes it.
 
@@ -21,8 +18,9 @@ use etched_datadir::buckets::contents::RestoreSource;
 use etched_datadir::error::RestoreError;
 use etched_datadir::import::ImportError;
 use etched_datadir::paths::Paths;
+use etched_datadir::release::Release;
 use etched_datadir::restore::{Restore, RestoreDisk, io, lock_folder};
-use etched_datadir::snapshot;
+use etched_datadir::{snap_file, snapshot};
 use etched_storage::{Options, Storage};
 use etched_wal::disk::{Disk as _, RealDisk};
 
@@ -34,7 +32,7 @@ type Progress<'p> = dyn FnMut(u64, u64) + 'p;
 pub enum Server {
     Etched,
     /// Its log is always in the data directory.
-    Etcd,
+    Etcd(Release),
 }
 
 /// Makes the data directory. Its folder must exist.
@@ -51,7 +49,7 @@ pub(crate) fn make_directory(
     let held = lock_folder(&plan.data_dir)?;
     let made = match server {
         Server::Etched => disk().restore(plan, contents, progress),
-        Server::Etcd => make_for_etcd(plan, contents, progress),
+        Server::Etcd(release) => make_for_etcd(release, plan, contents, progress),
     };
     drop(held);
     made
@@ -63,6 +61,7 @@ fn disk() -> RestoreDisk<'static, RealDisk> {
 }
 
 fn make_for_etcd(
+    release: Release,
     plan: &Restore,
     contents: &dyn RestoreSource,
     progress: &mut Progress<'_>,
@@ -75,7 +74,7 @@ fn make_for_etcd(
     let made = Paths::below(&inner.data_dir, None);
     let published = disk()
         .restore(&inner, contents, progress)
-        .and_then(|()| become_database(&made.store))
+        .and_then(|()| become_database(&made, release))
         .and_then(|()| publish(&made.member, &plan.data_dir));
     // After an error, that one is reported. After a success, a leftover does no harm.
     let _ = RealDisk.remove_dir(folder);
@@ -93,17 +92,20 @@ fn publish(from: &Path, data_dir: &Path) -> Result<(), RestoreError> {
 }
 
 /// Replaces a store by a database of etcd with the same contents.
-fn become_database(store: &Path) -> Result<(), RestoreError> {
+fn become_database(paths: &Paths, release: Release) -> Result<(), RestoreError> {
+    let store = &paths.store;
     let path = store.with_extension("etcd");
     let opened = Storage::open_read_only(store, Options::default());
     let (storage, _) = opened.map_err(ImportError::from)?;
     let made = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let file = made.map_err(io("create", &path))?;
-    let written = snapshot::database(&storage.view(), &|| true, |_| {
+    let written = snapshot::database_for(release, &storage.view(), &|| true, |_| {
         let mut out = &file;
         move |part: Vec<u8>| out.write_all(&part)
     });
     written.map_err(as_io).and_then(|()| file.sync_all()).map_err(io("write", &path))?;
+    snap_file::write(&RealDisk, paths, &storage.view(), release)
+        .map_err(io("write", &paths.member))?;
     drop(storage);
     RealDisk.rename(&path, store).map_err(io("rename", &path))?;
     let folder = store.parent().expect("the store lies in a folder");

@@ -190,9 +190,14 @@ impl ParsedArguments {
     }
 }
 
+/// How the help of a flag begins that is added to a command of etcd. The usage of such a command stays etcd's, so only the
+/// manual page and the completion list the flag.
+const ADDED: &str = "Only in etched:";
+
 /// A line for each flag, in the order of their names. `command` is the name that `--help` mentions.
 pub fn list(flags: &[Flag], command: Option<&str>) -> String {
-    let mut lines: Vec<_> = flags.iter().map(line).collect();
+    let mut lines: Vec<_> =
+        flags.iter().filter(|flag| !flag.help.starts_with(ADDED)).map(line).collect();
     if let Some(command) = command {
         lines.push(("help", "  -h, --help".to_owned(), format!("help for {command}")));
     }

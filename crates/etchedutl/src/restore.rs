@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use etched_cli::go_values::{io_reason, quote};
 use etched_cli::initial_cluster::{BootstrapError, InitialCluster};
 use etched_cli::urls::{Url, UrlError};
-use etched_server::{Restore, RestoreError};
+use etched_migrate::{Release, restore_for};
+use etched_server::{ExportError, Restore, RestoreError};
 
 use crate::Failure;
 use crate::progress::with_progress_bar;
@@ -63,8 +64,15 @@ pub(crate) const COMPACTED: Flag = flag(
     "",
     "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0, disallowed otherwise)",
 );
+const TO: Flag = flag(
+    "to",
+    Kind::Text,
+    "etched",
+    "Only in etched: the server that will use the directory. It is etched, etcd, or one of etcd-3.4 to etcd-3.7",
+);
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 10] = [
+pub(crate) const FLAGS: [Flag; 11] = [
+    TO,
     DATA_DIR,
     WAL_DIR,
     CLUSTER,
@@ -87,13 +95,26 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
         return Err(Failure::BadArguments(text.to_owned()));
     };
     let plan = plan(given, Path::new(snapshot), bump(given)?, given.text(&CLUSTER))?;
+    let release = release(given, given.text(&TO))?;
     log("restoring snapshot", &plan);
-    let restored = with_progress_bar(|progress| {
-        etched_server::restore(&plan, &mut |done, total| progress.set(done, total))
+    let restored = with_progress_bar(|progress| match release {
+        Some(release) => restore_for(release, &plan, progress),
+        None => Ok(etched_server::restore(&plan, &mut |done, total| progress.set(done, total))?),
     });
-    restored.map_err(|error| Failure::Failed(message(&error)))?;
+    restored.map_err(|error| Failure::Failed(export_message(&error)))?;
     log("restored snapshot", &plan);
     Ok(String::new())
+}
+
+/// The release of etcd that this value of `--to` names; None for etched.
+pub(crate) fn release(given: &ParsedArguments, to: &str) -> Result<Option<Release>, Failure> {
+    let refusal = match Release::parse(to) {
+        None if to == "etched" => return Ok(None),
+        None => format!("--to is etched or etcd, or one of etcd-3.4 to etcd-3.7, not {to:?}"),
+        release if given.text(&WAL_DIR).is_empty() => return Ok(release),
+        Some(_) => "--wal-dir cannot be used with --to etcd: move member/wal later".to_owned(),
+    };
+    Err(Failure::BadArguments(refusal))
 }
 
 /// The value of `--bump-revision`.
@@ -166,6 +187,17 @@ fn is_empty(folder: &Path) -> bool {
 pub(crate) fn message(error: &RestoreError) -> String {
     match error {
         RestoreError::Io { action, path, source } => {
+            format!("{action} {}: {}", path.display(), io_reason(source))
+        }
+        error => error.to_string(),
+    }
+}
+
+/// The same for a directory that is written for etcd.
+pub(crate) fn export_message(error: &ExportError) -> String {
+    match error {
+        ExportError::Folder(error) => message(error),
+        ExportError::Io { action, path, source } => {
             format!("{action} {}: {}", path.display(), io_reason(source))
         }
         error => error.to_string(),

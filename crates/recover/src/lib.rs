@@ -13,11 +13,14 @@
 //!   raft does the same when it elects a leader.
 //!
 //! The memory holds what a server with the same data holds, for one directory at a time.
+//!
+//! [`rehearsal`] uses the same readers and the same replay to try a move from etcd.
 
 mod compare;
 mod directory;
 mod error;
 mod log;
+pub mod rehearsal;
 mod replay;
 mod state_file;
 

@@ -25,8 +25,8 @@ use prost::Message as _;
 use crate::state_file::StateFile;
 
 /// The settings of a server with default flags. The directory does not contain those that its server had.
-const HEARTBEAT: Duration = Duration::from_millis(100);
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
+pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A lower number than that of the old server would leave out learners.
 const SETTINGS: Options = Options { persists_checkpoints: false, max_learners: usize::MAX };
 
@@ -46,13 +46,12 @@ pub(crate) struct Replayed {
     pub(crate) changes: Commit,
 }
 
-/// Applies `entries` to the state in `file`. Those up to index `committed` are surely committed.
-pub(crate) fn replay(
+/// Loads the state in `file`, for a member with this heartbeat interval and election timeout.
+pub(crate) fn applier(
     file: &StateFile,
-    entries: &[Entry],
-    committed: u64,
-) -> Result<Replayed, StartError> {
-    let min_ttl = etched_lease::min_ttl(HEARTBEAT, ELECTION_TIMEOUT);
+    (heartbeat, election): (Duration, Duration),
+) -> Result<(Applier, Arc<RwLock<Cluster>>), StartError> {
+    let min_ttl = etched_lease::min_ttl(heartbeat, election);
     let leases = etched_lease::Options { min_ttl, checkpoints: None };
     let loaded = LoadedStore::read_parts(leases, file.records(), None, &|table| file.rows(table))?;
     let LoadedStore { store, attachments, unswept, cluster, mut lessor, mut users, .. } = loaded;
@@ -71,7 +70,17 @@ pub(crate) fn replay(
         cluster: Arc::new(RwLock::new(cluster)),
     };
     let cluster = Arc::clone(&state.cluster);
-    let mut applier = Applier::new(store, state, SETTINGS, unswept, first_rows);
+    Ok((Applier::new(store, state, SETTINGS, unswept, first_rows), cluster))
+}
+
+/// Applies `entries` to the state in `file`. Those up to index `committed` are surely committed.
+pub(crate) fn replay(
+    file: &StateFile,
+    entries: &[Entry],
+    committed: u64,
+) -> Result<Replayed, StartError> {
+    let (mut applier, cluster) = applier(file, (HEARTBEAT, ELECTION_TIMEOUT))?;
+    let store_revision = applier.revision();
     let mut voters = Vec::new();
     for entry in entries {
         if entry.kind != EntryKind::Normal && entry.index > committed {
@@ -99,7 +108,7 @@ fn voters_of(cluster: &Cluster) -> BTreeSet<u64> {
     voters.map(|member| member.id).collect()
 }
 
-fn apply(applier: &mut Applier, entry: &Entry) -> Result<(), Fatal> {
+pub(crate) fn apply(applier: &mut Applier, entry: &Entry) -> Result<(), Fatal> {
     if entry.kind == EntryKind::Normal {
         return with_decoded(entry, |decoded| {
             let Some(decoded) = decoded else { return Ok(()) };

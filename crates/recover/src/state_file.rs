@@ -33,7 +33,7 @@ pub(crate) enum StateFile {
     Etched(Arc<Storage>),
 }
 
-pub(crate) struct EtcdDatabase(Database<DiskSource<RealFile>>);
+pub(crate) struct EtcdDatabase(pub(crate) Database<DiskSource<RealFile>>);
 
 impl StateFile {
     /// Opens and locks the file, and returns the index of the log that it belongs to.
@@ -42,13 +42,9 @@ impl StateFile {
             let (storage, found) = Storage::open_read_only(path, Options::default())?;
             return Ok((Self::Etched(Arc::new(storage)), found.applied));
         }
-        let file = open_to_read(&RealDisk, path).map_err(io_error("open", path))?;
-        if !file.try_lock().map_err(io_error("lock", path))? {
-            return Err(Unreadable::InUse);
-        }
-        let database = Database::open(DiskSource(file))?;
-        let applied = applied(&database)?;
-        Ok((Self::Etcd(Arc::new(EtcdDatabase(database))), applied))
+        let database = EtcdDatabase::open(path)?;
+        let applied = applied(&database.0)?;
+        Ok((Self::Etcd(database), applied))
     }
 
     pub(crate) const fn software(&self) -> Software {
@@ -113,7 +109,16 @@ fn failed(error: &etched_bolt::Error) -> RecordsError {
 }
 
 impl EtcdDatabase {
-    fn rows(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, etched_bolt::Error> {
+    /// Opens and locks the file.
+    pub(crate) fn open(path: &Path) -> Result<Arc<Self>, Unreadable> {
+        let file = open_to_read(&RealDisk, path).map_err(io_error("open", path))?;
+        if !file.try_lock().map_err(io_error("lock", path))? {
+            return Err(Unreadable::InUse);
+        }
+        Ok(Arc::new(Self(Database::open(DiskSource(file))?)))
+    }
+
+    pub(crate) fn rows(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, etched_bolt::Error> {
         let mut found = Vec::new();
         let Some(bucket) = self.0.root().bucket(table.name().as_bytes())? else { return Ok(found) };
         let mut rows = bucket.entries()?;

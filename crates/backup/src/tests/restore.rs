@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etched_bolt::{Database, etcd};
+use etched_datadir::release::Release;
 use etched_datadir::restore::Restore;
 use etched_mvcc::Revision;
 use etched_proto::leasepb::Lease;
@@ -78,7 +79,7 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
                 revision,
                 History::OfCluster,
                 &plan,
-                Server::Etcd,
+                Server::Etcd(Release::OWN),
                 &progress,
             )
             .await;
@@ -107,7 +108,7 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
         let piece = objects(place_folder.path(), "changes").pop().unwrap();
         std::fs::write(piece, "no piece").unwrap();
         let (backup, timeline) = open(&repository).await;
-        for server in [Server::Etched, Server::Etcd] {
+        for server in [Server::Etched, Server::Etcd(Release::OWN)] {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());
             let made =
@@ -142,7 +143,7 @@ fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
                 80,
                 History::OfCluster,
                 &plan(out),
-                Server::Etcd,
+                Server::Etcd(Release::OWN),
                 &Arc::default(),
             )
             .await

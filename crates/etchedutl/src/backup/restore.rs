@@ -20,8 +20,12 @@ use crate::progress::with_progress_bar;
 use crate::restore as directory;
 use crate::usage::joined;
 
-const TO: Flag =
-    flag("to", Kind::Text, "etched", "Server that will use the directory: etched or etcd");
+const TO: Flag = flag(
+    "to",
+    Kind::Text,
+    "etched",
+    "Server that will use the directory: etched, etcd, or one of etcd-3.4 to etcd-3.7",
+);
 const PREFIX: Flag = flag(
     "prefix",
     Kind::Text,
@@ -150,14 +154,7 @@ fn into_directory(
     wanted: Wanted,
     is_json: bool,
 ) -> Result<String, Failure> {
-    let server = match given.text(&TO) {
-        "etched" => Server::Etched,
-        "etcd" if given.text(&directory::WAL_DIR).is_empty() => Server::Etcd,
-        "etcd" => {
-            return Err(refused("--wal-dir cannot be used with --to etcd: move member/wal later"));
-        }
-        other => return Err(refused(&format!("--to is etched or etcd, not {other:?}"))),
-    };
+    let server = directory::release(given, given.text(&TO))?.map_or(Server::Etched, Server::Etcd);
     let bump = directory::bump(given)?;
     let plan = directory::plan(given, Path::new(""), bump, given.text(&directory::CLUSTER))?;
     // The last revision, "5m ago" and a local time may mean another revision when the next member is restored.

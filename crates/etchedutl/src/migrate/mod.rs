@@ -2,13 +2,16 @@
 //!
 //! ```text
 //! --check       checks whether etched can convert etcd's data directory; changes nothing
-//! --to etcd     writes a data directory for etcd; etched's directory stays as it is
+//! --rehearse    applies the log in a copy of etcd's directory, and compares the result with etcd's: `rehearse`
+//! --to etcd-3.N writes a data directory for that etcd; etched's directory stays as it is
 //! --from URLS   copies a running etcd into a data directory for etched: `copy`
 //! ```
-//! The check does all that a start does before its first change, and also reads every page of the database. There is no
-//! conversion between etcd's schemas: a start accepts those of 3.5 to 3.8.
+//! The check does all that a start does before its first change, and also reads every page of the database. A start
+//! accepts the directories of etcd 3.4 to 3.8.
 
 mod copy;
+mod rehearse;
+mod settings;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,9 +19,9 @@ use std::time::{Duration, Instant};
 
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_cli::go_values::io_reason;
+use etched_migrate::{Release, export_for};
 use etched_server::{
-    EtcdDirectory, Export, ExportError, Exported, Offline, Progress, RestoreError, check_take_over,
-    export, free_beside, store_file,
+    EtcdDirectory, Export, Exported, Offline, Progress, check_take_over, free_beside, store_file,
 };
 
 use crate::output::Format;
@@ -33,7 +36,7 @@ const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
 const DATA_DIR: Flag = flag(
     "data-dir",
     Kind::Text,
-    "Required. With --check: etcd's data directory. With --to: etched's. With --from: the new one",
+    "Required. With --check: etcd's data directory. With --rehearse: a copy of it. With --to: etched's. With --from: the new one",
 );
 const WAL_DIR: Flag =
     flag("wal-dir", Kind::Text, "Path to the WAL directory (use --data-dir if none given)");
@@ -45,12 +48,13 @@ const CHECK: Flag = flag(
 const TO: Flag = flag(
     "to",
     Kind::Text,
-    "Write a new data directory for etcd, from etched's. The only value is etcd",
+    "Write a new data directory from etched's, for etcd-3.5, etcd-3.6 or etcd-3.7. The value etcd is for 3.7 and 3.8",
 );
 const OUT_DIR: Flag = flag("out-dir", Kind::Text, "New data directory that --to writes");
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 21] = joined(&[
+pub(crate) const FLAGS: [Flag; 24] = joined(&[
     &[CHECK, DATA_DIR, OUT_DIR, TO, WAL_DIR, copy::FROM, copy::FOLLOW],
+    &[rehearse::SNAPSHOT, rehearse::WORK_DIR, settings::FILE],
     &access::CONNECTION,
     &[restore::TOKEN, restore::PEER_URLS, restore::NAME],
 ]);
@@ -63,13 +67,10 @@ const MILLISECONDS_MIN: u64 = 100;
 /// Free space that is needed in addition to the new store: a start reserves some for the log and for removals.
 const MARGIN_BYTES: u64 = 64 << 20;
 
-/// The only value of `--to`.
-const ETCD: &str = "etcd";
-
 /// Whether the arguments name a direction that etched supports, or ask for help.
 pub(crate) fn is_supported(arguments: &[String]) -> bool {
     arguments.iter().any(|word| {
-        matches!(word.split('=').next(), Some("--check" | "--from" | "--to"))
+        matches!(word.split('=').next(), Some("--check" | "--from" | "--rehearse" | "--to"))
             || matches!(word.as_str(), "-h" | "--help")
     })
 }
@@ -77,7 +78,7 @@ pub(crate) fn is_supported(arguments: &[String]) -> bool {
 /// The error for all other arguments.
 pub(crate) fn unsupported() -> Failure {
     Failure::Unsupported(
-        "migrate needs one of --check, --from URLS or --to etcd; etched does not support --target-version",
+        "migrate needs one of --check, --from URLS or --to etcd; or --rehearse SNAPSHOT. etched does not support --target-version",
     )
 }
 
@@ -87,14 +88,28 @@ pub(crate) fn unsupported() -> Failure {
 /// [`Failure`].
 pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let (to, checks) = (given.text(&TO), given.is_on(CHECK.name));
-    if !given.text(&copy::FROM).is_empty() {
+    let has = |flag| !given.text(flag).is_empty();
+    let rehearses = has(&rehearse::SNAPSHOT);
+    for (is_wrong, text) in [
+        (
+            rehearses && (checks || has(&TO) || has(&OUT_DIR) || has(&copy::FROM)),
+            "--rehearse cannot be used together with --check, --from, --to or --out-dir",
+        ),
+        (has(&rehearse::WORK_DIR) && !rehearses, "--work-dir needs --rehearse"),
+        (has(&settings::FILE) && !rehearses && !has(&TO), "--settings needs --rehearse or --to"),
+    ] {
+        if is_wrong {
+            return Err(Failure::BadArguments(text.to_owned()));
+        }
+    }
+    if has(&copy::FROM) {
         if checks || !to.is_empty() {
             let text = "--from cannot be used together with --check or --to";
             return Err(Failure::BadArguments(text.to_owned()));
         }
         return copy::run(given, usage);
     }
-    if to.is_empty() && !checks {
+    if to.is_empty() && !checks && !rehearses {
         return Err(unsupported());
     }
     if checks && !to.is_empty() {
@@ -102,20 +117,23 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
                     --to reads etched's";
         return Err(Failure::BadArguments(text.to_owned()));
     }
-    let out_dir = Some(&OUT_DIR).filter(|_| !checks);
+    let out_dir = Some(&OUT_DIR).filter(|_| has(&TO));
     for flag in [Some(&DATA_DIR), out_dir].into_iter().flatten() {
         if given.text(flag).is_empty() {
             let error = ArgumentError::Required(flag.name);
             return Err(Failure::Arguments { error, usage });
         }
     }
-    match to {
-        "" => check(given),
-        ETCD => back(given),
-        other => {
-            let text = format!("the only value of --to is {ETCD}, not {other:?}");
-            Err(Failure::BadArguments(text))
-        }
+    match Release::parse(to) {
+        _ if rehearses => rehearse::run(given, given.text(&DATA_DIR).into(), wal_dir(given)),
+        _ if checks => check(given),
+        Some(Release::OLDEST) => Err(Failure::BadArguments(format!(
+            "etcd 3.4 cannot apply the log of etched: save a snapshot, and use etchedutl snapshot restore --to {to}"
+        ))),
+        Some(release) => back(given, release),
+        None => Err(Failure::BadArguments(format!(
+            "the only value of --to is etcd, alone or as etcd-3.5, etcd-3.6 or etcd-3.7, not {to:?}"
+        ))),
     }
 }
 
@@ -130,20 +148,16 @@ fn exists(store: &Path) -> Result<(), Failure> {
 }
 
 /// A directory that etcd starts from.
-fn back(given: &ParsedArguments) -> Result<String, Failure> {
+fn back(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
     let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
     let format = Format::simple_or_json(given)?;
     exists(&store_file(Path::new(data_dir)))?;
+    let own = settings::only_of_etched(given)?;
     let plan =
         Export { data_dir: data_dir.into(), wal_dir: wal_dir(given), out_dir: out_dir.into() };
-    let made = with_progress_bar(|progress| export(&plan, progress)).map_err(|error| {
-        let reason = match error {
-            ExportError::Io { action, path, source }
-            | ExportError::Folder(RestoreError::Io { action, path, source }) => {
-                format!("{action} {}: {}", path.display(), io_reason(&source))
-            }
-            error => error.to_string(),
-        };
+    let made = with_progress_bar(|progress| export_for(release, &plan, progress));
+    let (made, needs_all) = made.map_err(|error| {
+        let reason = restore::export_message(&error);
         Failure::Failed(format!("cannot migrate {data_dir} to etcd: {reason}"))
     })?;
     let Exported { member_id, cluster_id, index, term, waiting, database_bytes } = made;
@@ -152,17 +166,41 @@ fn back(given: &ParsedArguments) -> Result<String, Failure> {
             let name = serde_json::Value::from(out_dir);
             format!(
                 "{{\"outDir\":{name},\"memberID\":{member_id},\"clusterID\":{cluster_id},\"index\":{index},\
-                 \"term\":{term},\"entriesBehind\":{waiting},\"databaseBytes\":{database_bytes}}}\n"
+                 \"term\":{term},\"entriesBehind\":{waiting},\"databaseBytes\":{database_bytes},\
+                 \"needsAllStopped\":{needs_all},\"etchedOnlySettings\":{}}}\n",
+                serde_json::Value::from(own)
             )
         }
         _ => format!(
             "wrote a data directory for etcd: {out_dir}\n\
              member {member_id:x} of cluster {cluster_id:x}\n\
              database of {database_bytes} bytes at index {index} of term {term}, {waiting} later entries in the write-ahead log\n\
-             {quota}{data_dir} has not changed; start etched on {data_dir} or etcd on {out_dir}, never both\n",
-            quota = quota(database_bytes)
+             {quota}{advice}{data_dir} has not changed; start etched on {data_dir} or etcd on {out_dir}, never both\n",
+            quota = quota(database_bytes),
+            advice = advice(release, needs_all, &own)
         ),
     })
+}
+
+/// What else to do before etcd starts. `own` are the settings that only etched knows.
+fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
+    let mut text = String::new();
+    if !own.is_empty() {
+        text += &format!(
+            "start etcd without these flags and feature gates, which only etched knows: {}\n",
+            own.join(", ")
+        );
+    }
+    if release.is_below("3.6.0") {
+        text += "etcd 3.5 has no --feature-gates, and needs the prefix experimental- for the flags that 3.6 has renamed\n";
+    }
+    if needs_all {
+        text += &format!(
+            "WARNING: the version of the cluster is too high for {release}, and was lowered for this member only. Stop ALL \
+             members, and run this command for each of them, before you start any etcd\n"
+        );
+    }
+    text
 }
 
 /// The default of etcd.

@@ -1,0 +1,258 @@
+//! `etchedutl migrate --rehearse`: runs a rehearsal, and prints its report as a page or as JSON.
+//!
+//! The report always goes to standard output. The command succeeds only if the data are equal and nothing prevents the move.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::path::PathBuf;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::settings_review::{MemberSettings, Review};
+use etched_migrate::Release;
+use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, Rehearsed, rehearse};
+use serde_json::{Value, json};
+
+use super::settings;
+use crate::Failure;
+use crate::output::Format;
+use crate::progress::with_progress_bar;
+
+const fn flag(name: &'static str, help: &'static str) -> Flag {
+    Flag { name, short: None, kind: Kind::Text, default: "", help }
+}
+
+pub(super) const SNAPSHOT: Flag = flag(
+    "rehearse",
+    "Rehearse the move with this snapshot of etcd, and a later copy of the member's directory in --data-dir. Only reads both",
+);
+pub(super) const WORK_DIR: Flag = flag(
+    "work-dir",
+    "With --rehearse: folder for temporary files of twice the size of the database (the system's if none given)",
+);
+
+/// The default of both servers.
+const QUOTA_BYTES: u64 = 2 << 30;
+
+pub(super) fn run(
+    given: &ParsedArguments,
+    data_dir: PathBuf,
+    wal_dir: Option<PathBuf>,
+) -> Result<String, Failure> {
+    let format = Format::simple_or_json(given)?;
+    let review = settings::review(given)?;
+    let work_dir = match given.text(&WORK_DIR) {
+        "" => std::env::temp_dir(),
+        dir => dir.into(),
+    };
+    let timing = review.as_ref().and_then(|review| Some(review.member.as_ref()?.timing));
+    let plan =
+        Rehearsal { snapshot: given.text(&SNAPSHOT).into(), data_dir, wal_dir, work_dir, timing };
+    // On a terminal, the line takes the place of the bar.
+    let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
+    let result = with_progress_bar(|progress| {
+        rehearse(&plan, progress, &mut |step| eprintln!("{clear}{step}"))
+    });
+    let report = Report { result, review };
+    let text = match format {
+        Format::Json => format!("{}\n", report.json()),
+        _ => report.page(),
+    };
+    let Some(first) = report.obstacles().into_iter().next() else { return Ok(text) };
+    // An error only means that the reader has closed the pipe.
+    let _ = std::io::stdout().write_all(text.as_bytes());
+    Err(Failure::Failed(format!("the rehearsal has failed: {first}")))
+}
+
+struct Report {
+    result: Result<Rehearsed, Inconclusive>,
+    review: Option<Review>,
+}
+
+impl Report {
+    fn verdict(&self) -> &'static str {
+        match &self.result {
+            Ok(done) if done.applied.count + done.back.count == 0 => "equal",
+            Ok(_) => "different",
+            Err(_) => "inconclusive",
+        }
+    }
+
+    fn member(&self) -> Option<&MemberSettings> {
+        self.review.as_ref()?.member.as_ref()
+    }
+
+    fn quota(&self) -> Option<u64> {
+        self.member().map_or(Some(QUOTA_BYTES), |member| member.quota_bytes)
+    }
+
+    /// Everything that speaks against the move.
+    fn obstacles(&self) -> Vec<String> {
+        let mut found = Vec::new();
+        match &self.result {
+            Err(reason) => found.push(reason.to_string()),
+            Ok(done) => {
+                found.extend(done.applied.named.iter().cloned());
+                let new = done.back.named.iter().filter(|line| !done.applied.named.contains(line));
+                found.extend(new.map(|line| format!("after the way back, {line}")));
+                if self.member().is_some()
+                    && self.quota().is_some_and(|quota| done.store_bytes >= quota)
+                {
+                    found.push(
+                        "the store would exceed its quota: raise --quota-backend-bytes".to_owned(),
+                    );
+                }
+            }
+        }
+        let refused = self.review.iter().flat_map(|review| &review.refused);
+        found.extend(refused.map(|reason| format!("etched would not start: {reason}")));
+        found
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut found = self.review.as_ref().map(|review| review.notes.clone()).unwrap_or_default();
+        let Ok(done) = &self.result else { return found };
+        if self.quota().is_some_and(|quota| done.store_bytes >= quota / 5 * 4) {
+            found.push("the store needs more than 80 % of the quota".to_owned());
+        }
+        if !["put", "delete", "transaction"].iter().any(|kind| done.entries.contains_key(kind)) {
+            found.push(
+                "no entry has written a key: leave more time between the snapshot and the copy"
+                    .to_owned(),
+            );
+        }
+        if self.verdict() == "different" {
+            found.push("a copy of a running member can be torn: if you made one, repeat with a copy of a stopped member".to_owned());
+        }
+        found
+    }
+
+    fn not_shown(&self) -> Vec<String> {
+        let is_oldest = self.result.as_ref().is_ok_and(|done| done.release == Release::OLDEST);
+        let lines = [
+            (true, "reads, watches and renewals of leases, because they are not in the log"),
+            (
+                true,
+                "the answers to clients, speed, failover, and the certificates that clients present",
+            ),
+            (true, "revisions that etcd had compacted before the copy"),
+            (is_oldest, "passwords, because etcd 3.4 hashes them at random"),
+            (self.review.is_none(), "settings, certificates and your own quota: add --settings"),
+        ];
+        lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()).collect()
+    }
+
+    fn next(&self) -> Vec<String> {
+        let Some(done) = self.result.as_ref().ok().filter(|_| self.obstacles().is_empty()) else {
+            return Vec::new();
+        };
+        let dir =
+            self.member().map_or("DATA_DIR".into(), |member| member.data_dir.to_string_lossy());
+        let to = done.release;
+        let (stop, gates) = match done.members {
+            1 => ("etcd", ""),
+            _ if to == Release::OLDEST => ("all members", ""),
+            _ => (
+                "one member that does not lead",
+                " --feature-gates=HoldClusterVersion=true,AvoidLeadership=true",
+            ),
+        };
+        let back = match to {
+            Release::OLDEST => {
+                format!("snapshot restore NEW_SNAPSHOT --to {to} --data-dir NEW_DIR")
+            }
+            _ => format!("migrate --to {to} --data-dir {dir} --out-dir NEW_DIR"),
+        };
+        vec![
+            format!("etcdctl snapshot save before.db    # then stop {stop}"),
+            format!("etchedutl migrate --check --data-dir {dir}"),
+            format!("etched{gates} SETTINGS_OF_ETCD"),
+            format!("etchedutl {back}    # only to go back"),
+        ]
+    }
+
+    fn json(&self) -> Value {
+        let mut report = json!({
+            "verdict": self.verdict(), "obstacles": self.obstacles(), "warnings": self.warnings(),
+            "notShown": self.not_shown(), "next": self.next(),
+        });
+        if let Ok(done) = &self.result {
+            let [revisions, leases, users, roles] = done.counts;
+            report["compared"] = json!({
+                "release": done.release.to_string(), "firstIndex": done.indexes.0, "lastIndex": done.indexes.1,
+                "entries": done.entries, "revisions": revisions, "leases": leases, "users": users, "roles": roles,
+                "differences": done.applied.count, "differencesAfterWayBack": done.back.count,
+            });
+            report["move"] = json!({
+                "databaseBytes": done.directory.database_bytes, "storeBytes": done.store_bytes, "quotaBytes": self.quota(),
+                "seconds": done.conversion.as_secs_f64(), "memoryBytes": done.memory_bytes, "diskBytes": disk_bytes(done),
+                "wayBackBytes": done.back_bytes,
+            });
+        }
+        report
+    }
+
+    fn page(&self) -> String {
+        let done = self.result.as_ref().ok();
+        let mut text = format!("Result: {}\n", self.verdict());
+        for (title, lines) in [
+            ("Obstacles", self.obstacles()),
+            ("Compared", done.map(compared).unwrap_or_default()),
+            ("The move", done.map(|done| costs(done, self.quota())).unwrap_or_default()),
+            ("Warnings", self.warnings()),
+            ("Not shown", self.not_shown()),
+            ("Next", self.next()),
+        ] {
+            if !lines.is_empty() {
+                text += &format!("\n{title}:\n  {}\n", lines.join("\n  "));
+            }
+        }
+        text
+    }
+}
+
+fn compared(done: &Rehearsed) -> Vec<String> {
+    let ((first, last), [revisions, leases, users, roles]) = (done.indexes, done.counts);
+    let kinds: Vec<String> =
+        done.entries.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
+    let (Differences { count: applied, .. }, Differences { count: back, .. }) =
+        (&done.applied, &done.back);
+    vec![
+        format!("{} entries, from index {first} to {last}: {}", last - first + 1, kinds.join(", ")),
+        format!("revisions of keys {revisions}, leases {leases}, users {users}, roles {roles}"),
+        format!(
+            "differences: {applied} after etched has applied the log, {back} after the way back to {}",
+            done.release
+        ),
+    ]
+}
+
+/// The free space for a conversion: the new store, and the margin of a start.
+const fn disk_bytes(done: &Rehearsed) -> u64 {
+    done.store_bytes + super::MARGIN_BYTES
+}
+
+fn costs(done: &Rehearsed, quota: Option<u64>) -> Vec<String> {
+    let size = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
+    let quota = quota.map_or("there is no quota".to_owned(), |quota| {
+        format!("that is {} % of the quota of {}", done.store_bytes * 100 / quota, size(quota))
+    });
+    let memory = done
+        .memory_bytes
+        .map(|bytes| format!(" and {} of memory", size(bytes)))
+        .unwrap_or_default();
+    vec![
+        format!(
+            "size: {} in etcd, {} in etched; {quota}",
+            size(done.directory.database_bytes),
+            size(done.store_bytes)
+        ),
+        format!(
+            "conversion of the snapshot on this machine: {:.1} s{memory}",
+            done.conversion.as_secs_f64()
+        ),
+        format!(
+            "free disk space: {} for the move, {} for the way back",
+            size(disk_bytes(done)),
+            size(done.back_bytes + super::MARGIN_BYTES)
+        ),
+    ]
+}

@@ -1,0 +1,36 @@
+//! The flag `--settings` of `etchedutl migrate`.
+
+use std::path::Path;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::settings_review::{REVIEWER, Review, Reviewer};
+
+use crate::Failure;
+
+pub(super) const FILE: Flag = Flag {
+    name: "settings",
+    short: None,
+    kind: Kind::Text,
+    default: "",
+    help: "With --rehearse or --to: check the member's settings in this config file, file of variables or static pod",
+};
+
+fn reviewer() -> &'static Reviewer {
+    REVIEWER.get().expect("the program installs it before it runs a command")
+}
+
+/// What the server makes of the file; None without the flag.
+pub(super) fn review(given: &ParsedArguments) -> Result<Option<Review>, Failure> {
+    match given.text(&FILE) {
+        "" => Ok(None),
+        path => (reviewer().review)(Path::new(path)).map(Some).map_err(|reason| {
+            Failure::Failed(format!("cannot read the settings in {path}: {reason}"))
+        }),
+    }
+}
+
+/// The settings that only etched knows: those in the file, or all of them if no valid file is given.
+pub(super) fn only_of_etched(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
+    let review = review(given)?.filter(|review| review.member.is_some());
+    Ok(review.map_or_else(reviewer().own_settings, |review| review.own))
+}

@@ -1,0 +1,118 @@
+//! Applies a range of etcd's log to a store, in batches as a member does, and counts the kinds of entries.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::Duration;
+
+use etched_apply::applier::Applier;
+use etched_apply::entry::{clear_password, with_decoded};
+use etched_apply::fatal::Fatal;
+use etched_apply::raft_request::{Decoded, Request};
+use etched_consensus::{Entry, EntryKind};
+use etched_datadir::progress::Progress;
+use etched_storage::{Applied, Durability, Storage};
+use etched_wal::disk::RealDisk;
+
+use super::error::{BAD_COPY, BAD_WORK, Inconclusive, because};
+
+/// A batch is written when its records have this many bytes, or after this many entries.
+const BATCH_BYTES: usize = 8 << 20;
+const BATCH_ENTRIES: u64 = 10_000;
+/// The keys in one step of a compaction.
+const SWEEP_KEYS: usize = 100_000;
+
+const CANNOT_APPLY: &str = "a member of etched would exit";
+
+/// The log of the copy.
+pub(super) struct Log<'p> {
+    pub(super) dir: &'p Path,
+    /// The index that the database of the copy names.
+    pub(super) database_index: u64,
+    /// Whether etcd 3.4 wrote it.
+    pub(super) is_oldest: bool,
+}
+
+/// Applies the entries from `first` to `last`, and returns their numbers by kind.
+pub(super) fn run(
+    mut applier: Applier,
+    storage: &Storage,
+    log: &Log<'_>,
+    (first, last): (u64, u64),
+    progress: &Progress,
+) -> Result<BTreeMap<&'static str, u64>, Inconclusive> {
+    let (mut kinds, mut result) = (BTreeMap::new(), Ok(()));
+    let mut one = |entry: Entry| {
+        let (Entry { index, term, .. }, before) = (&entry, applier.revision());
+        let kind = apply(&mut applier, &entry, log.is_oldest).map_err(because(CANNOT_APPLY))?;
+        *kinds.entry(kind).or_default() += 1;
+        if *index > log.database_index && applier.revision() != before {
+            let reason = "the database of the copy is behind its log: stop etcd 3.4 before you copy its directory";
+            return Err(Inconclusive(reason.to_owned()));
+        }
+        progress.set(index - first + 1, last - first + 1);
+        let is_full = applier.memory_bytes() >= BATCH_BYTES || index.is_multiple_of(BATCH_ENTRIES);
+        if is_full || applier.is_sweeping() || *index == last {
+            write(&mut applier, storage, Applied { index: *index, term: *term })?;
+        }
+        Ok(())
+    };
+    let next = etched_wal::stream(&RealDisk, log.dir, first..=last, &mut |entry| {
+        result = one(entry);
+        if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    result?;
+    match next.map_err(because(BAD_COPY))? {
+        next if next > last => Ok(kinds),
+        next => Err(Inconclusive(format!(
+            "the log of the copy has a gap: it does not have all entries from {next} to {last}. etcd removes old entries, so \
+             make the copy sooner after the snapshot"
+        ))),
+    }
+}
+
+/// Writes the changes, and completes a compaction.
+fn write(applier: &mut Applier, storage: &Storage, at: Applied) -> Result<(), Inconclusive> {
+    // A compaction would wait for its hash.
+    drop(applier.take_hash_jobs());
+    loop {
+        let commit = applier.finish_batch(at).map_err(because(CANNOT_APPLY))?.commit;
+        storage.commit(&commit, Durability::Checkpoint).map_err(because(BAD_WORK))?;
+        if let Some((newest, _)) = commit.records.last() {
+            drop(applier.flushed(*newest));
+        }
+        if !applier.is_sweeping() || applier.sweep(SWEEP_KEYS).is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// Applies an entry, and returns its kind.
+fn apply(applier: &mut Applier, entry: &Entry, is_oldest: bool) -> Result<&'static str, Fatal> {
+    if entry.kind != EntryKind::Normal {
+        return crate::replay::apply(applier, entry).map(|()| "members");
+    }
+    with_decoded(entry, |decoded| {
+        let Some(Decoded { request: Some(mut request), caller, .. }) = decoded else {
+            return Ok("empty");
+        };
+        // etcd 3.4 hashes it with a random salt, so its passwords are not compared.
+        if is_oldest && let Some(password) = clear_password(&mut request) {
+            password.clear();
+        }
+        let kind = match request {
+            Request::Put(_) => "put",
+            Request::DeleteRange(_) => "delete",
+            Request::Txn(_) => "transaction",
+            Request::Compaction(_) => "compaction",
+            Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseCheckpoint(_) => {
+                "lease"
+            }
+            Request::Alarm(_) => "alarm",
+            Request::Auth(_) => "auth",
+            Request::ClusterMemberAttrSet(_) => "members",
+            Request::ClusterVersionSet(_) | Request::DowngradeInfoSet(_) => "version",
+        };
+        applier.apply(entry.index, &caller, request, Duration::ZERO, false).map(|_| kind)
+    })
+}

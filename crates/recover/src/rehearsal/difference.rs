@@ -1,0 +1,229 @@
+//! Compares etcd's database with ours: each revision of each key, leases, users, roles and alarms.
+//!
+//! A difference names its key, lease or user, and never a value. Records that a compaction has made unreadable do not count,
+//! because each server removes them at its own pace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use etched_bolt::etcd;
+use etched_mvcc::{Record, Revision};
+use etched_proto::mvccpb::KeyValue;
+use etched_proto::{authpb, leasepb};
+use etched_storage::Table;
+use prost::Message as _;
+
+use crate::state_file::{EtcdDatabase, StateFile};
+
+/// Further differences are only counted.
+const NAMED_MAX: usize = 10;
+
+const ONLY: [&str; 2] = ["is only in etcd's data", "is only in etched's data"];
+
+/// The differences between two stores.
+#[derive(Debug, Clone, Default)]
+pub struct Differences {
+    /// Their number.
+    pub count: u64,
+    /// The first ones.
+    pub named: Vec<String>,
+}
+
+impl Differences {
+    fn add(&mut self, what: &str, how: &str) {
+        self.count += 1;
+        if self.named.len() < NAMED_MAX {
+            self.named.push(format!("{what} {how}"));
+        }
+    }
+
+    fn add_key(&mut self, key: &[u8], at: Revision, how: &str) {
+        self.add(&format!("key \"{}\" at revision {}", key.escape_ascii(), at.main), how);
+    }
+}
+
+pub(super) fn between(
+    theirs: &EtcdDatabase,
+    ours: &StateFile,
+    without_passwords: bool,
+) -> Result<Differences, Box<dyn Error>> {
+    let meta = theirs.rows(Table::Meta)?;
+    let floor = meta.iter().find(|(key, _)| key == etcd::meta::SCHEDULED_COMPACT_REV);
+    let floor = floor.and_then(|(_, value)| etcd::Revision::read(value)).map_or(0, |at| at.main);
+    let mut found = records(theirs, ours, floor)?;
+    for table in Table::ALL {
+        let [theirs, ours] = [theirs.rows(table)?, ours.rows(table)?].map(|rows| {
+            BTreeMap::from_iter(
+                rows.into_iter().filter_map(|row| compared(table, row, without_passwords)),
+            )
+        });
+        for name in theirs.keys().chain(ours.keys()).collect::<BTreeSet<_>>() {
+            match (theirs.get(name), ours.get(name)) {
+                (Some(one), Some(other)) if one == other => {}
+                (Some(_), Some(_)) if table == Table::Lease => {
+                    found.add(name, "has another TTL; the shortest TTL depends on the member's election timeout");
+                }
+                (Some(_), Some(_)) => found.add(name, "differs"),
+                (one, _) => found.add(name, ONLY[usize::from(one.is_none())]),
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The name of a row, and the part of its value that all members have alike. None for a row that is not compared.
+fn compared(
+    table: Table,
+    (key, value): (Bytes, Bytes),
+    without_passwords: bool,
+) -> Option<(String, Bytes)> {
+    let name = key.escape_ascii();
+    Some(match table {
+        // A setting of each member decides whether it stores the remaining time.
+        Table::Lease => match leasepb::Lease::decode(value.clone()) {
+            Ok(lease) => (format!("lease {:x}", lease.id), lease.ttl.to_string().into()),
+            Err(_) => (format!("lease \"{name}\""), value),
+        },
+        Table::AuthUsers => {
+            let user = authpb::User::decode(value.clone()).map(|mut user| {
+                user.options.get_or_insert_default();
+                if without_passwords {
+                    user.password.clear();
+                }
+                user.encode_to_vec().into()
+            });
+            (format!("user \"{name}\""), user.unwrap_or(value))
+        }
+        Table::AuthRoles => (format!("role \"{name}\""), value),
+        Table::Auth => (name.to_string(), value),
+        Table::Alarm => (format!("alarm \"{name}\""), value),
+        Table::Meta if key == etcd::meta::SCHEDULED_COMPACT_REV => {
+            ("the compact revision".to_owned(), value)
+        }
+        Table::Meta | Table::Members | Table::MembersRemoved | Table::Cluster => return None,
+    })
+}
+
+/// Goes through the records of both, in the order of their revisions.
+fn records(
+    theirs: &EtcdDatabase,
+    ours: &StateFile,
+    floor: i64,
+) -> Result<Differences, Box<dyn Error>> {
+    let bucket =
+        theirs.0.root().bucket(etcd::KEY.as_bytes())?.ok_or("the copy has no bucket of keys")?;
+    let (mut entries, mut failure) = (bucket.entries()?, None);
+    let mut next = || -> Result<_, Box<dyn Error>> {
+        let Some(entry) = entries.next()? else { return Ok(None) };
+        let etcd::Revision { main, sub, tombstone } =
+            etcd::Revision::read(entry.key).ok_or("a record has no revision")?;
+        Ok(Some((
+            Revision { main, sub },
+            Record { tombstone, bytes: Bytes::copy_from_slice(entry.value) },
+        )))
+    };
+    let mut theirs = std::iter::from_fn(|| next().map_err(|error| failure = Some(error)).ok()?)
+        .fuse()
+        .peekable();
+    let mut walk = Walk { floor, ..Walk::default() };
+    ours.records().scan(
+        Revision::start_of(0),
+        Revision::start_of(i64::MAX),
+        &mut |at, record| {
+            while let Some((earlier, only)) = theirs.next_if(|(other, _)| *other < at) {
+                walk.revision(earlier, [Some(only), None]);
+            }
+            walk.revision(
+                at,
+                [theirs.next_if(|(other, _)| *other == at).map(|(_, other)| other), Some(record)],
+            );
+            ControlFlow::Continue(())
+        },
+    )?;
+    theirs.for_each(|(at, only)| walk.revision(at, [Some(only), None]));
+    failure.map_or_else(|| Ok(walk.finish()), Err)
+}
+
+#[derive(Default)]
+struct Walk {
+    /// The compact revision.
+    floor: i64,
+    /// The keys that exist at the floor, with the revision of their value on each side.
+    at_floor: BTreeMap<Box<[u8]>, [Option<Revision>; 2]>,
+    found: Differences,
+}
+
+impl Walk {
+    /// Takes the records of etcd and of etched at the next revision.
+    fn revision(&mut self, at: Revision, records: [Option<Record>; 2]) {
+        let key = |record: &Record| KeyValue::decode(record.bytes.clone()).unwrap_or_default().key;
+        if let [Some(one), Some(other)] = &records
+            && (one.tombstone, &one.bytes) != (other.tombstone, &other.bytes)
+        {
+            self.found.add_key(&key(one), at, "differs");
+        }
+        for (side, record) in records.iter().enumerate() {
+            match record {
+                // An empty record only marks the raised revision of a restore.
+                Some(record) if at.main <= self.floor && !record.bytes.is_empty() => {
+                    let revisions = self.at_floor.entry(key(record)[..].into()).or_default();
+                    revisions[side] = (!record.tombstone).then_some(at);
+                }
+                Some(record) if at.main > self.floor && records[1 - side].is_none() => {
+                    self.found.add_key(&key(record), at, ONLY[side]);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn finish(mut self) -> Differences {
+        for (key, [theirs, ours]) in self.at_floor {
+            if let Some(newer) = theirs.max(ours).filter(|_| theirs != ours) {
+                self.found.add_key(&key, newer, ONLY[usize::from(theirs < ours)]);
+            }
+        }
+        self.found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each letter is a revision of one key: a put, a deletion, or a dash for no record. The floor is the third.
+    fn differences(theirs: &str, ours: &str) -> u64 {
+        let bytes =
+            Bytes::from(KeyValue { key: "k".into(), ..KeyValue::default() }.encode_to_vec());
+        let record = |letter| {
+            (letter != '-').then(|| Record { tombstone: letter == 'd', bytes: bytes.clone() })
+        };
+        let mut walk = Walk { floor: 3, ..Walk::default() };
+        for ((one, other), main) in theirs.chars().zip(ours.chars()).zip(1..) {
+            walk.revision(Revision::start_of(main), [record(one), record(other)]);
+        }
+        walk.finish().count
+    }
+
+    #[test]
+    fn only_records_that_a_client_can_read_make_a_difference() {
+        for (one, other, count) in [
+            ("pppp", "--pp", 0),
+            ("pd-p", "---p", 0),
+            ("--d-", "----", 0),
+            ("p---", "----", 1),
+            ("pd--", "p---", 1),
+            ("pp--", "p---", 1),
+            ("p--d", "p---", 1),
+            ("p--d", "p--p", 1),
+        ] {
+            assert_eq!(
+                [differences(one, other), differences(other, one)],
+                [count; 2],
+                "{one} {other}"
+            );
+        }
+    }
+}

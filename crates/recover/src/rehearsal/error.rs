@@ -1,0 +1,17 @@
+//! The error of a rehearsal that has compared nothing.
+
+use std::fmt::Display;
+
+/// Why a rehearsal has no result.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Inconclusive(pub(super) String);
+
+pub(super) fn because<E: Display>(what: &'static str) -> impl Fn(E) -> Inconclusive {
+    move |error| Inconclusive(format!("{what}: {error}"))
+}
+
+pub(super) const BAD_SNAPSHOT: &str = "the snapshot cannot be used";
+pub(super) const BAD_COPY: &str =
+    "the copy is torn or damaged, or etched would refuse the directory";
+pub(super) const BAD_WORK: &str = "cannot work with the temporary files";

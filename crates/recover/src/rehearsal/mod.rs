@@ -1,0 +1,280 @@
+//! Rehearses a move on a user's own data: applies etcd's log with this server's apply, and compares the result with etcd's.
+//!
+//! ```text
+//! snapshot at index S ──convert──> store ──apply the entries up to E──> store ──convert back──> database
+//!                                                ^                        │ compare                │ compare
+//! later copy of a directory:                    log              database at index E <─────────────┘
+//! ```
+//! Invariants:
+//! - The snapshot and the copy are only read. All other files are in a private folder, which is removed afterwards.
+//! - There is a result only if the log has every entry between both, and if both files pass their checks.
+//!
+//! The memory holds one batch of records, and the key index or the keys of a comparison.
+
+mod apply;
+mod difference;
+mod error;
+
+use std::collections::BTreeMap;
+use std::fs::{File, Permissions};
+use std::io::{BufWriter, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_bolt::{etcd, snapshot};
+use etched_cluster::state::Cluster;
+use etched_datadir::buckets::contents::RestoreSource as _;
+use etched_datadir::import::{self, Members};
+use etched_datadir::paths::{Paths, resolved};
+use etched_datadir::progress::Progress;
+use etched_datadir::release::Release;
+use etched_datadir::takeover::{self, EtcdDirectory, Examined};
+use etched_storage::{Durability, Storage, Table};
+
+use crate::replay::{ELECTION_TIMEOUT, HEARTBEAT, applier};
+use crate::state_file::{EtcdDatabase, StateFile};
+pub use difference::Differences;
+pub use error::Inconclusive;
+use error::{BAD_COPY, BAD_SNAPSHOT, BAD_WORK, because};
+
+/// The inputs of a rehearsal.
+#[derive(Debug, Clone)]
+pub struct Rehearsal {
+    /// A snapshot of etcd.
+    pub snapshot: PathBuf,
+    /// A later copy of the data directory of a member.
+    pub data_dir: PathBuf,
+    /// The copy of its log, if that is elsewhere.
+    pub wal_dir: Option<PathBuf>,
+    /// The private folder is made in this one.
+    pub work_dir: PathBuf,
+    /// The member's heartbeat interval and election timeout, which decide the shortest lease. None is the default.
+    pub timing: Option<(Duration, Duration)>,
+}
+
+/// The result of a complete rehearsal.
+#[derive(Debug, Clone)]
+pub struct Rehearsed {
+    /// The copy.
+    pub directory: EtcdDirectory,
+    /// The release for the way back.
+    pub release: Release,
+    /// The number of members.
+    pub members: usize,
+    /// The first and the last applied entry.
+    pub indexes: (u64, u64),
+    /// The number of applied entries of each kind.
+    pub entries: BTreeMap<&'static str, u64>,
+    /// The numbers of revisions of keys, of leases, of users and of roles in the result.
+    pub counts: [u64; 4],
+    /// Between etcd's database and the store.
+    pub applied: Differences,
+    /// Between etcd's database and the one for the way back.
+    pub back: Differences,
+    /// The time to convert and to load the snapshot.
+    pub conversion: Duration,
+    /// The highest memory use of this process until then, if the system reports it.
+    pub memory_bytes: Option<u64>,
+    /// The used bytes of the store.
+    pub store_bytes: u64,
+    /// The bytes of the database for the way back.
+    pub back_bytes: u64,
+}
+
+/// Rehearses. Calls `step` at the beginning of each step; `progress` counts within a step.
+///
+/// # Errors
+/// [`Inconclusive`].
+pub fn rehearse(
+    plan: &Rehearsal,
+    progress: &Progress,
+    step: &mut dyn FnMut(&str),
+) -> Result<Rehearsed, Inconclusive> {
+    let mut step = |name| {
+        progress.set(0, 0);
+        step(name);
+    };
+    step("checking the snapshot and the copy");
+    let work = private_folder(plan)?;
+    let inputs = Inputs::open(plan, progress)?;
+    let indexes = inputs.indexes()?;
+
+    step("converting the snapshot");
+    let began = Instant::now();
+    let storage = convert(&inputs.snapshot, &work.path().join("store"), progress)?;
+    let ours = StateFile::Etched(Arc::clone(&storage));
+    let timing = plan.timing.unwrap_or((HEARTBEAT, ELECTION_TIMEOUT));
+    let (applier, _) = applier(&ours, timing).map_err(because(BAD_SNAPSHOT))?;
+    let (conversion, memory_bytes) = (began.elapsed(), peak_memory());
+
+    step("applying the log");
+    let entries = apply::run(applier, &storage, &inputs.log(), indexes, progress)?;
+
+    step("comparing the result with etcd's");
+    let compare = |ours| {
+        difference::between(&inputs.copy, ours, inputs.is_oldest())
+            .map_err(because("cannot compare"))
+    };
+    let applied = compare(&ours)?;
+
+    step("converting back, and comparing again");
+    let release =
+        Release::parse(&format!("etcd-{}", inputs.cluster.version)).unwrap_or(Release::OWN);
+    let database = convert_back(&storage, release, &work.path().join("database"), progress)?;
+    let counts = *storage.view().counts();
+    Ok(Rehearsed {
+        directory: inputs.examined.found.clone(),
+        release,
+        members: inputs.cluster.members.len(),
+        indexes,
+        entries,
+        counts: [
+            counts.records,
+            counts.of(Table::Lease),
+            counts.of(Table::AuthUsers),
+            counts.of(Table::AuthRoles),
+        ],
+        applied,
+        back: compare(&database)?,
+        conversion,
+        memory_bytes,
+        store_bytes: storage.allocated_bytes().map_err(because(BAD_WORK))?,
+        back_bytes: database.size(),
+    })
+}
+
+fn private_folder(plan: &Rehearsal) -> Result<tempfile::TempDir, Inconclusive> {
+    let place = |dir| resolved(dir).map_err(because(BAD_WORK));
+    if place(&plan.work_dir)?.starts_with(place(&plan.data_dir)?) {
+        return Err(because(BAD_WORK)("their folder must not be in the copy"));
+    }
+    let mut folder = tempfile::Builder::new();
+    folder.prefix("etched-rehearsal-").permissions(Permissions::from_mode(0o700));
+    folder.tempdir_in(&plan.work_dir).map_err(because(BAD_WORK))
+}
+
+/// The checked and locked files.
+struct Inputs {
+    snapshot: Arc<EtcdDatabase>,
+    copy: Arc<EtcdDatabase>,
+    paths: Paths,
+    examined: Examined,
+    /// The members in the copy.
+    cluster: Cluster,
+}
+
+impl Inputs {
+    fn open(plan: &Rehearsal, progress: &Progress) -> Result<Self, Inconclusive> {
+        let file = File::open(&plan.snapshot).map_err(because(BAD_SNAPSHOT))?;
+        snapshot::verify(&file).map_err(because(BAD_SNAPSHOT))?;
+        let snapshot = EtcdDatabase::open(&plan.snapshot).map_err(because(BAD_SNAPSHOT))?;
+        let paths = Paths::below(&plan.data_dir, plan.wal_dir.clone());
+        let examined = match takeover::check_paths(&paths, progress) {
+            Ok(Some(examined)) => examined,
+            Ok(None) => {
+                return Err(Inconclusive(format!(
+                    "{} is no database of etcd",
+                    paths.store.display()
+                )));
+            }
+            Err(takeover::error::TakeOverError::InUse) => {
+                return Err(Inconclusive(
+                    "a server uses the directory: rehearse with a copy".to_owned(),
+                ));
+            }
+            Err(error) => return Err(because(BAD_COPY)(error)),
+        };
+        let copy = EtcdDatabase::open(&paths.store).map_err(because(BAD_COPY))?;
+        copy.0.check().map_err(because(BAD_COPY))?;
+        let members = |database: &Arc<EtcdDatabase>| {
+            let file = StateFile::Etcd(Arc::clone(database));
+            Cluster::restore(|table| file.rows(table))
+        };
+        let before = members(&snapshot).map_err(because(BAD_SNAPSHOT))?;
+        let cluster = members(&copy).map_err(because(BAD_COPY))?;
+        if !before
+            .members
+            .keys()
+            .any(|id| cluster.members.contains_key(id) || cluster.removed.contains(id))
+        {
+            return Err(Inconclusive(
+                "the snapshot and the copy are of different clusters".to_owned(),
+            ));
+        }
+        Ok(Self { snapshot, copy, paths, examined, cluster })
+    }
+
+    fn is_oldest(&self) -> bool {
+        self.examined.found.version.as_deref() == Some(takeover::examine::OLDEST)
+    }
+
+    fn log(&self) -> apply::Log<'_> {
+        apply::Log {
+            dir: &self.paths.wal,
+            database_index: self.examined.found.index,
+            is_oldest: self.is_oldest(),
+        }
+    }
+
+    /// The first and the last entry that only the copy has applied.
+    fn indexes(&self) -> Result<(u64, u64), Inconclusive> {
+        let rows = self.snapshot.rows(Table::Meta).map_err(because(BAD_SNAPSHOT))?;
+        let index = rows.iter().find(|(key, _)| key == etcd::meta::CONSISTENT_INDEX);
+        let snapshot =
+            index.and_then(|(_, value)| value[..].try_into().ok()).map_or(0, u64::from_be_bytes);
+        let copy = self.examined.found.index;
+        if copy <= snapshot {
+            return Err(Inconclusive(format!(
+                "the snapshot is at index {snapshot} and the copy at {copy}, so there are no entries to apply. Take the \
+                 snapshot first, let clients write, and then make the copy"
+            )));
+        }
+        // The index of etcd 3.4 does not count the last changes of leases, alarms and compactions.
+        Ok((snapshot + 1, if self.is_oldest() { copy.max(self.examined.committed) } else { copy }))
+    }
+}
+
+fn convert(
+    snapshot: &EtcdDatabase,
+    path: &Path,
+    progress: &Progress,
+) -> Result<Arc<Storage>, Inconclusive> {
+    let (storage, _) = Storage::open(path, import::options()).map_err(because(BAD_WORK))?;
+    let mut read = |bytes| progress.set(bytes, snapshot.0.size());
+    let filled = import::fill(Some(&storage), Members::Kept, &mut None, &mut read, |filling| {
+        filling.lowers_version = true;
+        snapshot.0.import_into(filling)?;
+        filling.commit(Durability::Checkpoint)
+    });
+    filled.map_err(because("cannot convert the snapshot"))?;
+    Ok(Arc::new(storage))
+}
+
+fn convert_back(
+    storage: &Storage,
+    release: Release,
+    path: &Path,
+    progress: &Progress,
+) -> Result<StateFile, Inconclusive> {
+    let mut file = BufWriter::new(File::create_new(path).map_err(because(BAD_WORK))?);
+    let out = &mut file;
+    let written =
+        etched_datadir::snapshot::database_for(release, &storage.view(), &|| true, |size| {
+            progress.set(0, size);
+            move |part: Vec<u8>| {
+                progress.add(part.len() as u64);
+                out.write_all(&part)
+            }
+        });
+    written.map_err(because("cannot convert back"))?;
+    file.flush().map_err(because(BAD_WORK))?;
+    EtcdDatabase::open(path).map(StateFile::Etcd).map_err(because("cannot convert back"))
+}
+
+fn peak_memory() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+    Some(kilobytes.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+}
