@@ -35,6 +35,12 @@ type Entries struct {
 	Members []uint64
 	// Closed is an address that nobody listens on, for members that never come.
 	Closed string
+	// Older is the version of a cluster with etcd 3.5, or empty. It leaves out what that release applies differently:
+	//   - a read in a transaction that fails, by its revision or by a permission: only the proposer of etcd 3.5 checks it;
+	//   - anything while there is an alarm: etcd 3.5 then checks no permissions, and heeds only the newest kind of alarm;
+	//   - a write of a user who had the role root, and was deleted a moment ago: etcd 3.5 still applies it;
+	//   - downgrades.
+	Older string
 
 	id uint64
 	// Whether most entries are about something else than users.
@@ -108,6 +114,9 @@ var (
 	strangers = []uint64{101, 102, 103, 104, 105, 1 << 63}
 )
 
+// txnDepth is how deeply transactions are nested.
+const txnDepth = 3
+
 func pick[T any](e *Entries, from []T) T { return from[e.IntN(len(from))] }
 
 func (e *Entries) chance(percent int) bool { return e.IntN(100) < percent }
@@ -133,7 +142,7 @@ func (e *Entries) Next() *raftpb.Entry {
 	}{
 		{30, func(r *pb.InternalRaftRequest) { r.Put = e.put(true) }},
 		{12, func(r *pb.InternalRaftRequest) { r.DeleteRange = e.delete() }},
-		{50, func(r *pb.InternalRaftRequest) { r.Txn, _ = e.txn(3, false) }},
+		{50, func(r *pb.InternalRaftRequest) { r.Txn, _ = e.txn(txnDepth, false) }},
 		{20, e.lease},
 		{5, func(r *pb.InternalRaftRequest) { r.Compaction = e.compaction() }},
 		{5, func(r *pb.InternalRaftRequest) { r.Alarm = e.alarm() }},
@@ -202,6 +211,8 @@ func (e *Entries) txn(depth int, deleted bool) (*pb.TxnRequest, bool) {
 				var nested *pb.TxnRequest
 				nested, deleted = e.txn(depth-1, deleted)
 				op.Request = &pb.RequestOp_RequestTxn{RequestTxn: nested}
+			case e.Older != "" && depth == txnDepth:
+				continue
 			default:
 				op.Request = &pb.RequestOp_RequestRange{RequestRange: e.read()}
 			}
@@ -281,6 +292,9 @@ func (e *Entries) lease(r *pb.InternalRaftRequest) {
 
 // alarm of a member that may not exist. One that is on stops most other entries, so it goes off more often.
 func (e *Entries) alarm() *pb.AlarmRequest {
+	if e.Older != "" {
+		return &pb.AlarmRequest{}
+	}
 	return &pb.AlarmRequest{
 		Action: pick(e, []pb.AlarmRequest_AlarmAction{0, 1, 2, 2, 2, 2}), Alarm: pb.AlarmType(e.IntN(3)), MemberID: e.Uint64N(2),
 	}
@@ -300,6 +314,9 @@ func (e *Entries) users(r *pb.InternalRaftRequest) {
 	case 4:
 		r.AuthUserChangePassword = &pb.AuthUserChangePasswordRequest{Name: user, HashedPassword: hash}
 	case 5, 6, 7:
+		if e.Older != "" && role == "root" {
+			user = "root"
+		}
 		r.AuthUserGrantRole = &pb.AuthUserGrantRoleRequest{User: user, Role: role}
 	case 8:
 		r.AuthUserRevokeRole = &pb.AuthUserRevokeRoleRequest{Name: user, Role: role}
@@ -346,7 +363,12 @@ func (e *Entries) look(r *pb.InternalRaftRequest, user, role string) {
 
 func (e *Entries) cluster(r *pb.InternalRaftRequest) {
 	version := pick(e, []string{"3.6.0", "3.7.0"})
-	switch e.IntN(4) {
+	kind := e.IntN(4)
+	if e.Older != "" && kind < 3 {
+		r.ClusterVersionSet = &membershippb.ClusterVersionSetRequest{Ver: e.Older}
+		return
+	}
+	switch kind {
 	case 0:
 		r.DowngradeInfoSet = &membershippb.DowngradeInfoSetRequest{Enabled: e.chance(50), Ver: version}
 	case 1:

@@ -16,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -47,15 +48,18 @@ type pair struct {
 	again bool
 }
 
-func startPair(t *testing.T) *pair {
-	members := map[string]string{"leader": FreePort(t), "etcd": FreePort(t), "etched": FreePort(t)}
-	p := &pair{T: t, members: members, leader: Lead(t, members["leader"], members["etcd"], members["etched"])}
-	set := &membershippb.ClusterVersionSetRequest{Ver: "3.7.0"}
+func startPair(t *testing.T) *pair { return startPairWith(t, Etcd, "3.7.0") }
+
+// startPairWith has this release of etcd, in a cluster of this version.
+func startPairWith(t *testing.T, release Kind, version string) *pair {
+	members := map[string]string{"leader": FreePort(t), string(release): FreePort(t), "etched": FreePort(t)}
+	p := &pair{T: t, members: members, leader: Lead(t, members["leader"], members[string(release)], members["etched"])}
+	set := &membershippb.ClusterVersionSetRequest{Ver: version}
 	p.leader.Propose((&Entries{}).Entry(&pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: 1}, ClusterVersionSet: set}))
 	started := make(chan *Server)
 	// Neither is ever to want an election.
 	flags := []string{"--heartbeat-interval", "1000", "--election-timeout", "20000", "--initial-election-tick-advance=false"}
-	for _, kind := range []Kind{Etcd, Etched} {
+	for _, kind := range []Kind{release, Etched} {
 		go func() { started <- startMember(t, kind, string(kind), members, flags...) }()
 	}
 	p.both = []*Server{<-started, <-started}
@@ -133,6 +137,10 @@ func (p *pair) said(server *Server, floor int64) []string {
 	p.Helper()
 	lines, _ := State(p, server)
 	return slices.DeleteFunc(lines, func(line string) bool {
+		// etcd 3.5 does not list the permission that the role root always has.
+		if p.both[0].Kind != Etcd && strings.HasPrefix(line, "role root ") {
+			return true
+		}
 		var revision int64
 		_, err := fmt.Sscanf(line, "hash at %d:", &revision)
 		return err == nil && revision <= floor || p.again && strings.HasPrefix(line, "member ")
@@ -154,24 +162,44 @@ func TestEtcdAndWeMakeTheSameOfEveryLog(t *testing.T) {
 	t.Run("etched", func(t *testing.T) {
 		seed := setting(t, "ETCHED_SEED", 1)
 		t.Logf("ETCHED_SEED=%d plays it again", seed)
-		p := startPair(t)
-		entries := &Entries{Rand: rand.New(rand.NewPCG(seed, 0)), Closed: FreePort(t)}
-		for range setting(t, "ETCHED_BATCHES", 6) {
-			entries.Look(p.compare())
-			p.leader.Propose(append(entries.Batch(batch), entries.Open())...)
-		}
-		p.compare()
-		for _, server := range p.both {
-			server.Kill()
-		}
-		RestartAll(t, p.both)
-		p.again = true
-		p.compare()
-		// What hangs on a lease goes with it.
-		p.leader.Propose(entries.Calm()...)
-		for _, lease := range leases {
-			p.leader.Propose(entries.Entry(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: lease}}))
-		}
-		p.compare()
+		startPair(t).follow(&Entries{Rand: rand.New(rand.NewPCG(seed, 0)), Closed: FreePort(t)})
 	})
+}
+
+func TestEtcd35AndWeMakeTheSameOfARandomLog(t *testing.T) {
+	t.Run("etched", func(t *testing.T) {
+		random := rand.New(rand.NewPCG(setting(t, "ETCHED_SEED", 1), 0))
+		startPairWith(t, "etcd-3.5", "3.5.0").follow(&Entries{Rand: random, Closed: FreePort(t), Older: "3.5.0"})
+	})
+}
+
+// follow commits batches of entries, and compares both members after each, and after a restart.
+func (p *pair) follow(entries *Entries) {
+	t := p.T
+	var last []*raftpb.Entry
+	t.Cleanup(func() {
+		for _, entry := range last {
+			if request := (&pb.InternalRaftRequest{}); t.Failed() && proto.Unmarshal(entry.Data, request) == nil {
+				t.Log("in the last batch:", request)
+			}
+		}
+	})
+	for range setting(t, "ETCHED_BATCHES", 6) {
+		entries.Look(p.compare())
+		last = append(entries.Batch(batch), entries.Open())
+		p.leader.Propose(last...)
+	}
+	p.compare()
+	for _, server := range p.both {
+		server.Kill()
+	}
+	RestartAll(t, p.both)
+	p.again = true
+	p.compare()
+	// What hangs on a lease goes with it.
+	p.leader.Propose(entries.Calm()...)
+	for _, lease := range leases {
+		p.leader.Propose(entries.Entry(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: lease}}))
+	}
+	p.compare()
 }

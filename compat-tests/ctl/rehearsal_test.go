@@ -1,0 +1,117 @@
+package ctl
+
+// `etchedutl migrate --rehearse` on the files of real etcd.
+
+import (
+	"bytes"
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	bolt "go.etcd.io/bbolt"
+
+	"etched.local/compat-tests/harness"
+)
+
+// rehearsalInputs are a snapshot, and the directory of the same server after more writes.
+func rehearsalInputs(t *testing.T, kind harness.Kind) (snapshot, data string) {
+	t.Helper()
+	from, snapshot := sourceOf(t, kind, "--snapshot-count=10"), filepath.Join(t.TempDir(), "snapshot")
+	from.Put("first", "1")
+	from.Must("snapshot", "save", snapshot)
+	from.Put("planted", "private value")
+	populate(from)
+	from.Server.Stop(t)
+	return snapshot, from.Server.DataDir
+}
+
+// rehearsed expects this exit code, and returns the report. No temporary file stays.
+func rehearsed(t *testing.T, want int, snapshot, data string, more ...string) string {
+	t.Helper()
+	work := t.TempDir()
+	stdout, stderr, code := execute(t, "etchedutl", append([]string{"migrate", "--rehearse", snapshot, "--data-dir", data, "--work-dir", work}, more...)...)
+	require.Equal(t, want, code, "%s%s", stdout, stderr)
+	require.NoError(t, os.Remove(work))
+	return stdout
+}
+
+func TestARehearsalFindsTheResultOfEachReleaseEqualAndChangesNothing(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
+		snapshot, data := rehearsalInputs(t, kind)
+		before := sums(t, data)
+		var report struct {
+			Verdict  string
+			Compared struct {
+				Entries       map[string]int
+				Leases, Users int
+			}
+		}
+		require.NoError(t, json.Unmarshal([]byte(rehearsed(t, 0, snapshot, data, "-w", "json")), &report))
+		require.Equal(t, "equal", report.Verdict)
+		require.Subset(t, report.Compared.Entries, map[string]int{"put": 9, "delete": 1, "compaction": 1, "lease": 2})
+		require.Equal(t, [2]int{2, 1}, [2]int{report.Compared.Leases, report.Compared.Users})
+		unchanged(t, data, before)
+	})
+}
+
+func TestARehearsalNamesWhatDiffersOrIsMissingOrWouldBeRefused(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	snapshot, sound := rehearsalInputs(t, harness.Etcd)
+	const store, log = "/member/snap/db", "/member/wal/0000000000000000-0000000000000000.wal"
+	// The rest is reserved space, which would only make the copies slow.
+	require.NoError(t, os.Truncate(sound+log, 1<<20))
+	for _, row := range [][4]string{
+		{"key", "private value", "private VALUE", `key "planted" at revision 3 differs`},
+		{"authUsers", "$04$", "$05$", `user "root" differs`},
+		{"lease", "\xd2\x09\x10\xd8", "\xd2\x09\x10\xd9", "lease 4d2 has another TTL"},
+	} {
+		data := copied(t, sound)
+		database, err := bolt.Open(data+store, 0o600, nil)
+		require.NoError(t, err)
+		require.NoError(t, database.Update(func(tx *bolt.Tx) error {
+			bucket := tx.Bucket([]byte(row[0]))
+			cursor := bucket.Cursor()
+			key, value := cursor.First()
+			for key != nil && !bytes.Contains(value, []byte(row[1])) {
+				key, value = cursor.Next()
+			}
+			return bucket.Put(key, bytes.ReplaceAll(value, []byte(row[1]), []byte(row[2])))
+		}))
+		require.NoError(t, database.Close())
+		report := rehearsed(t, 1, snapshot, data)
+		require.Contains(t, report, row[3])
+		require.NotRegexp(t, "equal|private", report)
+	}
+
+	for words, damage := range map[string]func(data string) error{
+		"torn.*member/snap/db":  func(data string) error { return os.Truncate(data+store, 3*4096) },
+		"torn.*write-ahead log": func(data string) error { return os.Truncate(data+log, 700) },
+		// The name says that the entries before the ninth were in a file that etcd has removed.
+		"has a gap": func(data string) error {
+			return os.Rename(data+log, data+"/member/wal/0000000000000001-0000000000000009.wal")
+		},
+	} {
+		data := copied(t, sound)
+		require.NoError(t, damage(data))
+		report := rehearsed(t, 1, snapshot, data)
+		require.Regexp(t, "(?s)^Result: inconclusive.*"+words, report)
+		require.NotContains(t, report, "equal")
+	}
+
+	file := filepath.Join(t.TempDir(), "settings")
+	for _, row := range []struct {
+		text, words string
+		code        int
+	}{
+		{"kind: Pod\nspec:\n  containers:\n  - command: [etcd, --experimental-initial-corrupt-check=true]", "InitialCorruptCheck=true", 0},
+		{"# a comment\nETCD_ENABLE_V2=\"true\"", "would not start: ETCD_ENABLE_V2", 1},
+		{"quota-backend-bytes: 100", "would exceed its quota", 1},
+		{"ETCD_CERT_FILE=" + file + "\nETCD_KEY_FILE=" + file, "would not start: TLS for clients", 1},
+	} {
+		require.NoError(t, os.WriteFile(file, []byte(row.text), 0o600))
+		require.Contains(t, rehearsed(t, row.code, snapshot, sound, "--settings", file), row.words)
+	}
+}

@@ -1,0 +1,322 @@
+package ctl
+
+// Moves from etcd 3.4, 3.5 and 3.6, and back to the same release.
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/metadata"
+
+	"etched.local/compat-tests/harness"
+)
+
+const (
+	etcd34 harness.Kind = "etcd-3.4"
+	etcd35 harness.Kind = "etcd-3.5"
+	etcd36 harness.Kind = "etcd-3.6"
+
+	asRoot = "--user=root:secret"
+)
+
+func eachRelease(t *testing.T, kinds []harness.Kind, body func(t *testing.T, kind harness.Kind)) {
+	t.Helper()
+	t.Parallel()
+	harness.NeedsEtched(t)
+	for _, kind := range kinds {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			needs(t, kind)
+			body(t, kind)
+		})
+	}
+}
+
+func etchedutlSays(t *testing.T, args ...string) string {
+	t.Helper()
+	stdout, stderr, code := execute(t, "etchedutl", args...)
+	require.Zero(t, code, "%s%s", stdout, stderr)
+	return stdout
+}
+
+// populate writes keys, leases and users, and enables authentication. The index of etcd 3.4 counts none of the last changes.
+func populate(c *Case) {
+	c.Helper()
+	seed(c)
+	c.Delete("date")
+	for _, line := range []string{"user add root:secret", "role add root", "user grant-role root root", "compact --physical 5"} {
+		c.Must(strings.Fields(line)...)
+	}
+	c.Grant(7, 900)
+	c.Must("auth", "enable")
+}
+
+// holdings is what a populated server of any release has. It needs a quorum.
+func holdings(t *testing.T, s *harness.Server) string {
+	t.Helper()
+	c := caseOn(t, s)
+	var login *pb.AuthenticateResponse
+	harness.Within(t, time.Minute, "a login", func() bool {
+		login, _ = pb.NewAuthClient(c.Conn).Authenticate(c.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+		return login != nil
+	})
+	ctx := metadata.AppendToOutgoingContext(c.Context(), "token", login.Token)
+	hash, err := c.Maintenance.HashKV(ctx, &pb.HashKVRequest{})
+	require.NoError(t, err)
+	leases, err := c.Lease.LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
+	require.NoError(t, err)
+	var ids []int64
+	for _, lease := range leases.Leases {
+		ids = append(ids, lease.ID)
+	}
+	slices.Sort(ids)
+	users, err := pb.NewAuthClient(c.Conn).UserList(ctx, &pb.AuthUserListRequest{})
+	require.NoError(t, err)
+	return fmt.Sprint(hash.Hash, hash.Header.Revision, hash.CompactRevision, ids, users.Users)
+}
+
+func allHold(t *testing.T, members []*harness.Server, want string) {
+	t.Helper()
+	for _, s := range members {
+		require.Equal(t, want, holdings(t, s), "%s (%s)", s.Name(), s.Kind)
+	}
+}
+
+func hasClusterVersion(t *testing.T, s *harness.Server, kind harness.Kind) bool {
+	t.Helper()
+	answer, err := http.Get(s.URL() + "/version")
+	require.NoError(t, err)
+	defer answer.Body.Close()
+	var text strings.Builder
+	require.NoError(t, answer.Write(&text))
+	return strings.Contains(text.String(), `"etcdcluster":"`+strings.TrimPrefix(string(kind), "etcd-"))
+}
+
+func awaitClusterVersion(t *testing.T, members []*harness.Server, kind harness.Kind) {
+	t.Helper()
+	for _, s := range members {
+		harness.Within(t, time.Minute, "the version of "+string(kind), func() bool { return hasClusterVersion(t, s, kind) })
+	}
+}
+
+// oldCluster is three populated members with TLS between them, and with the flags of kubeadm for etcd 3.5.
+func oldCluster(t *testing.T, kind harness.Kind, flags ...string) []*harness.Server {
+	t.Helper()
+	authority := harness.NewAuthority(t)
+	pair := authority.Sign(t, "peer")
+	members := harness.StartCluster(t, []harness.Kind{kind, kind, kind}, append(flags, "--bcrypt-cost=4", "--snapshot-count=8",
+		"--peer-cert-file="+pair.CertFile, "--peer-key-file="+pair.KeyFile, "--peer-trusted-ca-file="+authority.File,
+		"--peer-client-cert-auth", "--experimental-watch-progress-notify-interval=5s")...).Members
+	awaitClusterVersion(t, members, kind)
+	populate(caseOn(t, members[0]))
+	return members
+}
+
+// handBack gives a stopped member of etched a directory for this release, and returns what the command says.
+func handBack(t *testing.T, s *harness.Server, kind harness.Kind) string {
+	t.Helper()
+	said := etchedutlSays(t, "migrate", "--to", string(kind), "--data-dir", s.DataDir, "--out-dir", s.DataDir+".back")
+	s.Kind, s.DataDir = kind, s.DataDir+".back"
+	return said
+}
+
+func becomeEtched(t *testing.T, members []*harness.Server) {
+	t.Helper()
+	for _, s := range members {
+		s.Stop(t)
+		s.Kind = harness.Etched
+	}
+	harness.RestartAll(t, members)
+}
+
+func TestAClusterWithAHeldVersionMovesToEtchedAndBackMemberByMember(t *testing.T) {
+	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
+		members := oldCluster(t, kind, "--experimental-initial-corrupt-check=true")
+		// One member holds the version for all, although it does not lead.
+		members[0].SetEnv("ETCHED_FEATURE_GATES=HoldClusterVersion=true,AvoidLeadership=true")
+		for step, number := range []int{0, 1, 2, 2, 1, 0} {
+			s, other := members[number], members[(number+1)%3]
+			s.Stop(t)
+			if s.Kind == kind {
+				s.Kind = harness.Etched
+			} else {
+				said := handBack(t, s, kind)
+				require.NotContains(t, said, "WARNING")
+				require.Contains(t, said, "HoldClusterVersion")
+			}
+			holdings(t, other)
+			caseOn(t, other).Must(asRoot, "put", fmt.Sprint("step", step), "v", "--lease=4d2")
+			caseOn(t, other).Must(asRoot, "user", "add", fmt.Sprintf("user%d:word", step))
+			s.Restart(t)
+			allHold(t, members, holdings(t, other))
+			if step == 2 {
+				// Each new leader asks for the versions at once.
+				for _, next := range members[1:] {
+					status := caseOn(t, next).Must(asRoot, "endpoint", "status")
+					caseOn(t, members[0]).Must(asRoot, "--endpoints", members[1].Client+","+members[2].Client,
+						"move-leader", strings.Split(status, ", ")[1])
+					allHold(t, members, holdings(t, next))
+				}
+			}
+			require.True(t, hasClusterVersion(t, s, kind))
+		}
+	})
+}
+
+func TestEtcd35AndEtchedSendEachOtherSnapshots(t *testing.T) {
+	needs(t, etcd35)
+	eachRelease(t, []harness.Kind{etcd35, harness.Etched}, func(t *testing.T, sender harness.Kind) {
+		receiver := map[harness.Kind]harness.Kind{etcd35: harness.Etched, harness.Etched: etcd35}[sender]
+		members := harness.StartCluster(t, []harness.Kind{sender, sender, receiver}, "--bcrypt-cost=4", "--snapshot-count=5",
+			"--experimental-snapshot-catchup-entries=1").Members
+		awaitClusterVersion(t, members, etcd35)
+		behind := members[2]
+		behind.Stop(t)
+		populate(caseOn(t, members[0]))
+		// After a restart, neither server has the old entries in memory.
+		for _, s := range members[:2] {
+			s.Stop(t)
+		}
+		harness.RestartAll(t, members[:2])
+		want := holdings(t, members[0])
+		behind.Restart(t)
+		require.Equal(t, want, holdings(t, behind))
+		harness.Eventually(t, "a snapshot", func() bool { return strings.Contains(behind.Log(), "received and saved database snapshot") })
+		behind.Kill()
+		behind.Restart(t)
+		require.Equal(t, want, holdings(t, behind))
+		caseOn(t, behind).Must(asRoot, "lease", "revoke", "4d2")
+		allHold(t, members, holdings(t, behind))
+	})
+}
+
+func TestAClusterWithoutAHeldVersionGoesBackWithAllMembersStopped(t *testing.T) {
+	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
+		members := oldCluster(t, kind)
+		becomeEtched(t, members)
+		awaitClusterVersion(t, members, "etcd-3.7")
+		// This member has the new version only in its log, and misses a write.
+		members[0].Kill()
+		holdings(t, members[1])
+		caseOn(t, members[1]).Must(asRoot, "put", "late", "v")
+		want := holdings(t, members[1])
+		for _, s := range members {
+			s.Stop(t)
+			require.Contains(t, handBack(t, s, kind), "Stop ALL members")
+		}
+		harness.RestartAll(t, members)
+		allHold(t, members, want)
+		awaitClusterVersion(t, members, kind)
+	})
+}
+
+func TestAClusterOfEtcd34MovesOnlyWithAllMembersStopped(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
+		members := oldCluster(t, kind, "--logger=capnslog", "--enable-v2=false")
+		want, first := holdings(t, members[0]), members[0]
+		first.Stop(t)
+		first.Kind = harness.Etched
+		before := sums(t, first.DataDir)
+		require.Contains(t, first.Refused(t), "Stop all members")
+		unchanged(t, first.DataDir, before)
+
+		// A member that comes back as etcd 3.4 gets no entry on which it would crash.
+		becomeEtched(t, members[1:])
+		first.Kind = kind
+		first.Begin(t)
+		harness.Within(t, time.Minute, "a refusal", func() bool { return strings.Contains(first.Log(), "version is too low") })
+		allHold(t, members[1:], want)
+		require.True(t, first.Alive(), first.Log())
+		first.Kill()
+		becomeEtched(t, members[:1])
+		allHold(t, members, want)
+	})
+}
+
+func TestMembersAndLeasesThatTheIndexOfEtcd34DoesNotCountAreKept(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd34}, func(t *testing.T, kind harness.Kind) {
+		for keys := range 2 {
+			from := sourceOf(t, kind)
+			awaitClusterVersion(t, []*harness.Server{from.Server}, kind)
+			for range keys {
+				from.Put("a", "1")
+			}
+			from.Grant(7, 600)
+			from.Must("member", "add", "y", "--learner", "--peer-urls=http://"+harness.FreePort(t))
+			want := from.Must("member", "list") + from.Must("lease", "list")
+			becomeEtched(t, []*harness.Server{from.Server})
+			from.Must("put", "b", "2", "--lease=7")
+			require.Equal(t, want, from.Must("member", "list")+from.Must("lease", "list"))
+		}
+	})
+}
+
+func TestAnOlderEtcdIsCopiedAndGetsItsDataBackFromASnapshotAndFromABackup(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36}, func(t *testing.T, kind harness.Kind) {
+		from, folder := sourceOf(t, kind), t.TempDir()
+		populate(from)
+		// A backup has no leases without keys.
+		from.Must(asRoot, "put", "seven", "v", "--lease=7")
+		want, at := holdings(t, from.Server), func(name string) string { return filepath.Join(folder, name) }
+		peer := "--initial-advertise-peer-urls=" + harness.AdvertisedPeer
+		etchedutlSays(t, "migrate", "--from", from.Server.URL(), asRoot, "--data-dir", at("copy"), peer)
+		own := etched(t, "--data-dir", at("copy"))
+		require.Equal(t, want, holdings(t, own.Server))
+		own.Must(asRoot, "snapshot", "save", at("file"))
+		backup := backups{place: at("place")}
+		backup.run(t, own.Server.URL(), asRoot)
+		backup.stores(t, 2)
+		for _, command := range [][]string{{"snapshot", "restore", at("file")}, {"backup", "restore", "--from", at("place")}} {
+			data := at(command[0])
+			etchedutlSays(t, append(command, "--to", string(kind), "--data-dir", data, peer, "--initial-cluster=default="+harness.AdvertisedPeer)...)
+			back := sourceOf(t, kind, "--data-dir", data)
+			require.Equal(t, want, holdings(t, back.Server))
+			back.Must(asRoot, "put", "again", "v")
+			again := holdings(t, back.Server)
+			becomeEtched(t, []*harness.Server{back.Server})
+			require.Equal(t, again, holdings(t, back.Server))
+		}
+	})
+}
+
+func TestKeysOfTheV2APIAreLeftBehindOnlyWithConsent(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd34, etcd35}, func(t *testing.T, kind harness.Kind) {
+		// The key is in the log, or in a file of a snapshot.
+		for _, count := range []string{"1000", "2"} {
+			from := sourceOf(t, kind, "--enable-v2", "--snapshot-count", count)
+			data := from.Server.DataDir
+			stopAfter := func(method string) {
+				for _, call := range [][2]string{{method, "/v2/keys/net/config?value=x"}, {http.MethodGet, "/v2/keys/?quorum=true"}} {
+					for range 4 {
+						caseOn(t, from.Server).Put("a", "1")
+					}
+					request, err := http.NewRequest(call[0], from.Server.URL()+call[1], nil)
+					require.NoError(t, err)
+					request.Close = true
+					answer, err := http.DefaultClient.Do(request)
+					require.NoError(t, err)
+					answer.Body.Close()
+					require.Less(t, answer.StatusCode, 300)
+				}
+				from.Server.Stop(t)
+			}
+			stopAfter(http.MethodPut)
+			require.Contains(t, refusal(t, data), "/net/config")
+			consent := filepath.Join(data, "member", "drop-v2-data")
+			require.NoError(t, os.WriteFile(consent, nil, 0o600))
+			etchedutlSays(t, "migrate", "--check", "--data-dir", data)
+			require.NoError(t, os.Remove(consent))
+			from.Server.Restart(t)
+			stopAfter(http.MethodDelete)
+			require.Equal(t, "a\n1\n", etched(t, "--data-dir", data).Must("get", "a"))
+		}
+	})
+}
