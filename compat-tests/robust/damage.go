@@ -1,6 +1,8 @@
 package main
 
 import (
+	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"math/rand"
@@ -11,10 +13,10 @@ import (
 	"time"
 )
 
-// Damage goes alone, because a member repairs itself only while the others are a quorum.
+// Damage goes alone, because a member gets a new id only while the others are a quorum.
 const damage = "damage: "
 
-// damageFaults change the files of one member, which then has to repair itself without a command.
+// damageFaults change the files of one member, which then has to repair itself. Only an older copy needs help.
 func damageFaults() []fault {
 	store := func(m *member) string { return filepath.Join(m.data(), "member", "snap", "db") }
 	ways := map[string]func(m *member, older string, rng *rand.Rand) error{
@@ -56,6 +58,7 @@ func damageOne(c *cluster, name string, way func(*member, string, *rand.Rand) er
 		}
 	}
 	m.kill()
+	waitedBefore := m.timesWaited()
 	if err := errors.Join(way(m, older, rng), m.start(c.programs)); err != nil {
 		return err
 	}
@@ -66,7 +69,30 @@ func damageOne(c *cluster, name string, way func(*member, string, *rand.Rand) er
 			return err
 		}
 	}
+	if name == olderCopy {
+		if err := emptyOlderCopy(c, m, waitedBefore); err != nil {
+			return err
+		}
+	}
 	return m.ready()
+}
+
+// timesWaited counts the log lines in which the member says that it waits with an older copy.
+func (m *member) timesWaited() int {
+	log, _ := os.ReadFile(filepath.Join(m.dir, "log"))
+	return bytes.Count(log, []byte("lost-entries records"))
+}
+
+// emptyOlderCopy does what the member advises. A copy that lacks no acknowledged entry serves, and stays.
+func emptyOlderCopy(c *cluster, m *member, waitedBefore int) error {
+	return c.plan.within(func(ctx context.Context) error {
+		if m.timesWaited() == waitedBefore {
+			_, err := m.kv.Get(ctx, "ready")
+			return err
+		}
+		m.kill()
+		return errors.Join(os.RemoveAll(m.data()), m.start(c.programs))
+	})
 }
 
 // flipBits changes a bit in each tenth page. Some of these pages are not in use.

@@ -66,7 +66,8 @@ func (p plan) allFlags() []string {
 	election := p.election().Milliseconds()
 	all := append([]string{fmt.Sprint("--heartbeat-interval=", election/10), fmt.Sprint("--election-timeout=", election)}, p.Flags...)
 	if p.damages() {
-		all = append(all, "--feature-gates=AutoJoin=true")
+		// Several members may lose their volumes in one round.
+		all = append(all, "--feature-gates=AutoJoin=true,AlwaysJoin=true")
 	}
 	if p.Progress != nil && !p.disks() {
 		// No bound holds for the machine's own disk.
