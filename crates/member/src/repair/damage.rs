@@ -1,9 +1,13 @@
 //! Tells damage from other failures, and says what an operator can do about it.
 
+use std::path::Path;
+
 use etched_datadir::error::StartError;
 use etched_datadir::paths::Paths;
+use etched_datadir::takeover::error::TakeOverError;
 use etched_storage::Error as StorageError;
 use etched_wal::disk::Disk;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
@@ -88,6 +92,10 @@ impl Damage {
             StartError::Consensus(StoreAheadOfLog { .. })
             | StartError::BadMetadata { .. }
             | StartError::LogMissing { .. } => Kind::Member,
+            // The start reads the first sector to find out whether the file is etcd's.
+            StartError::TakeOver { reason, .. } if is_bad_sector(reason, &paths.store) => {
+                Kind::Store
+            }
             StartError::Storage(error) if error.is_damage() => Kind::Store,
             StartError::Storage(StorageError::Missing { .. } | StorageError::Foreign { .. })
             | StartError::Store(_)
@@ -126,4 +134,9 @@ impl Damage {
              away, and start it with --initial-cluster-state existing{gate}"
         )
     }
+}
+
+fn is_bad_sector(error: &TakeOverError, store: &Path) -> bool {
+    let TakeOverError::Io { action: "read", path, source } = error else { return false };
+    path == store && Errno::from_io_error(source) == Some(Errno::IO)
 }
