@@ -1,7 +1,8 @@
 //! Finds the limit of memory of this process in its cgroup, of version 1 or 2.
 //!
 //! `/proc/self/cgroup` names the group, and `/proc/self/mountinfo` says where its folder is. The limits of the groups
-//! above it count too, as far as they are visible. A system without these files has no limit.
+//! above it count too, as far as they are visible. Version 1 also reports the limit of hidden ones in `memory.stat`.
+//! A system without these files has no limit.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
@@ -60,8 +61,15 @@ impl Mount {
             false => &["memory.limit_in_bytes"],
         };
         let read = |file| read_to_string(folder.join(file)).ok()?.trim().parse::<u64>().ok();
-        files.iter().filter_map(read).filter(|bytes| *bytes < NO_LIMIT).min()
+        let limits = files.iter().filter_map(read).chain(inherited_limit(folder));
+        limits.filter(|bytes| *bytes < NO_LIMIT).min()
     }
+}
+
+/// The lowest limit of a group of version 1 and of all groups above it.
+fn inherited_limit(folder: &Path) -> Option<u64> {
+    let stat = read_to_string(folder.join("memory.stat")).ok()?;
+    stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok())
 }
 
 fn has_memory(list: &str) -> bool {
@@ -120,6 +128,17 @@ pub(crate) mod tests {
         assert_eq!(memory_limit(system(groups, &mount("/"), &[unlimited]).path()), None);
         let container = [("memory/memory.limit_in_bytes", "300")];
         assert_eq!(memory_limit(system(groups, &mount("/pods/one"), &container).path()), Some(300));
+    }
+
+    #[test]
+    fn the_limit_of_a_hidden_parent_of_version_1_counts() {
+        let mount = "35 30 0:31 /task/app /sys/fs/cgroup rw - cgroup cgroup rw,memory";
+        let none = "9223372036854771712";
+        for (inherited, found) in [("400", Some(400)), (none, None)] {
+            let stat = format!("hierarchical_memsw_limit 9\nhierarchical_memory_limit {inherited}");
+            let files = [("memory.limit_in_bytes", none), ("memory.stat", &stat)];
+            assert_eq!(memory_limit(system("4:memory:/task/app", mount, &files).path()), found);
+        }
     }
 
     #[test]
