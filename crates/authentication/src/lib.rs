@@ -92,7 +92,7 @@ impl Auth {
     }
 
     /// The replicated users and roles.
-    pub fn users(&self) -> &Users {
+    pub fn users(&self) -> &Arc<Users> {
         &self.users
     }
 

@@ -1,5 +1,6 @@
 //! Authenticates callers, and checks their permissions: when a request begins, and for as long as a watch lasts.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use etched_apply::state::each_key;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
 use etched_proto::etcdserverpb::WatchCreateRequest;
-use etched_watch::{Stream, WatchCreateError};
+use etched_watch::{Access, Guard, Stream, WatchCreateError};
 
 use crate::member_state::MemberState;
 
@@ -98,7 +99,7 @@ pub fn watch_refusal(error: Error) -> String {
 }
 
 impl MemberState {
-    /// Creates a watch that lasts as long as its user may read its keys. The token is checked only now. As in etcd, an
+    /// Creates a watch that gets only events that its user may read. The token is checked only now. As in etcd, an
     /// invalid start revision is refused first. `seen` is that of [`Stream::create_after`].
     ///
     /// # Errors
@@ -125,6 +126,8 @@ impl MemberState {
     }
 
     /// Called after `change` of users or roles is applied, and before any later entry is.
+    ///
+    /// A role is edited by a revocation and a grant. So a watch survives until an event is due that its user may not see.
     pub(crate) fn end_forbidden_watches(&self, change: &AuthRequest) {
         let may_forbid = matches!(
             change,
@@ -139,14 +142,43 @@ impl MemberState {
         if !may_forbid || !self.auth.is_enabled() {
             return;
         }
-        let mut caller = Caller::default();
-        let refusal = |user: &str, key: Bytes, range_end: Bytes| {
-            user.clone_into(&mut caller.username);
-            caller.revision = if user.is_empty() { 0 } else { self.auth.revision() };
-            let watch = WatchCreateRequest { key, range_end, ..Default::default() };
-            self.auth.authorize(&caller, Action::Watch(&watch), self).err().map(watch_refusal)
+        let access = |user: &str, key: Bytes, range_end: Bytes| {
+            if user.is_empty() {
+                // The client may have a password. It logs in for a new stream, but it would give up a canceled watch.
+                return Access::Closed;
+            }
+            // No token is checked, so no revision of the auth store is too new for this caller.
+            let caller = Caller { username: user.to_owned(), revision: u64::MAX };
+            let users = Arc::clone(self.auth.users());
+            let refusal = move |key, range_end| {
+                let watch = WatchCreateRequest { key, range_end, ..Default::default() };
+                users.authorize(&caller, Action::Watch(&watch), &NoLeases).err().map(watch_refusal)
+            };
+            match (refusal(key, range_end), change) {
+                (None, _) => Access::Full,
+                // A later user with the same name may be somebody else.
+                (Some(reason), AuthRequest::AuthUserDelete(deleted)) if deleted.name == user => {
+                    Access::Canceled(reason)
+                }
+                (Some(_), _) => Access::Guarded(Guard(Box::new(move |key| {
+                    refusal(Bytes::copy_from_slice(key), Bytes::new())
+                }))),
+            }
         };
-        self.wakes.wake(self.hub.cancel_where(refusal));
+        self.wakes.wake(self.hub.review(access));
+    }
+}
+
+/// For the permission to watch, which depends on no lease.
+struct NoLeases;
+
+impl LeaseKeys for NoLeases {
+    fn each_key(
+        &self,
+        _: i64,
+        _: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
+    ) -> Result<(), etched_auth_store::Error> {
+        Ok(())
     }
 }
 

@@ -19,6 +19,8 @@ pub(super) const PREVIOUS_MAX: usize = 1000;
 #[derive(Debug, Default)]
 pub(super) struct Recipients {
     shares: Vec<Recipient>,
+    /// Whether any of them has a guard.
+    are_guarded: bool,
 }
 
 /// The events of one watcher, by their places in the revision. Usually there is one.
@@ -47,16 +49,37 @@ impl Recipients {
         find: impl Fn(&[u8], &mut dyn FnMut(Id)),
     ) {
         self.shares.clear();
+        self.are_guarded = false;
         for (place, event) in events.iter().enumerate() {
             find(event.key(), &mut |id| {
                 let watcher = watchers.get_mut(id).expect("an indexed watcher exists");
                 let revision = event.revision.main;
                 let is_new = watcher.start <= revision && watcher.seen < revision;
                 if is_new && watcher.wants.takes(event.is_delete()) {
+                    self.are_guarded |= watcher.guard.is_some();
                     add(&mut self.shares, id, watcher, place);
                 }
             });
         }
+    }
+
+    /// Takes out the watchers that may not get their events, each with the reason.
+    pub(super) fn take_forbidden(
+        &mut self,
+        events: &[Event<'_>],
+        watchers: &Slab<Watcher>,
+    ) -> Vec<(Id, String)> {
+        let mut forbidden = Vec::new();
+        if self.are_guarded {
+            self.shares.retain(|share| {
+                let watcher = watchers.get(share.watcher).expect("a concerned watcher exists");
+                let keys = share.places().map(|place| events[place].key());
+                let Some(reason) = watcher.refusal(keys) else { return true };
+                forbidden.push((share.watcher, reason));
+                false
+            });
+        }
+        forbidden
     }
 
     /// Marks the events whose previous value a watcher needs. Returns whether they should be read ahead: there are some,

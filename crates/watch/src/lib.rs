@@ -26,6 +26,7 @@
 
 mod deliver;
 mod event;
+mod guard;
 mod history;
 mod hub;
 mod index;
@@ -36,6 +37,7 @@ mod slab;
 mod tests;
 mod watcher;
 
+pub use guard::{Access, Guard};
 pub use history::History;
 pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, Round, Stream, WatchCreateError};
 pub use outbox::{Limits, Wakes};

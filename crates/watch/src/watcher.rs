@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::guard::Guard;
 use super::index::Span;
 use super::outbox::Outbox;
 use super::slab::Id;
@@ -21,6 +22,8 @@ pub(super) struct Watcher {
     /// revision.
     pub(super) seen: i64,
     pub(super) wants: Wants,
+    /// Set if its user may not read all its keys.
+    pub(super) guard: Option<Guard>,
     pub(super) state: State,
     /// Its place in the list of synced watchers with the same span.
     pub(super) place: usize,
@@ -29,6 +32,13 @@ pub(super) struct Watcher {
     pub(super) mark: usize,
     /// Whether it gets no progress answer at the next interval, because it has just got an event with the revision.
     pub(super) skips_progress: bool,
+}
+
+impl Watcher {
+    /// The reason why it may not get the events of these keys.
+    pub(super) fn refusal<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) -> Option<String> {
+        keys.find_map(&self.guard.as_ref()?.0)
+    }
 }
 
 /// The options of a watch.

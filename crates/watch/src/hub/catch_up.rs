@@ -223,9 +223,16 @@ impl Inner {
             if !self.is_reading(watcher.id) {
                 continue;
             }
+            let next = watcher.reached(reading.until);
+            let records = watcher.taken.iter().map(|place| &reading.records[*place]);
+            let due = records.take_while(|(revision, _)| revision.main < next);
+            let keys = due.map(|(_, record)| event::key_of(&record.bytes));
+            if let Some(reason) = self.watchers.get(watcher.id).and_then(|of| of.refusal(keys)) {
+                self.forbid(watcher.id, &reason, wakes);
+                continue;
+            }
             let served = !watcher.answers.is_empty();
             self.deliver(watcher, reading.current, wakes);
-            let next = watcher.reached(reading.until);
             if next > reading.current {
                 level[place] = Some(watcher.id);
             } else {
@@ -279,13 +286,20 @@ impl Inner {
                 index
                     .visit(key, &mut |place: usize| level[place].into_iter().for_each(&mut *visit));
             });
-            let mut slow = Vec::new();
-            self.recipients.deliver(&mut events, &mut self.watchers, history, &mut slow, wakes)?;
-            for id in slow {
+            let mut leave = |id| {
                 level
                     .iter_mut()
                     .filter(|place| **place == Some(id))
                     .for_each(|place| *place = None);
+            };
+            for (id, reason) in self.recipients.take_forbidden(&events, &self.watchers) {
+                leave(id);
+                self.forbid(id, &reason, wakes);
+            }
+            let mut slow = Vec::new();
+            self.recipients.deliver(&mut events, &mut self.watchers, history, &mut slow, wakes)?;
+            for id in slow {
+                leave(id);
                 let turn = self.ready.new_turn();
                 self.queue(id, Cursor { next: revision[0].0.main, turn });
             }
@@ -407,7 +421,7 @@ impl RoundWatcher {
     ) -> Result<(), RecordsError> {
         let mut revisions = 0;
         let mut last = 0;
-        for place in self.taken.drain(..) {
+        for &place in &self.taken {
             let event = &mut events[place];
             if event.revision.main != last {
                 if *capacity == 0 {

@@ -15,6 +15,7 @@ use etched_proto::etcdserverpb::WatchResponse;
 
 use super::deliver::Recipients;
 use super::event::Event;
+use super::guard::Access;
 use super::history::History;
 use super::index::Index;
 use super::outbox::{Item, Limits, Outbox, Wakes};
@@ -181,28 +182,24 @@ impl Hub {
         wakes
     }
 
-    /// Cancels the watchers for whose user, key and range end `refusal` gives a reason. They get no further event.
-    ///
-    /// A stream without a user is closed instead. Its client may have a password that it has not needed so far. It logs
-    /// in for the next stream, but it would give up a canceled watch.
-    pub fn cancel_where(
-        &self,
-        mut refusal: impl FnMut(&str, Bytes, Bytes) -> Option<String>,
-    ) -> Wakes {
-        let (mut wakes, mut inner) = (Wakes::default(), self.lock());
+    /// Asks `access` about the user, key and range end of each watcher. To be called when a permission was taken away.
+    pub fn review(&self, mut access: impl FnMut(&str, Bytes, Bytes) -> Access) -> Wakes {
+        let (mut wakes, mut locked) = (Wakes::default(), self.lock());
+        let inner = &mut *locked;
         let active = inner.watchers.iter().filter(|(_, watcher)| watcher.state != State::Compacted);
-        let refused = active.filter_map(|(_, watcher)| {
-            let stream = inner.streams.get(watcher.stream).expect("a watcher has a stream");
+        for id in active.map(|(id, _)| id).collect::<Vec<_>>() {
+            let watcher = inner.watchers.get_mut(id).expect("it was just listed");
+            let stream = inner.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             let (key, range_end) = watcher.span.as_requested();
-            Some((watcher.stream, watcher.watch_id, refusal(&stream.user, key, range_end)?))
-        });
-        for (stream, watch_id, reason) in refused.collect::<Vec<_>>() {
-            let state = inner.streams.get_mut(stream).expect("a watcher has a stream");
-            if !state.user.is_empty() {
-                inner.cancel(stream, watch_id, &reason, &mut wakes);
-            } else if let Some(watcher) = state.watchers.remove(&watch_id) {
-                state.outbox.close(&mut wakes);
-                inner.remove_watcher(watcher);
+            match access(&stream.user, key, range_end) {
+                Access::Full => watcher.guard = None,
+                Access::Guarded(guard) => watcher.guard = Some(guard),
+                Access::Canceled(reason) => inner.forbid(id, &reason, &mut wakes),
+                Access::Closed => {
+                    stream.watchers.remove(&watcher.watch_id);
+                    stream.outbox.close(&mut wakes);
+                    inner.remove_watcher(id);
+                }
             }
         }
         wakes
@@ -293,6 +290,9 @@ impl Inner {
         if let Some(new_records) = &mut self.new_records {
             new_records.push(records);
         }
+        for (id, reason) in self.recipients.take_forbidden(events, &self.watchers) {
+            self.forbid(id, &reason, wakes);
+        }
         let mut slow = Vec::new();
         self.recipients.deliver(events, &mut self.watchers, history, &mut slow, wakes)?;
         for id in &slow {
@@ -360,6 +360,12 @@ impl Inner {
             ..WatchResponse::default()
         };
         watcher.outbox.push(Item::Control(0, Box::new(head)), wakes);
+    }
+
+    /// Cancels a watcher whose user lacks a permission.
+    fn forbid(&mut self, id: Id, reason: &str, wakes: &mut Wakes) {
+        let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
+        self.cancel(watcher.stream, watcher.watch_id, reason, wakes);
     }
 
     /// Removes a watcher of a stream, and queues the answer. Returns false if there is no such watcher.

@@ -106,7 +106,7 @@ impl Stream {
         result
     }
 
-    /// As [`Self::create_after`], for `user`. `authorize` runs under the hub's lock, so that a [`Hub::cancel_where`]
+    /// As [`Self::create_after`], for `user`. `authorize` runs under the hub's lock, so that a [`Hub::review`]
     /// cannot come between the check and the creation.
     ///
     /// # Errors
@@ -270,6 +270,7 @@ impl Inner {
             start,
             seen,
             wants: wants_of(request),
+            guard: None,
             state: State::Compacted,
             place: 0,
             mark: 0,

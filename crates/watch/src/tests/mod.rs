@@ -1,5 +1,6 @@
 //! Specs of the hub: each row of etcd's behaviour, slow streams, and a model under random interleavings.
 
+mod guards;
 mod model;
 mod past;
 mod rows;

@@ -1,0 +1,41 @@
+//! Tests of watchers whose user has lost a permission.
+
+use super::*;
+use crate::{Access, Guard};
+
+fn forbid_secret(server: &Server) {
+    let refusal = |key: &[u8]| (key == b"secret").then(|| "denied".to_owned());
+    server.hub.review(|_, _, _| Access::Guarded(Guard(Box::new(refusal)))).wake_all();
+}
+
+/// The number of events and the reason for the cancellation in each waiting answer.
+fn answers(stream: &Stream) -> Vec<(usize, String)> {
+    drain(stream).into_iter().map(|answer| (answer.events.len(), answer.cancel_reason)).collect()
+}
+
+#[test]
+fn a_watcher_gets_its_events_until_a_forbidden_one_is_due() {
+    let server = Server::new();
+    let stream = server.open();
+    stream.create(&watch_range("a", "z")).unwrap();
+    drain(&stream);
+    forbid_secret(&server);
+    for key in ["open", "secret", "open"] {
+        server.put(key, "v");
+    }
+    assert_eq!(answers(&stream), [(1, String::new()), (0, "denied".to_owned())]);
+}
+
+#[test]
+fn a_watcher_that_is_behind_is_canceled_only_for_a_forbidden_event() {
+    for (key, expected) in [("open", (2, "")), ("secret", (0, "denied"))] {
+        let mut server = Server::new();
+        let stream = server.open();
+        stream.create(&from(server.put(key, "v"), watch_range("a", "z"))).unwrap();
+        drain(&stream);
+        forbid_secret(&server);
+        server.put("later", "v");
+        server.catch_up();
+        assert_eq!(answers(&stream), [(expected.0, expected.1.to_owned())]);
+    }
+}
