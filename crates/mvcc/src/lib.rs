@@ -11,6 +11,7 @@
 //!
 //! This crate does not use gRPC, raft, tokio or a clock.
 
+mod answer_size;
 pub mod check;
 mod compact;
 mod compaction_hashes;
@@ -47,7 +48,7 @@ pub use memory::Flushed;
 pub use reader::Reader;
 pub use record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 pub use store::{Attachment, Changes, CompactState, IndexLoader, ReplyMode, Store, Sweep};
-pub use stream::{Chunk, RangeStream};
+pub use stream::{Chunk, FIRST_CHUNK_KEYS, RangeStream};
 
 /// A limit that is lower in tests, so that small stores also use the code for large ones.
 const fn limit(usual: usize, in_tests: usize) -> usize {

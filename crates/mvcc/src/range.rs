@@ -177,6 +177,31 @@ pub(crate) fn is_key_order(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Key as i32 && order(request) != Some(true)
 }
 
+/// Bytes of the records that the answer needs, if the keys for which `is_gone` is true do not exist. So many `new_keys`
+/// may take places within the limit.
+pub(crate) fn needed_bytes(
+    tree: &Tree,
+    request: &RangeRequest,
+    revision: i64,
+    is_gone: impl Fn(&[u8]) -> bool,
+    new_keys: usize,
+) -> usize {
+    let limit = fetch_limit(request).unwrap_or(usize::MAX);
+    let (mut selection, mut lens) = (Selection::default(), Vec::new());
+    tree.visit(keys(request), revision, |key, entry| {
+        if passes(request, entry) && !is_gone(key) {
+            selection.entries.push(entry);
+            lens.push(field_len(kv_len(request, key, entry)));
+        }
+        if lens.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    if request.sort_target == SortTarget::Value as i32 {
+        return lens.iter().sum();
+    }
+    let places = selection.places(request).into_iter();
+    places.take(cut(request).saturating_sub(new_keys)).map(|at| lens[at]).sum()
+}
+
 /// Bytes of the answer for one key, without the tag and length of its field.
 pub(crate) fn kv_len(request: &RangeRequest, key: &[u8], entry: Entry) -> usize {
     let tail = if is_index_only(request) { 0 } else { entry.tail() as usize };

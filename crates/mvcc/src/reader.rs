@@ -142,6 +142,14 @@ impl Reader {
         Ok((txn::read_only(&self.core, &snapshot, request)?, snapshot.current))
     }
 
+    /// Bytes of the stored records that the answer to a transaction would need if it ran now. Only compares read records.
+    ///
+    /// # Errors
+    /// [`Error::Records`].
+    pub fn answer_bytes(&self, request: &TxnRequest) -> Result<usize, Error> {
+        crate::answer_size::of_txn(&self.core, &self.core.snapshot(), request)
+    }
+
     /// The hash that etcd returns for HashKV at `revision` (0: the current revision), and the current revision.
     ///
     /// If there was a compaction at this revision and its hash is stored, returns the stored hash, even after later

@@ -17,7 +17,7 @@ use crate::record::Revision;
 use crate::shared::{Core, resolve};
 
 /// Most keys of the first chunk.
-const FIRST_CHUNK_KEYS: i64 = 10;
+pub const FIRST_CHUNK_KEYS: i64 = 10;
 /// A chunk that gets too large ends at a multiple of so many keys.
 const BATCH: usize = limit(64, 2);
 /// A chunk has at most this size and one more record, even if the requested size is larger.
@@ -53,7 +53,7 @@ impl Chunk {
 ///
 /// The chunks are in key order, for any sort target of the request. Between two chunks, only the next key is stored, so
 /// a compaction above the revision ends the stream.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct RangeStream {
     core: Arc<Core>,
     /// `key`, `limit` and `revision` are those of the next chunk.
