@@ -9,6 +9,7 @@
 
 pub mod gateway;
 pub mod http;
+mod spill;
 pub mod state;
 mod turns;
 pub mod v3rpc;

@@ -4,8 +4,8 @@
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
 //! CPU quota, GOMAXPROCS ──> Limits::cores
 //! ```
-//! The limits belong to the process, so all members in a process have the same budgets. They apply from the call of
-//! [`adopt`] on. Tools and simulations do not call it, so they behave the same on each machine.
+//! The limits apply from the call of [`adopt`] on. Tools and simulations do not call it, so they behave the same on each
+//! machine. Each member has budgets of these sizes for itself, so it never waits for another member in its process.
 //!
 //! This crate enforces nothing. Each user of a budget says what happens when it is used up.
 
@@ -48,14 +48,8 @@ pub struct Budgets {
     pub limit: Option<usize>,
     /// Requests that arrive or wait for their answer.
     pub requests: usize,
-    /// Windows of large answers in key order.
-    pub windows: usize,
-    /// Large answers that are in memory as a whole.
-    pub whole_answers: usize,
-    /// Answers that clients have not taken yet. Messages of streams have as much again.
-    pub unsent: usize,
-    /// Events that wait for watch streams. None: each stream has its full queue, however many streams there are.
-    pub events: Option<usize>,
+    /// Answers and events that are made or wait for their clients.
+    pub answers: usize,
     /// Records that are not in the store's file yet.
     pub unstored: usize,
     /// The cache of the store's file. None: as configured.
@@ -78,10 +72,7 @@ impl Budgets {
         Self {
             limit,
             requests: part(10, 512),
-            windows: part(2, 64),
-            whole_answers: part(4, 224),
-            unsent: part(1, 64),
-            events: thirty_seconds(1),
+            answers: part(9, 504),
             unstored: part(2, 64),
             cache: thirty_seconds(1),
             log: part(3, 64),

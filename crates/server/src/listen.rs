@@ -308,6 +308,10 @@ pub(crate) async fn serve(
                 // works.
                 let _ = stream.set_nodelay(true);
                 let _ = probe(&stream);
+                #[cfg(target_os = "linux")]
+                if endpoint.service != Service::Http(PortKind::Peer) {
+                    crate::memory_limit::limit_socket(&stream);
+                }
                 let remote = stream.peer_addr().ok().map(tcp::canonical);
                 // Only spans use this address.
                 let local = shared.tracer().and_then(|_| stream.local_addr().ok());
@@ -472,7 +476,11 @@ where
     let (api, remote) = (Arc::clone(&shared), connection.remote);
     let config = &api.config;
     let keepalive = config.keepalive_interval.map(|interval| (interval, config.keepalive_timeout));
-    let settings = http2::Settings { max_streams: config.max_concurrent_streams, keepalive };
+    let settings = http2::Settings {
+        max_streams: config.max_concurrent_streams,
+        keepalive,
+        memory_limit: etched_budgets::get().limit,
+    };
     let answer = move |request| answer(Arc::clone(&shared), &connection, request);
     let mut connection = http2::Connection::new(socket.handle(), remote, settings, answer);
     tokio::select! {

@@ -33,15 +33,26 @@ pub(crate) fn report(config: &Config, network_threads: usize) {
         "cores-source" = limits.cores.source,
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
-        "windows-bytes" = budgets.windows,
-        "whole-answers-bytes" = budgets.whole_answers,
-        "unsent-bytes" = budgets.unsent,
+        "answers-bytes" = budgets.answers,
         "unstored-bytes" = budgets.unstored,
         "cache-bytes" = config.cache_bytes,
         "log-bytes" = budgets.log,
         "peer-messages-bytes" = budgets.peer_messages,
         "chose budgets of memory and threads"
     );
+}
+
+/// A cgroup also counts the bytes in sockets, and a client that does not read leaves megabytes there. This limits only
+/// the bytes that are not on their way yet. A small buffer would slow down distant clients.
+#[cfg(target_os = "linux")]
+pub(crate) fn limit_socket(stream: &tokio::net::TcpStream) {
+    /// So many full sockets would take the whole limit.
+    const SOCKETS: usize = 4096;
+    if let Some(limit) = etched_budgets::get().limit {
+        let bytes = (limit / SOCKETS).clamp(32 << 10, 4 << 20) as u32;
+        // A socket that refuses the option still works.
+        let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(bytes);
+    }
 }
 
 /// Warns when the key index needs half of the limit, and again each time it has grown by a quarter.

@@ -30,6 +30,7 @@ use tonic::Status;
 use crate::http::request_body::{HttpRequestBody, unread};
 use crate::state::Api;
 use crate::v3rpc;
+use crate::v3rpc::intake::{self, Intake};
 use etched_net::grpc::{self, Body};
 
 /// All paths of the gateway begin with this.
@@ -47,7 +48,8 @@ pub async fn serve(
     if request.method() != Method::POST {
         return unread(request, error::response(&Status::unimplemented("Method Not Allowed")));
     }
-    match call(shared, connection, full_name, request).await {
+    let origin = connection.origins.anonymous();
+    match origin.scope(call(shared, connection, full_name, request)).await {
         Ok(response) => response,
         Err(status) => error::response(&status),
     }
@@ -65,11 +67,12 @@ async fn call(
 ) -> Result<Response<Body>, Status> {
     let method = *Schema::get().method(full_name).expect("a test holds the routes to the schema");
     let head = call_metadata::CallMetadata::new(request.headers())?;
-    let limits = request::Limits::of(&shared);
-    let body = if method.client_streams {
-        request::many(request.into_body(), method.input, limits)
+    // The request keeps its memory until it is answered.
+    let (body, _intake) = if method.client_streams {
+        (request::many(&shared, request.into_body(), method.input), Intake::default())
     } else {
-        request::one(request.into_body(), method.input, limits).await?
+        let is_queued = grpc::Method::at(&format!("/{full_name}")).is_ok_and(intake::is_queued);
+        request::one(&shared, request.into_body(), method.input, is_queued).await?
     };
     let inner = head.into_request(full_name, grpc::GrpcRequestBody::Made(body))?;
     // etcd's gateway uses a certificate of its own, whose name is ignored.

@@ -1,6 +1,7 @@
 //! Reads messages from the body of an HTTP request.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -12,29 +13,13 @@ use tonic::Status;
 
 use crate::http::request_body::HttpRequestBody;
 use crate::state::Api;
-use etched_net::grpc::{self, ChunkSource, MemoryPermit, PREFIX};
+use crate::state::large_answers::SMALL_BYTES;
+use crate::v3rpc::intake::Intake;
+use etched_net::grpc::{self, Arrival, ChunkSource, PREFIX};
 
 /// A JSON value may be this many times as long as the largest message. Base64 needs a third more, and the rest is for
 /// names, white space and escapes.
 pub(super) const TEXT_FACTOR: usize = 8;
-
-/// The limits for one request.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
-    /// Bytes of the largest message.
-    message: usize,
-    /// Bytes of the memory budget for large messages.
-    share: usize,
-}
-
-impl Limits {
-    pub(super) fn of(shared: &Api) -> Self {
-        Self {
-            message: shared.config.message_limit(),
-            share: grpc::share(shared.network_threads(), shared.config.message_limit()),
-        }
-    }
-}
 
 /// How long a call waits for the end of the request after its message has arrived.
 const DRAIN_TIME: Duration = Duration::from_secs(10);
@@ -44,11 +29,12 @@ const DRAIN_TIME: Duration = Duration::from_secs(10);
 /// # Errors
 /// InvalidArgument for an invalid message, ResourceExhausted for one that is too large.
 pub(super) async fn one(
+    shared: &Arc<Api>,
     body: HttpRequestBody,
     message: MessageId,
-    limits: Limits,
-) -> Result<Pin<Box<dyn ChunkSource>>, Status> {
-    let mut texts = Texts::new(body, limits);
+    is_queued: bool,
+) -> Result<(Pin<Box<dyn ChunkSource>>, Intake), Status> {
+    let mut texts = Texts::new(shared, body, is_queued);
     let first = std::future::poll_fn(|cx| texts.poll_next(cx)).await;
     let wire = match first.map(|text| Ok(json::decode(message, &text?)?)) {
         None => Vec::new(),
@@ -58,26 +44,33 @@ pub(super) async fn one(
             return Err(Failure::into(failure));
         }
     };
-    if wire.len() > limits.message {
-        return Err(grpc::too_large(wire.len(), limits.message));
+    let limit = shared.config.message_limit();
+    if wire.len() > limit {
+        return Err(grpc::too_large(wire.len(), limit));
     }
-    // The budget counts the message until the end of the request. After that, the reader of the message counts it.
-    let mut permit = MemoryPermit::default();
-    permit.grow_to(wire.len(), limits.share)?;
+    let mut intake = std::mem::take(&mut texts.intake);
+    // The end of the request is still missing, so its client can still stall.
+    let arrival = Arrival { expected: wire.len() + 1, received: wire.len() };
+    std::future::poll_fn(|cx| intake.poll(cx, shared, is_queued, arrival)).await?;
     if !texts.body.is_endless() {
         // A client that never ends its request still gets its answer, but loses the connection.
-        let _ = tokio::time::timeout(DRAIN_TIME, texts.drain()).await;
+        let mut drained = pin!(tokio::time::timeout(DRAIN_TIME, texts.drain()));
+        std::future::poll_fn(|cx| {
+            ready!(intake.poll(cx, shared, is_queued, arrival))?;
+            drained.as_mut().poll(cx).map(|_| Ok::<_, Status>(()))
+        })
+        .await?;
     }
-    Ok(Box::pin(Once(Some(framed(&wire)))))
+    Ok((Box::pin(Once(Some(framed(&wire)))), intake))
 }
 
 /// The messages of a call, as they arrive. The first invalid one ends them, as in etcd.
 pub(super) fn many(
+    shared: &Arc<Api>,
     body: HttpRequestBody,
     message: MessageId,
-    limits: Limits,
 ) -> Pin<Box<dyn ChunkSource>> {
-    Box::pin(Many { texts: Some(Texts::new(body, limits)), message })
+    Box::pin(Many { texts: Some(Texts::new(shared, body, false)), message })
 }
 
 fn framed(wire: &[u8]) -> Bytes {
@@ -110,7 +103,9 @@ impl ChunkSource for Many {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let Some(texts) = &mut self.texts else { return Poll::Ready(None) };
-        let wire = match ready!(texts.poll_next(cx)) {
+        let text = ready!(texts.poll_next(cx));
+        texts.intake = Intake::default();
+        let wire = match text {
             Some(Ok(text)) => json::decode(self.message, &text).map_err(Failure::from),
             Some(Err(failure)) => Err(failure),
             None => return Poll::Ready(None),
@@ -160,25 +155,27 @@ impl From<Failure> for Status {
 /// Cuts a body into JSON values.
 struct Texts {
     body: HttpRequestBody,
-    limits: Limits,
+    shared: Arc<Api>,
+    /// Whether it waits for its memory.
+    is_queued: bool,
     scanner: Scanner,
     /// The last received bytes, if they are not read yet.
     chunk: Bytes,
     /// The beginning of a value, from earlier chunks.
     buffer: BytesMut,
-    /// The part of the memory budget for the buffer.
-    permit: MemoryPermit,
+    intake: Intake,
 }
 
 impl Texts {
-    fn new(body: HttpRequestBody, limits: Limits) -> Self {
+    fn new(shared: &Arc<Api>, body: HttpRequestBody, is_queued: bool) -> Self {
         Self {
             body,
-            limits,
+            shared: Arc::clone(shared),
+            is_queued,
             scanner: Scanner::default(),
             chunk: Bytes::new(),
             buffer: BytesMut::new(),
-            permit: MemoryPermit::default(),
+            intake: Intake::default(),
         }
     }
 
@@ -190,6 +187,9 @@ impl Texts {
                 Ok(None) => {}
                 Err(failure) => return Poll::Ready(Some(Err(failure))),
             }
+            let arrival = self.arrival();
+            ready!(self.intake.poll(cx, &self.shared, self.is_queued, arrival))
+                .map_err(Failure::Ends)?;
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 Some(Err(_)) => {
@@ -206,6 +206,17 @@ impl Texts {
         }
     }
 
+    /// A large value of unknown length is expected to be as long as the largest message.
+    fn arrival(&self) -> Arrival {
+        let (received, limit) = (self.buffer.len(), self.shared.config.message_limit());
+        let expected = match self.body.size_hint().exact() {
+            Some(rest) => received + rest.min(limit as u64) as usize,
+            None if received <= SMALL_BYTES => received + 1,
+            None => limit.max(received + 1),
+        };
+        Arrival { expected, received }
+    }
+
     /// Takes a complete value out of the received bytes, if there is one.
     fn take_value(&mut self) -> Result<Option<Bytes>, Failure> {
         if let Some(end) = self.scanner.push(&self.chunk)? {
@@ -214,11 +225,10 @@ impl Texts {
         let chunk = std::mem::take(&mut self.chunk);
         if self.scanner.has_begun() {
             let length = self.buffer.len() + chunk.len();
-            let most = self.limits.message.saturating_mul(TEXT_FACTOR);
+            let most = self.shared.config.message_limit().saturating_mul(TEXT_FACTOR);
             if length > most {
                 return Err(Failure::Ends(grpc::too_large(length, most)));
             }
-            self.permit.grow_to(length, self.limits.share).map_err(Failure::Ends)?;
             self.buffer.extend_from_slice(&chunk);
         }
         Ok(None)
@@ -227,7 +237,6 @@ impl Texts {
     /// The value that ends with the first `end` bytes of the chunk.
     fn cut(&mut self, end: usize) -> Bytes {
         self.scanner = Scanner::default();
-        self.permit = MemoryPermit::default();
         let last = self.chunk.split_to(end);
         let value = if self.buffer.is_empty() {
             last

@@ -1,46 +1,104 @@
-//! The memory that all large answers share. Callers get it in turn.
+//! The memory that a member has for requests and answers. A [`Share`] is the only kind of permit for it.
+//!
+//! The rule: a request never waits for something that only the client of another stream, or a quorum that it does not
+//! need, can release. So there are three kinds of pools:
+//!
+//! | pool | who waits for it | what its holders wait for |
+//! | --- | --- | --- |
+//! | `unqueued`, `unsent` | nobody | anything |
+//! | `reads` | reads | the disk; their client, until the share [is due](Share::is_due) |
+//! | `write_requests`, `write_answers` | requests that need a quorum | the same, and the quorum |
+//!
+//! A request takes shares in the order `write_requests`, `write_answers`, `reads`, and never waits for a pool of which it
+//! has a share.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use bytes::Bytes;
+use etched_budgets::Budgets;
 use tokio::time::Instant;
 
-use crate::turns::{Claim, Rule, Turn, Turns, Used, Verdict};
+use crate::spill::SpillFile;
+use crate::turns::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
 use etched_net::origin::Origin;
 
+/// Requests and answers up to this size need no share. Their stream needs as much memory.
+pub(crate) const SMALL_BYTES: usize = 8 << 10;
+/// Larger answers are never given to a connection in one piece.
+pub(crate) const LARGE_BYTES: usize = 1 << 20;
 /// How long a client may keep a share while others wait.
 pub(crate) const HOLD: Duration = Duration::from_secs(1);
-/// Most MiB of answers that wait for slow clients on the disk.
-const SPILLED_MIB_MAX: usize = 1024;
+/// Time between two checks of a share whose holder waits.
+pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-/// The memory for large answers.
+/// See the module.
 #[derive(Debug)]
 pub(crate) struct LargeAnswers {
-    /// For windows of answers in key order.
-    pub(crate) windows: MemoryPool,
-    /// For answers that are in memory as a whole, and for large windows.
-    pub(crate) whole: MemoryPool,
-    /// For compressed answers. They are made from answers that have a share of the other pools.
-    pub(crate) compressed: MemoryPool,
-    /// One permit for each MiB.
-    pub(crate) spilled: Arc<Semaphore>,
+    /// The memory limit that the pools are parts of.
+    pub(crate) limit: Option<usize>,
+    /// Large writes, from their first bytes to their outcome.
+    pub(crate) write_requests: MemoryPool,
+    /// All other requests.
+    pub(crate) unqueued: MemoryPool,
+    /// Answers that are sent piece by piece.
+    pub(crate) reads: MemoryPool,
+    /// The same for requests that need a quorum after they have got their share.
+    pub(crate) write_answers: MemoryPool,
+    /// Answers that a connection gets in one piece, which is faster. They cannot be taken back.
+    pub(crate) unsent: MemoryPool,
+    /// Bytes that all watch streams divide among themselves.
+    pub(crate) events: usize,
+    /// Has a reference for each answer that is sent piece by piece.
+    pub(crate) senders: Arc<()>,
+    pub(crate) spill: SpillFile,
 }
 
 impl Default for LargeAnswers {
     fn default() -> Self {
-        let budgets = etched_budgets::get();
+        let Budgets { limit, requests, answers, .. } = etched_budgets::get();
         Self {
-            windows: MemoryPool::new(budgets.windows),
-            whole: MemoryPool::new(budgets.whole_answers),
-            compressed: MemoryPool::new(budgets.windows),
-            spilled: Arc::new(Semaphore::new(SPILLED_MIB_MAX)),
+            limit,
+            // The last fifth is for requests that wait.
+            write_requests: MemoryPool::new(requests / 5 * 2),
+            unqueued: MemoryPool::new(requests / 5 * 2),
+            reads: MemoryPool::new(answers / 9 * 5),
+            write_answers: MemoryPool::new(answers / 9 * 2),
+            unsent: MemoryPool::new(answers / 9),
+            events: answers / 9,
+            senders: Arc::default(),
+            spill: SpillFile::default(),
         }
     }
 }
 
-/// Bytes of a pool. One caller gets at most half of them, unless it needs more for a single answer. An answer that is
-/// larger than the pool gets it alone.
+impl LargeAnswers {
+    /// Bytes of the largest answer that a caller may get in one piece now.
+    pub(crate) fn one_piece_max(&self, caller: CallerId) -> usize {
+        self.unsent.room(caller).clamp(SMALL_BYTES, LARGE_BYTES)
+    }
+
+    /// Counts an answer in one piece until the connection has written it.
+    pub(crate) fn count_unsent(&self, caller: CallerId, data: Bytes) -> Bytes {
+        if data.len() <= SMALL_BYTES {
+            return data;
+        }
+        Bytes::from_owner(Counted { _share: self.unsent.share_of(caller, data.len()), data })
+    }
+}
+
+struct Counted {
+    data: Bytes,
+    _share: Share,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Bytes of a pool. One caller gets at most half of them, unless it needs more for a single share.
 #[derive(Debug)]
 struct Capacity(usize);
 
@@ -48,7 +106,7 @@ impl Rule for Capacity {
     fn judge(&mut self, claim: Claim, used: Used) -> Verdict {
         if used.by_caller > 0 && used.by_caller + claim.size > self.0 / 2 {
             Verdict::Skip
-        } else if used.by_all > 0 && used.by_all + claim.size > self.0 {
+        } else if used.by_all + claim.size > self.0 {
             Verdict::Stop
         } else {
             Verdict::Admit
@@ -56,7 +114,7 @@ impl Rule for Capacity {
     }
 }
 
-/// A request without memory waits until its deadline.
+/// Memory that callers get in turn.
 #[derive(Debug)]
 pub(crate) struct MemoryPool {
     pub(crate) bytes: usize,
@@ -68,19 +126,49 @@ impl MemoryPool {
         Self { bytes, turns: Turns::new(Capacity(bytes)) }
     }
 
+    /// A larger share counts as this much. So there is only one of them at a time, and small ones fit beside it.
+    pub(crate) const fn share_max(&self) -> usize {
+        self.bytes - self.bytes / 5
+    }
+
+    pub(crate) fn used(&self) -> Used {
+        self.turns.used(Origin::caller())
+    }
+
+    /// Bytes that are free for a caller.
+    pub(crate) fn room(&self, caller: CallerId) -> usize {
+        let Used { by_all, by_caller } = self.turns.used(caller);
+        self.bytes.saturating_sub(by_all).min((self.bytes / 2).saturating_sub(by_caller))
+    }
+
+    /// See [`Turns::has_too_many`].
+    pub(crate) fn has_too_many(&self, most: usize) -> bool {
+        self.turns.has_too_many(Origin::caller(), most)
+    }
+
     /// Waits for a share for the call that runs.
-    pub(crate) async fn share(&self, bytes: usize) -> Share {
-        Share::of(self.turns.take(Origin::caller(), Claim::of(bytes)).await)
+    pub(crate) fn share(&self, bytes: usize) -> impl Future<Output = Share> + Send + use<> {
+        let (turns, most) = (self.turns.clone(), self.share_max());
+        async move {
+            let queued = turns.take(Origin::caller(), Claim::of(bytes.min(most)));
+            Share::of(queued.await, bytes, most)
+        }
     }
 
     /// A share, if it is free now.
     pub(crate) fn try_share(&self, bytes: usize) -> Option<Share> {
-        self.turns.try_take(Origin::caller(), Claim::of(bytes)).map(Share::of)
+        let most = self.share_max();
+        let turn = self.turns.try_take(Origin::caller(), Claim::of(bytes.min(most)))?;
+        Some(Share::of(turn, bytes, most))
     }
 
     /// A share for memory that is in use already.
     pub(crate) fn share_now(&self, bytes: usize) -> Share {
-        Share::of(self.turns.take_now(Origin::caller(), bytes))
+        self.share_of(Origin::caller(), bytes)
+    }
+
+    fn share_of(&self, caller: CallerId, bytes: usize) -> Share {
+        Share::of(self.turns.take_now(caller, bytes), bytes, usize::MAX)
     }
 }
 
@@ -89,20 +177,25 @@ impl MemoryPool {
 #[derive(Debug)]
 pub(crate) struct Share {
     turn: Turn<Capacity>,
+    bytes: usize,
+    /// The pool counts at most so many of them.
+    counted_max: usize,
     due_at: Instant,
 }
 
 impl Share {
-    fn of(turn: Turn<Capacity>) -> Self {
-        Self { turn, due_at: Instant::now() + HOLD }
+    fn of(turn: Turn<Capacity>, bytes: usize, counted_max: usize) -> Self {
+        Self { turn, bytes, counted_max, due_at: Instant::now() + HOLD }
     }
 
     pub(crate) const fn bytes(&self) -> usize {
-        self.turn.size()
+        self.bytes
     }
 
     pub(crate) fn resize(&mut self, bytes: usize) {
-        self.turn.resize(bytes);
+        if std::mem::replace(&mut self.bytes, bytes) != bytes {
+            self.turn.resize(bytes.min(self.counted_max));
+        }
     }
 
     /// The client has so much time from now on.
@@ -117,7 +210,12 @@ impl Share {
 
     /// Whether the client must give the share back, because its time is over and others wait.
     pub(crate) fn is_due(&self) -> bool {
-        self.is_late() && self.turn.others_wait()
+        self.is_late() && self.is_wanted()
+    }
+
+    /// Whether others wait for the pool.
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.turn.others_wait()
     }
 }
 
@@ -146,11 +244,12 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn an_answer_that_is_larger_than_the_pool_gets_it_alone() {
+    async fn an_answer_that_is_larger_than_the_pool_leaves_room_only_for_small_ones() {
         let (pool, other) = (MemoryPool::new(8), Origins::default());
         let mut large = gets(pool.share(20)).await.expect("it is free");
-        assert!(gets(other.anonymous().scope(pool.share(1))).await.is_none());
-        large.resize(7);
         assert!(gets(other.anonymous().scope(pool.share(1))).await.is_some());
+        assert!(gets(other.anonymous().scope(pool.share(2))).await.is_none());
+        large.resize(6);
+        assert!(gets(other.anonymous().scope(pool.share(2))).await.is_some());
     }
 }

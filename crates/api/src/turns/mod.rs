@@ -1,4 +1,4 @@
-//! Serves callers in turn: for proposals, for the read pool, and for the memory of large answers.
+//! Serves callers in turn: for proposals, for the read pool, and for memory.
 //!
 //! ```text
 //! call ──Origin: user or connection──> Turns::take ──waits in the FairQueue──> Turn, until it is dropped
@@ -21,6 +21,9 @@ pub(crate) use etched_net::origin::CallerId;
 use queue::{Admission, FairQueue};
 pub(crate) use queue::{Claim, Rule, Used, Verdict};
 
+/// So many requests of a caller may always wait.
+const WAITING_OWN: usize = 64;
+
 /// A fair queue for tasks of any thread.
 #[derive(Debug)]
 pub(crate) struct Turns<R>(Arc<Mutex<FairQueue<R>>>);
@@ -34,6 +37,16 @@ impl<R> Clone for Turns<R> {
 impl<R: Rule> Turns<R> {
     pub(crate) fn new(rule: R) -> Self {
         Self(Arc::new(Mutex::new(FairQueue::new(rule))))
+    }
+
+    pub(crate) fn used(&self, caller: CallerId) -> Used {
+        self.0.lock().used(caller)
+    }
+
+    /// Whether `most` requests wait, and this caller is one of those who cause that.
+    pub(crate) fn has_too_many(&self, caller: CallerId, most: usize) -> bool {
+        let queue = self.0.lock();
+        queue.waiting() >= most && queue.waiting_of(caller) > WAITING_OWN
     }
 
     /// A turn, if the request need not wait.

@@ -113,6 +113,10 @@ impl<R: Rule> FairQueue<R> {
         self.waiting
     }
 
+    pub(super) fn used(&self, id: CallerId) -> Used {
+        Used { by_all: self.used, by_caller: self.callers.get(&id).map_or(0, |caller| caller.used) }
+    }
+
     pub(super) fn waiting_of(&self, id: CallerId) -> usize {
         self.callers.get(&id).map_or(0, |caller| caller.requests.len())
     }

@@ -9,7 +9,8 @@
 //! is measured on a write that finds the window empty. While the window is always full, it is emptied for this from
 //! time to time.
 //!
-//! A write waits for as long as other writes succeed, or until its client gives up.
+//! A write waits for as long as other writes succeed, or until its client gives up. If none succeeds, it fails after
+//! the time of a request, as in etcd. All its waits count towards that time, also those for memory.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,10 +41,9 @@ const MEASURE_PAUSES: u32 = 25;
 const MEASURE_PAUSE_MIN: Duration = Duration::from_millis(250);
 /// How often writes that wait for the flusher check again.
 const FLUSHER_CHECK: Duration = Duration::from_millis(2);
-/// Memory of a small write that waits. If such writes use up the budget for requests, further ones are refused, unless
-/// their caller has at most [`WAITING_OWN`].
+/// Memory of a small write that waits. If such writes use up the budget for requests, further ones of busy callers are
+/// refused.
 const WAITING_BYTES: usize = 8 << 10;
-const WAITING_OWN: usize = 64;
 
 /// The rule for proposals.
 pub(crate) struct Window {
@@ -56,6 +56,8 @@ pub(crate) struct Window {
     was_full: bool,
     next_measurement: Instant,
     last_outcome: Instant,
+    /// When a write found the window empty, if there was no outcome since.
+    busy_since: Option<Instant>,
 }
 
 impl Window {
@@ -67,6 +69,7 @@ impl Window {
             was_full: false,
             next_measurement: Instant::now(),
             last_outcome: Instant::now(),
+            busy_since: None,
         }
     }
 
@@ -84,7 +87,7 @@ impl Window {
 
     /// Called for each write that has an outcome. `was_first` says that it found the window empty.
     fn note(&mut self, cost: usize, was_first: bool, began: Instant) {
-        self.last_outcome = Instant::now();
+        (self.last_outcome, self.busy_since) = (Instant::now(), None);
         let took = self.last_outcome - began;
         // The first write of a full window has the others in its batch.
         if was_first && (!self.was_full || self.measures()) {
@@ -101,6 +104,9 @@ impl Window {
 
 impl Rule for Window {
     fn judge(&mut self, claim: Claim, used: Used) -> Verdict {
+        if used.by_all == 0 {
+            self.busy_since.get_or_insert_with(Instant::now);
+        }
         self.was_full |= used.by_all >= self.size();
         if used.by_all >= self.size() || used.by_all > 0 && self.measures() {
             Verdict::Stop
@@ -149,7 +155,12 @@ impl Writes {
         };
         let (mut proposed, began) =
             (Proposed { member: &self.member, turn: Some(turn) }, Instant::now());
-        let outcome = self.member.propose(credentials, field, body).await;
+        let outcome = if Origin::waits_since().is_none() {
+            self.member.propose(credentials, field, body).await
+        } else {
+            let proposing = Box::pin(self.member.propose(credentials, field, body));
+            Box::pin(self.in_time(proposing)).await.flatten()
+        };
         let is_refused = matches!(
             outcome,
             Err(Error::InvalidAuthToken | Error::RequestTooLarge | Error::Stopped)
@@ -162,32 +173,44 @@ impl Writes {
         outcome
     }
 
-    fn has_too_many(&self, caller: CallerId) -> bool {
-        let queue = self.turns.0.lock();
-        queue.waiting() >= etched_budgets::get().requests / WAITING_BYTES
-            && queue.waiting_of(caller) > WAITING_OWN
-    }
-
     async fn wait(&self, caller: CallerId, claim: Claim) -> Result<Turn<Window>, Error> {
-        if self.has_too_many(caller) {
+        if self.turns.has_too_many(caller, etched_budgets::get().requests / WAITING_BYTES) {
             return Err(Error::TooManyRequests);
         }
-        let (mut queued, began) = (pin!(self.turns.take(caller, claim)), Instant::now());
+        let queued = self.turns.take(caller, claim);
         if !std::mem::replace(&mut self.turns.0.lock().rule.checks_flusher, true) {
             tokio::task::spawn_local(check_flusher(self.turns.clone()));
         }
-        let mut since = began;
+        self.in_time(queued).await
+    }
+
+    /// Waits for something that a write needs, until [`Self::deadline`] fails.
+    pub(crate) async fn in_time<T>(&self, event: impl Future<Output = T>) -> Result<T, Error> {
+        let (mut event, since) = (pin!(event), Origin::begin_waiting());
         loop {
-            let deadline = since + self.member.config.request_timeout();
-            if let Ok(turn) = within(Some(deadline), queued.as_mut()).await {
-                return Ok(turn);
+            if let Ok(event) = within(Some(self.deadline(since)?), event.as_mut()).await {
+                return Ok(event);
             }
-            if self.turns.0.lock().rule.last_outcome <= since {
-                let timeout = self.member.proposal_outcome(Err(Elapsed), began.into_std());
-                return Err(timeout.err().unwrap_or(Error::Timeout));
-            }
-            since = Instant::now();
         }
+    }
+
+    /// When a write that waits `since` some time has to ask again.
+    ///
+    /// # Errors
+    /// It has waited for the time of a request, and writes have been without an outcome for as long.
+    pub(crate) fn deadline(&self, since: Instant) -> Result<Instant, Error> {
+        let (queue, now) = (self.turns.0.lock(), Instant::now());
+        let is_idle = queue.used(Origin::caller()).by_all == 0;
+        let progress = if is_idle { now } else { queue.rule.last_outcome };
+        let stuck_since = queue.rule.busy_since.unwrap_or(progress);
+        drop(queue);
+        let deadline = since.max(stuck_since) + self.member.config.request_timeout();
+        if now < deadline { Ok(deadline) } else { Err(self.timeout(since)) }
+    }
+
+    /// etcd's error for a write that has had no outcome `since` some time.
+    pub(crate) fn timeout(&self, since: Instant) -> Error {
+        self.member.proposal_outcome(Err(Elapsed), since.into_std()).err().unwrap_or(Error::Timeout)
     }
 }
 

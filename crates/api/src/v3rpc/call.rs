@@ -21,13 +21,11 @@ use tonic::{Code, Status};
 
 use super::blocking::on_read_pool;
 use super::ending::Ending;
+use super::intake::{self, Intake};
 use super::slow::{PendingRequest, SlowRequest};
-use super::whole_answer;
 use crate::state::{Api, RequestCount};
 use crate::turns::CallerId;
-use etched_net::grpc::{
-    self, Body, Encoding, Framed, GrpcRequestBody, MemoryPermit, MessageReader, Method,
-};
+use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
 use etched_net::origin::{Origin, Origins};
 
 /// Answers up to this size are compressed on the network thread.
@@ -90,8 +88,7 @@ impl Call {
     }
 
     pub(super) fn origin(&self) -> Origin {
-        let compresses = self.encoding == Encoding::Gzip;
-        Origin { caller: self.caller, compresses, ..self.connection.origins.anonymous() }
+        Origin::new(self.caller, self.encoding == Encoding::Gzip)
     }
 
     /// Runs a unary method: reads the one message, calls the handler, answers.
@@ -184,7 +181,7 @@ impl Call {
         F: Future<Output = Result<Framed, Status>>,
     {
         // The message uses the memory budget until it is answered, because it waits for its turn and for apply.
-        let (body, _permit) = self.only_body(reader).await?;
+        let (body, _intake) = self.only_body(reader).await?;
         let request = PendingRequest::begin(body.clone());
         let result = match handler(Arc::clone(&self.shared), body).await {
             Err(status) if status.code() == Code::ResourceExhausted => {
@@ -195,9 +192,8 @@ impl Call {
         let result = self.timed(request, result);
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
-            (message, Encoding::Gzip) if message.is_large() => {
-                Box::pin(whole_answer::gzip(Arc::clone(&self.shared), message)).await
-            }
+            // It was compressed within its share of the memory.
+            (message, Encoding::Gzip) if message.is_large() => Ok(message),
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
             (message, Encoding::Gzip) => on_read_pool(move || message.gzip()).await,
         }
@@ -240,10 +236,12 @@ impl Call {
         request: Request<GrpcRequestBody>,
     ) -> Result<M, Status> {
         let mut reader = self.reader(request);
-        let body = reader.next().await?.ok_or_else(|| Status::internal("unexpected EOF"))?;
+        let body = intake::next(&self.shared, &mut reader)
+            .await?
+            .ok_or_else(|| Status::internal("unexpected EOF"))?;
         self.ending.received(&body);
         let message = decode_streamed(self.method, body)?;
-        if reader.next().await?.is_some() {
+        if intake::next(&self.shared, &mut reader).await?.is_some() {
             return Err(Status::internal(
                 "cardinality violation: received multiple request messages for \
                  non-client-streaming RPC",
@@ -255,8 +253,12 @@ impl Call {
     pub(super) async fn only_body(
         &self,
         mut reader: MessageReader,
-    ) -> Result<(Bytes, MemoryPermit), Status> {
-        let body = match reader.next().await {
+    ) -> Result<(Bytes, Intake), Status> {
+        let mut intake = Intake::default();
+        let next = reader.next_within(|cx, arrival| {
+            intake.poll(cx, &self.shared, intake::is_queued(self.method), arrival)
+        });
+        let body = match next.await {
             Ok(Some(body)) => body,
             // For a unary call, etcd's library returns these two errors without a status code.
             Ok(None) => return Err(Status::unknown("EOF")),
@@ -264,13 +266,12 @@ impl Call {
             Err(status) => return Err(status),
         };
         self.ending.received(&body);
-        Ok((body, reader.into_permit()))
+        Ok((body, intake))
     }
 
     pub(super) fn reader(&self, request: Request<GrpcRequestBody>) -> MessageReader {
         let limit = self.shared.config.message_limit();
-        let threads = self.shared.network_threads();
-        MessageReader::new(request.into_body(), self.encoding, limit, threads)
+        MessageReader::new(request.into_body(), self.encoding, limit)
     }
 
     pub(super) fn finish(self, result: Result<Framed, Status>) -> Response<Body> {
@@ -280,9 +281,9 @@ impl Call {
                 self.ending.with(Code::Ok);
                 let message = match message {
                     Framed::Whole(bytes) => {
-                        self.connection.origins.memory().answers.count(bytes).into()
+                        self.shared.large.count_unsent(self.caller, bytes).into()
                     }
-                    // Its pieces are counted when they are made.
+                    // It has a share already.
                     large @ Framed::Large(_) => large,
                 };
                 grpc::unary(message, self.encoding, self.deadline)

@@ -22,12 +22,12 @@ use tonic::Status;
 use super::blocking::{on_read_pool, read_bytes};
 use super::call::{as_etcd_reads, malformed};
 use super::estimate::{Estimate, Estimator};
-use super::large_range::{self, LARGE_BYTES};
+use super::large_range;
 use super::reply::reply;
-use super::whole_answer;
+use super::whole_answer::{self, Reserved, as_txn, check_size};
 use super::write::Write;
 use crate::state::Api;
-use crate::state::large_answers::Share;
+use crate::state::large_answers::{LARGE_BYTES, SMALL_BYTES};
 use etched_net::grpc::{Framed, Method};
 use etched_net::origin::Origin;
 
@@ -58,7 +58,6 @@ pub(super) async fn range(
     let metrics = Arc::clone(&shared);
     let result = if is_small(&request)
         && !shared.slow_reads.are_recent(started)
-        && !Origin::has_unsent_answers()
         && let Some(small) = range_at_once(&shared, &request).transpose()
     {
         shared.slow_reads.note(started);
@@ -92,12 +91,12 @@ async fn answer_on_pool(
     shared: &Arc<Api>,
     request: pb::RangeRequest,
 ) -> Result<(pb::RangeRequest, RangeAnswer, i64), Status> {
-    let (reading, origin) = (Arc::clone(shared), Origin::current());
-    let _slot = origin.memory.answers.slot().await;
+    let (reading, caller) = (Arc::clone(shared), Origin::caller());
     on_read_pool(move || {
         let started = Instant::now();
+        let most = reading.large.one_piece_max(caller);
         let (answer, revision) =
-            reading.reader.answer(&request, LARGE_BYTES).map_err(|error| reading.failed(&error))?;
+            reading.reader.answer(&request, most).map_err(|error| reading.failed(&error))?;
         if request.range_end.is_empty() {
             reading.slow_reads.note(started);
         }
@@ -116,21 +115,22 @@ async fn range_on_pool(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Fr
         }
         RangeAnswer::Large(range) => large_range::stream_in_chunks(shared, range, revision).await,
         RangeAnswer::LargeUnordered => {
-            let (answer, share) = read_large(&shared, request).await?;
-            whole_answer::send(shared, share, answer).await
+            let (answer, reserved) = read_large(&shared, request).await?;
+            whole_answer::send(shared, reserved, answer).await
         }
     }
 }
 
-/// Reads the whole answer to a range. Also returns its share of the memory, if it is large.
+/// Reads the whole answer to a range. Also returns its memory.
 pub(super) async fn read_whole(
     shared: &Arc<Api>,
     request: pb::RangeRequest,
-) -> Result<(RangeReply, Option<Share>), Status> {
+) -> Result<(RangeReply, Reserved), Status> {
     match answer_on_pool(shared, request).await? {
-        (_, RangeAnswer::Reply(small), revision) => {
-            Ok((RangeReply { header: Some(shared.header(revision)), ..small }, None))
-        }
+        (_, RangeAnswer::Reply(small), revision) => Ok((
+            RangeReply { header: Some(shared.header(revision)), ..small },
+            Reserved::OnePiece(None),
+        )),
         (request, large, _) => {
             // It would delay compactions while this waits.
             drop(large);
@@ -142,22 +142,28 @@ pub(super) async fn read_whole(
 async fn read_large(
     shared: &Arc<Api>,
     request: pb::RangeRequest,
-) -> Result<(RangeReply, Option<Share>), Status> {
+) -> Result<(RangeReply, Reserved), Status> {
     let reader = shared.reader.clone();
     let (estimate, request) =
         on_read_pool(move || Ok((Estimator::exact(&reader).range(&request), request))).await?;
-    let share = whole_answer::share(shared, estimate.answer, 0).await?;
+    check_size(shared, estimate, || as_txn(pb::request_op::Request::RequestRange(request.clone())))
+        .await?;
+    let reserved = Reserved::of(shared, &shared.large.reads, estimate.answer, 0).await;
     let shared = Arc::clone(shared);
     read_bytes(estimate.work, move || {
         let (answer, revision) =
             shared.reader.range(&request).map_err(|error| shared.failed(&error))?;
-        Ok((RangeReply { header: Some(shared.header(revision)), ..answer }, share))
+        Ok((RangeReply { header: Some(shared.header(revision)), ..answer }, reserved))
     })
     .await
 }
 
 fn range_at_once(shared: &Api, request: &pb::RangeRequest) -> Result<Option<Framed>, Status> {
-    let answer = shared.reader.range_at_once(request, LARGE_BYTES);
+    // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
+    let used = shared.large.unsent.used();
+    let is_busy = used.by_caller >= LARGE_BYTES || used.by_all >= shared.large.unsent.bytes;
+    let answer =
+        shared.reader.range_at_once(request, if is_busy { SMALL_BYTES } else { LARGE_BYTES });
     let Some((mut answer, revision)) = answer.map_err(|error| shared.failed(&error))? else {
         return Ok(None);
     };
@@ -290,19 +296,18 @@ async fn answer_read_only(
         }
         false => (quick, request),
     };
-    let share = whole_answer::share(&shared, estimate.answer, estimate.compared).await?;
-    let (reading, origin) = (Arc::clone(&shared), Origin::current());
-    // With a share, this must not wait for the client, because others may wait for the share.
-    let slot = if share.is_none() { Some(origin.memory.answers.slot().await) } else { None };
-    let (answer, share) = read_bytes(estimate.work, move || {
+    check_size(&shared, estimate, || (*request).clone()).await?;
+    let reserved =
+        Reserved::of(&shared, &shared.large.reads, estimate.answer, estimate.compared).await;
+    let reading = Arc::clone(&shared);
+    let (answer, reserved) = read_bytes(estimate.work, move || {
         let (answer, revision) =
             reading.reader.txn_read_only(&request).map_err(|error| reading.failed(&error))?;
         reading.still_allowed(allowed)?;
-        Ok((TxnReply { header: Some(reading.header(revision)), ..answer }, share))
+        Ok((TxnReply { header: Some(reading.header(revision)), ..answer }, reserved))
     })
     .await?;
-    drop(slot);
-    whole_answer::send(shared, share, answer).await
+    whole_answer::send(shared, reserved, answer).await
 }
 
 pub(super) async fn compact(

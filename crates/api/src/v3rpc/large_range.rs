@@ -8,9 +8,9 @@
 //! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages again and again. Such
 //! an answer takes a large window if that memory is free, but it does not wait for one.
 //!
-//! A client loses its window if it has had it for [`HOLD`] and others wait. It continues with windows of the size that
-//! it has taken in that time. An old revision is kept for [`PIN`]. After that, a compaction above it ends the answer
-//! with an error.
+//! A client loses its window if it has had it for [`HOLD`] or stalls, and others wait. It continues with windows of the
+//! size that it has taken in that time. An old revision is kept for [`PIN`]. After that, a compaction above it
+//! ends the answer with an error.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use etched_proto::raw::{RangeReply, Wire};
 use tonic::Status;
 
 use super::blocking::read_bytes;
-use super::pieces::{self, Sender, TICK, gone, next_permit};
+use super::pieces::{self, Sender};
 use super::reply::check_length;
+use super::whole_answer;
 use crate::state::Api;
-use crate::state::large_answers::{HOLD, Share};
-use etched_net::grpc::Framed;
-use etched_net::origin::{Origin, Unsent};
+use crate::state::large_answers::{HOLD, LARGE_BYTES, Share, TICK};
+use etched_net::grpc::{Framed, GzipMessage, PREFIX};
+use etched_net::origin::Origin;
 
-/// Larger answers use the memory budget.
-pub(crate) const LARGE_BYTES: usize = 1 << 20;
-/// So many usual windows fit into their budget.
-const WINDOWS: usize = 8;
+/// So many usual windows fit into the memory for reads.
+const WINDOWS: usize = 20;
+const WINDOW_BYTES_MAX: usize = 8 << 20;
 /// How long an answer can delay a compaction.
 const PIN: Duration = Duration::from_secs(60);
 
@@ -56,8 +56,7 @@ pub(super) async fn stream_in_chunks(
     let mut end = BytesMut::with_capacity(16);
     tail.write(&mut end);
     let mut answer = ByWindows {
-        shared,
-        unsent: Origin::unsent_pieces(),
+        shared: Arc::clone(&shared),
         left: range.bytes(),
         range: Arc::new(range),
         sent: 0,
@@ -65,12 +64,16 @@ pub(super) async fn stream_in_chunks(
         scattered: false,
         began: Instant::now(),
     };
-    pieces::message(|to| async move { answer.send(&to, start.freeze(), end.freeze()).await }).await
+    let (start, end) = (start.freeze(), end.freeze());
+    if Origin::compresses() {
+        let (message, share) = answer.compress(start, end).await?;
+        return whole_answer::send_message(shared, share, message).await;
+    }
+    pieces::message(&shared.large, |to| async move { answer.send(&to, start, end).await }).await
 }
 
 struct ByWindows {
     shared: Arc<Api>,
-    unsent: Arc<Unsent>,
     range: Arc<LargeRange>,
     /// Bytes from the position of `range` to its end.
     left: usize,
@@ -87,16 +90,41 @@ impl ByWindows {
     async fn send(&mut self, to: &Sender, start: Bytes, end: Bytes) -> Result<(), Status> {
         let mut start = Some(start);
         while !self.range.is_done() {
-            let (window, share) = self.read().await?;
+            let (window, share) = self.read(to).await?;
             if let Some(start) = start.take() {
-                to.send(Ok(start)).await.map_err(|_| gone())?;
+                to.send(start).await?;
             }
             if !self.send_window(to, window, share).await? {
                 // The rest is read again only when the client continues to read.
-                next_permit(to, None, || self.unpin_in_time()).await?;
+                self.unpinning(to.ready()).await?;
             }
         }
-        to.send(Ok(end)).await.map_err(|_| gone())
+        self.range_mut().unpin();
+        to.send(end).await
+    }
+
+    /// Makes the whole compressed message, because its length is known only at the end.
+    async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, Share), Status> {
+        let (shared, bytes) = (Arc::clone(&self.shared), self.left.min(self.usual_window()));
+        let mut share = self.unpinning(shared.large.reads.share(self.left + bytes)).await;
+        let mut gzip = GzipMessage::default().push(&start[PREFIX..])?;
+        while !self.range.is_done() {
+            self.unpin_in_time();
+            let step = move || {
+                let window = self.range.window(bytes, true);
+                let window = window.map_err(|error| self.shared.failed(&error))?;
+                let window = window.expect("scattered records are accepted");
+                self.range_mut().pass(&window);
+                let gzip = window.blocks.iter().try_fold(gzip, |gzip, block| gzip.push(block))?;
+                Ok((self, gzip, share))
+            };
+            (self, gzip, share) = read_bytes(bytes, step).await?;
+        }
+        Ok((gzip.push(&end)?.finish()?.into_bytes(), share))
+    }
+
+    fn usual_window(&self) -> usize {
+        (self.shared.large.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
     }
 
     /// Sends the part of a window that the client does not have yet. Returns false if it had to give the window up.
@@ -106,6 +134,8 @@ impl ByWindows {
         mut window: Window,
         mut share: Share,
     ) -> Result<bool, Status> {
+        // A single record may be larger than the window.
+        share.resize(window.blocks.iter().map(Bytes::len).sum());
         share.hold_for(HOLD);
         let (mut at, sent_before) = (0, self.sent);
         for mut block in std::mem::take(&mut window.blocks) {
@@ -113,13 +143,12 @@ impl ByWindows {
             block.advance(length.min(self.sent - at));
             at += length;
             if !block.is_empty() {
-                let Some(permit) = next_permit(to, Some(&share), || self.unpin_in_time()).await?
-                else {
-                    self.window_max = (self.sent - sent_before).max(LARGE_BYTES);
-                    return Ok(false);
-                };
-                self.sent = at;
-                permit.send(Ok(self.unsent.count(block)));
+                self.unpinning(to.send_held(&mut block, &share)).await?;
+                self.sent = at - block.len();
+            }
+            if !block.is_empty() {
+                self.window_max = (self.sent - sent_before).max(LARGE_BYTES);
+                return Ok(false);
             }
             share.resize(share.bytes().saturating_sub(length));
         }
@@ -132,18 +161,19 @@ impl ByWindows {
     }
 
     /// Reads the next window. Also returns its share of the memory.
-    async fn read(&mut self) -> Result<(Window, Share), Status> {
-        let (shared, unsent) = (Arc::clone(&self.shared), Arc::clone(&self.unsent));
-        let _slot = self.unpinning(unsent.large_slot()).await;
-        let (pools, most) = (&shared.large, self.left.min(self.window_max));
-        let usual = most.min(pools.windows.bytes / WINDOWS);
+    async fn read(&mut self, to: &Sender) -> Result<(Window, Share), Status> {
+        let shared = Arc::clone(&self.shared);
+        let (pool, most) = (&shared.large.reads, self.left.min(self.window_max));
         loop {
+            // Many answers take smaller windows, unless that makes them read more.
+            let part = if self.scattered { most } else { (to.equal_part() / 4).max(LARGE_BYTES) };
+            let usual = most.min(part).min(self.usual_window());
             let sizes =
-                std::iter::successors(Some(most.min(pools.whole.bytes)), |size| Some(size / 2));
+                std::iter::successors(Some(most.min(pool.share_max())), |size| Some(size / 2));
             let mut sizes = sizes.take_while(|size| self.scattered && *size > usual);
-            let share = match sizes.find_map(|size| pools.whole.try_share(size)) {
+            let share = match sizes.find_map(|size| pool.try_share(size)) {
                 Some(large) => large,
-                None => self.unpinning(pools.windows.share(usual)).await,
+                None => self.unpinning(pool.share(usual)).await,
             };
             // A larger window would not help for the last part.
             match self.window(self.scattered || usual == most, share).await? {

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::blocking::on_read_pool;
 use super::estimate::{DELETE_COST, KEY_BYTES};
 use super::reply::{mismatch, reply};
-use super::whole_answer;
+use super::whole_answer::{self, Reserved};
 use crate::state::Api;
 use etched_net::grpc::Framed;
 
@@ -80,7 +80,8 @@ pub(super) async fn time_to_live(
         true => shared.require_of_store(&credentials, Action::ReadLease(request.id))?,
         false => 0,
     };
-    let share = whole_answer::share(&shared, keys_bytes(&shared, &request), 0).await?;
+    let (pool, bytes) = (&shared.large.write_answers, keys_bytes(&shared, &request));
+    let reserved = Reserved::of(&shared, pool, bytes, 0).await;
     let here = match shared.is_leader() {
         true => time_here(&shared, &request).await,
         false => Err(Error::LeaderChanged),
@@ -98,7 +99,7 @@ pub(super) async fn time_to_live(
     if shared.auth.is_enabled() {
         shared.still_allowed(allowed)?;
     }
-    whole_answer::send(shared, share, response).await
+    whole_answer::send(shared, reserved, response).await
 }
 
 /// About the bytes of the keys in the answer.
@@ -136,7 +137,7 @@ pub(super) async fn leases(
     credentials: Credentials,
 ) -> Result<Framed, Status> {
     let count = shared.lessor().lease_count();
-    let share = whole_answer::share(&shared, count * LISTED_BYTES, 0).await?;
+    let reserved = Reserved::of(&shared, &shared.large.reads, count * LISTED_BYTES, 0).await;
     let listing = shared.lessor().listing();
     let header = Some(shared.header(shared.reader.current_revision()));
     let check = match shared.auth.is_enabled() {
@@ -152,7 +153,7 @@ pub(super) async fn leases(
         Ok(pb::LeaseLeasesResponse { header, leases })
     };
     let answer = if is_short { answer() } else { on_read_pool(answer).await }?;
-    whole_answer::send(shared, share, answer).await
+    whole_answer::send(shared, reserved, answer).await
 }
 
 /// Checks the permission to list leases. A user other than root must be able to read all keys of each lease. There may

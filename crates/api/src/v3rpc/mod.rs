@@ -10,6 +10,7 @@ mod concurrency;
 mod ending;
 mod estimate;
 mod health;
+pub(crate) mod intake;
 mod kv;
 mod large_range;
 mod lease;
@@ -24,6 +25,7 @@ pub(crate) mod slow_reads;
 mod snapshot;
 mod traced;
 mod watch;
+mod watch_chunks;
 mod whole_answer;
 mod write;
 

@@ -1,33 +1,110 @@
 //! Sends an answer piece by piece, from a task of its own and as fast as the client takes it.
+//!
+//! A stream that is not read keeps about three pieces that cannot be taken back. So the pieces are copies that keep
+//! nothing else in memory, and they are smaller the more answers are under way.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use etched_apply::error::Error;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::state::large_answers::Share;
+use crate::state::large_answers::{LargeAnswers, SMALL_BYTES, Share, TICK};
 use etched_net::grpc::{ChunkSource, Framed};
 use etched_net::origin::Origin;
 
-/// Time between two checks of a client that reads nothing.
-pub(super) const TICK: Duration = Duration::from_millis(100);
+const PIECE_BYTES_MAX: usize = 256 << 10;
+/// One piece of each answer together have this part of the memory for reads.
+const PIECES_PART: usize = 64;
+/// A client has stalled if it takes nothing in so many ticks.
+const STALL_TICKS: u32 = 3;
 
-pub(super) type Sender = mpsc::Sender<Result<Bytes, Status>>;
-pub(super) type Receiver = mpsc::Receiver<Result<Bytes, Status>>;
-pub(super) type Permit<'t> = mpsc::Permit<'t, Result<Bytes, Status>>;
+type Piece = Result<Bytes, Status>;
+
+/// The end for the task that makes the answer.
+pub(super) struct Sender {
+    pieces: mpsc::Sender<Piece>,
+    senders: Weak<()>,
+    pool_bytes: usize,
+}
+
+/// The end for the connection.
+pub(super) struct Receiver {
+    pieces: mpsc::Receiver<Piece>,
+    _counted: Arc<()>,
+}
+
+impl Receiver {
+    pub(super) fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<Piece>> {
+        self.pieces.poll_recv(cx)
+    }
+}
+
+impl Sender {
+    /// The memory for reads, divided by the number of answers that are under way.
+    pub(super) fn equal_part(&self) -> usize {
+        self.pool_bytes / self.senders.strong_count().saturating_sub(1).max(1)
+    }
+
+    pub(super) fn piece_bytes(&self) -> usize {
+        (self.equal_part() / PIECES_PART).clamp(SMALL_BYTES, PIECE_BYTES_MAX)
+    }
+
+    /// Waits until the client can take a piece. The caller must hold no share for which others may wait.
+    pub(super) async fn ready(&self) -> Result<(), Status> {
+        self.pieces.reserve().await.map(drop).map_err(|_| gone())
+    }
+
+    /// Sends a piece, and waits as [`Self::ready`] does.
+    pub(super) async fn send(&self, piece: Bytes) -> Result<(), Status> {
+        self.pieces.send(Ok(piece)).await.map_err(|_| gone())
+    }
+
+    /// Sends `data` until it is empty, or until its share has to be given up. That is so if others wait, and the client
+    /// has stalled or its time is over.
+    pub(super) async fn send_held(&self, data: &mut Bytes, share: &Share) -> Result<(), Status> {
+        let gives_up = |ticks| share.is_due() || ticks >= STALL_TICKS && share.is_wanted();
+        self.send_until(data, gives_up).await
+    }
+
+    /// Sends `data` until it is empty, or `gives_up` is true for the ticks since the last piece.
+    pub(super) async fn send_until(
+        &self,
+        data: &mut Bytes,
+        gives_up: impl Fn(u32) -> bool,
+    ) -> Result<(), Status> {
+        while !data.is_empty() {
+            let (mut reserve, mut ticks) = (pin!(self.pieces.reserve()), 0);
+            let permit = loop {
+                if gives_up(ticks) {
+                    return Ok(());
+                }
+                match tokio::time::timeout(TICK, reserve.as_mut()).await {
+                    Ok(permit) => break permit.map_err(|_| gone())?,
+                    Err(_) => ticks += 1,
+                }
+            };
+            let length = data.len().div_ceil(data.len().div_ceil(self.piece_bytes()));
+            permit.send(Ok(Bytes::copy_from_slice(&data[..length])));
+            data.advance(length);
+        }
+        Ok(())
+    }
+}
 
 /// Runs `sending` as a part of this call, until the client leaves. Its error comes after its pieces.
-pub(super) fn spawn<F>(sending: impl FnOnce(Sender) -> F) -> Receiver
+pub(super) fn spawn<F>(memory: &LargeAnswers, sending: impl FnOnce(Sender) -> F) -> Receiver
 where
     F: Future<Output = Result<(), Status>> + 'static,
 {
     let (to, pieces) = mpsc::channel(1);
-    let sending = Origin::current().scope(sending(to.clone()));
+    let (senders, pool_bytes) = (Arc::downgrade(&memory.senders), memory.reads.bytes);
+    let sending =
+        Origin::current().scope(sending(Sender { pieces: to.clone(), senders, pool_bytes }));
     tokio::task::spawn_local(async move {
         tokio::select! {
             sent = sending => if let Err(status) = sent {
@@ -37,18 +114,21 @@ where
             () = to.closed() => {}
         }
     });
-    pieces
+    Receiver { pieces, _counted: Arc::clone(&memory.senders) }
 }
 
 /// Makes a message from the pieces that `sending` sends. An error before the first piece becomes the status of the
 /// call. A later error cuts the message short. Then it is shorter than its announced length, so no client takes it for
 /// an answer.
-pub(super) async fn message<F>(sending: impl FnOnce(Sender) -> F) -> Result<Framed, Status>
+pub(super) async fn message<F>(
+    memory: &LargeAnswers,
+    sending: impl FnOnce(Sender) -> F,
+) -> Result<Framed, Status>
 where
     F: Future<Output = Result<(), Status>> + 'static,
 {
-    let mut pieces = spawn(sending);
-    match pieces.recv().await {
+    let mut pieces = spawn(memory, sending);
+    match pieces.pieces.recv().await {
         Some(first) => first.map(|first| Framed::pieces(first, |left| Rest { pieces, left })),
         None => Err(Error::Stopped.into()),
     }
@@ -76,34 +156,14 @@ impl ChunkSource for Rest {
     }
 }
 
-/// Waits until the client takes the next piece, and calls `tick` from time to time. None if the share has to be given
-/// up first. That does not depend on whether the client reads: one that reads a little all the time is slow too.
-pub(super) async fn next_permit<'t>(
-    to: &'t Sender,
-    share: Option<&Share>,
-    mut tick: impl FnMut(),
-) -> Result<Option<Permit<'t>>, Status> {
-    let mut reserve = pin!(to.reserve());
-    loop {
-        tick();
-        if share.is_some_and(Share::is_due) {
-            return Ok(None);
-        }
-        if let Ok(permit) = tokio::time::timeout(TICK, reserve.as_mut()).await {
-            return permit.map(Some).map_err(|_| gone());
-        }
-    }
-}
-
 /// The status if the client has left.
-pub(super) fn gone() -> Status {
+fn gone() -> Status {
     Status::cancelled("context canceled")
 }
 
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
-    use std::sync::Arc;
 
     use tokio::task::LocalSet;
 
@@ -127,34 +187,35 @@ mod tests {
     #[test]
     fn a_slow_client_keeps_its_share_only_while_nobody_waits() {
         run(async {
-            let (pool, (to, mut from)) = (MemoryPool::new(1), mpsc::channel(1));
-            let share = pool.share(1).await;
-            tokio::time::sleep(2 * HOLD).await;
-            let permit = next_permit(&to, Some(&share), || {}).await.expect("a client");
-            permit.expect("nobody waits").send(Ok(prefix(0)));
-            from.recv().await.expect("sent before").expect("a piece");
+            let (pool, (pieces, from)) = (MemoryPool::new(1), mpsc::channel(1));
+            let to = Sender { pieces, senders: Weak::new(), pool_bytes: 0 };
+            let (share, mut data) = (pool.share(1).await, Bytes::from(vec![0; 3 * SMALL_BYTES]));
+            let sending = tokio::time::timeout(2 * HOLD, to.send_held(&mut data, &share));
+            assert!(sending.await.is_err(), "nobody waits");
             let mut other = pin!(pool.share(1));
             assert!(tokio::time::timeout(TICK, other.as_mut()).await.is_err());
-            assert!(next_permit(&to, Some(&share), || {}).await.expect("a client").is_none());
+            to.send_held(&mut data, &share).await.expect("a client");
+            assert_eq!(data.len(), 2 * SMALL_BYTES);
             drop(share);
             other.await;
             drop(from);
-            assert!(next_permit(&to, None, || {}).await.is_err(), "the client has gone");
+            assert!(to.ready().await.is_err(), "the client has gone");
         });
     }
 
     #[test]
     fn a_message_that_ends_too_soon_is_an_error() {
         run(async {
-            let answer = message(|to| async move {
-                to.send(Ok(prefix(3))).await.map_err(|_| gone())?;
-                to.send(Ok(Bytes::from_static(&[1, 2]))).await.map_err(|_| gone())
+            let memory = LargeAnswers::default();
+            let answer = message(&memory, |to| async move {
+                to.send(prefix(3)).await?;
+                to.send(Bytes::from_static(&[1, 2])).await
             });
             let (_, rest) = answer.await.expect("it begins well").into_parts();
             let mut rest = rest.expect("more to come");
             assert_eq!(next(&mut rest).await.expect("two bytes").expect("two bytes").len(), 2);
             assert!(next(&mut rest).await.expect("not the end").is_err());
-            let refused = message(|_| async { Err(Status::data_loss("broken")) }).await;
+            let refused = message(&memory, |_| async { Err(Status::data_loss("broken")) }).await;
             assert_eq!(refused.err().map(|status| status.code()), Some(tonic::Code::DataLoss));
         });
     }
@@ -164,9 +225,10 @@ mod tests {
         run(async {
             let alive = Arc::new(());
             let held = Arc::clone(&alive);
-            let answer = message(|to| async move {
+            let memory = LargeAnswers::default();
+            let answer = message(&memory, |to| async move {
                 let _held = held;
-                to.send(Ok(prefix(9))).await.map_err(|_| gone())?;
+                to.send(prefix(9)).await?;
                 std::future::pending().await
             });
             drop(answer.await.expect("it begins well"));

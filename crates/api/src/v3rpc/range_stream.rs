@@ -1,6 +1,8 @@
 //! RangeStream: a range in several messages. The next one is read while the one before is sent.
+//!
+//! A message goes to the connection in one piece while there is room for that. Otherwise it is sent as other large
+//! answers are. If it can stay neither in memory nor on the disk, it is read again when the client continues.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -10,7 +12,7 @@ use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::spans;
-use etched_mvcc::{Chunk, RangeStream, check};
+use etched_mvcc::{Chunk, FIRST_CHUNK_KEYS, RangeStream, check};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::{RangeReply, Wire};
 use http::{Request, Response};
@@ -19,11 +21,13 @@ use tonic::Status;
 
 use super::blocking::{on_read_pool, read_bytes};
 use super::call::Call;
+use super::estimate::Estimator;
 use super::kv::{read_whole, status};
-use super::pieces::{self, Receiver, Sender, gone};
-use super::whole_answer;
+use super::pieces::{self, Receiver, Sender};
+use super::whole_answer::{self, Reserved};
 use crate::state::Api;
-use etched_net::grpc::{Body, ChunkSource, GrpcRequestBody, Method, frame};
+use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
+use etched_net::http2::MessagePosition;
 use etched_net::origin::Origin;
 
 /// Most bytes before the keys in a message of a stream: two lengths, and a header with four numbers.
@@ -47,7 +51,9 @@ pub(super) async fn range_stream(
         let messages = if message.sort_target == 0 {
             let stream = shared.reader.range_stream(&message, shared.config.max_request_bytes);
             let stream = stream.map_err(|error| shared.failed(&error))?;
-            pieces::spawn(|to| send_chunks(shared, stream, to))
+            let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
+            let expected = Estimator::quick(&shared.reader).range(&first).answer;
+            pieces::spawn(&call.shared.large, |to| send_chunks(shared, stream, expected, to))
         } else {
             sorted(shared, message).await?
         };
@@ -58,35 +64,72 @@ pub(super) async fn range_stream(
     match call.origin().scope(call.in_time(open)).await {
         Ok(messages) => {
             let Call { shared, encoding, deadline, ending, .. } = call;
-            ending.stream(Messages { shared, messages }, encoding, deadline)
+            ending.stream(
+                Messages { shared, messages, position: MessagePosition::default() },
+                encoding,
+                deadline,
+            )
         }
         Err(status) => call.finish(Err(status)),
     }
 }
 
-/// Sends a range in key order.
-async fn send_chunks(shared: Arc<Api>, mut stream: RangeStream, to: Sender) -> Result<(), Status> {
-    let unsent = Arc::clone(&Origin::current().memory.messages);
+/// Sends a range in key order. Its first message has about `expected` bytes.
+async fn send_chunks(
+    shared: Arc<Api>,
+    mut stream: RangeStream,
+    mut expected: usize,
+    to: Sender,
+) -> Result<(), Status> {
+    let (memory, caller) = (&shared.large, Origin::caller());
+    // A message that is read again must have the same bytes. The client has `sent` of them.
+    let (header, mut sent) = (shared.header(0), 0);
     loop {
-        let permit = to.reserve().await.map_err(|_| gone())?;
-        let (_slot, reading) = (unsent.large_slot().await, Arc::clone(&shared));
+        to.ready().await?;
+        let reserved = match Reserved::at_once(&shared, expected) {
+            Some(reserved) => reserved,
+            None => Reserved::Pieces(memory.reads.share(expected).await),
+        };
+        let (reading, mut next, compresses) =
+            (Arc::clone(&shared), stream.clone(), Origin::compresses());
         let read = move || {
-            let chunk = stream.next_chunk(START_BYTES).map_err(|error| reading.failed(&error))?;
-            Ok((stream, chunk))
+            let chunk = next.next_chunk(START_BYTES).map_err(|error| reading.failed(&error))?;
+            let chunk = chunk.expect("the last chunk is not passed");
+            let (bytes, next) = (chunk.kvs.len(), chunk.last.is_none().then_some(next));
+            Ok((encoded(around(header, chunk).into(), compresses)?, bytes, next, reserved))
         };
-        let chunk;
-        (stream, chunk) = read_bytes(shared.config.max_request_bytes, read).await?;
-        let Some(chunk) = chunk else {
-            permit.send(Ok(END));
-            return Ok(());
-        };
-        permit.send(Ok(unsent.count(around(&shared, chunk))));
+        let (mut message, bytes, next, reserved) = read_bytes(expected, read).await?;
+        let length = message.len();
+        // A chunk has twice the keys of a small one before it.
+        expected = bytes.max((2 * bytes).min(shared.config.max_request_bytes));
+        if sent == 0 && length <= memory.unsent.room(caller) {
+            drop(reserved);
+            to.send(memory.count_unsent(caller, message)).await?;
+        } else {
+            message.advance(sent);
+            let share = reserved.into_share(&shared, length);
+            if let Some((rest, _)) =
+                whole_answer::send_or_spill(&shared, &to, share, message).await?
+            {
+                sent = length - rest.len();
+                continue;
+            }
+        }
+        let Some(next) = next else { return to.send(END).await };
+        (stream, sent) = (next, 0);
     }
 }
 
+fn encoded(message: Framed, compresses: bool) -> Result<Bytes, Status> {
+    Ok(if compresses { message.gzip()? } else { message }.into_bytes())
+}
+
 /// Writes the rest of the message around the encoded keys, without moving them.
-fn around(shared: &Api, Chunk { kvs: mut out, more, count, last, .. }: Chunk) -> Bytes {
-    let header = last.map(|revision| shared.header(revision));
+fn around(
+    header: pb::ResponseHeader,
+    Chunk { kvs: mut out, more, count, last, .. }: Chunk,
+) -> Bytes {
+    let header = last.map(|revision| pb::ResponseHeader { revision, ..header });
     RangeReply { more, count, ..RangeReply::default() }.write(&mut out);
     let head = RangeReply { header, ..RangeReply::default() };
     let body = out.len() - START_BYTES + head.wire_len();
@@ -104,20 +147,23 @@ fn around(shared: &Api, Chunk { kvs: mut out, more, count, last, .. }: Chunk) ->
 
 /// Answers a range that is not in key order. The whole answer is made at once and then sent in parts.
 async fn sorted(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Receiver, Status> {
-    let (whole, share) = read_whole(&shared, request).await?;
-    let share = share.unwrap_or_else(|| shared.large.whole.share_now(0));
-    let bytes = shared.config.max_request_bytes;
-    let (messages, share) = on_read_pool(move || Ok((split(whole, bytes), share))).await?;
-    let unsent = Arc::clone(&Origin::current().memory.messages);
-    Ok(pieces::spawn(|to| async move {
-        whole_answer::send_pieces(&shared, &to, &unsent, share, messages).await?;
-        to.send(Ok(END)).await.map_err(|_| gone())
+    let (whole, reserved) = read_whole(&shared, request).await?;
+    let share = reserved.into_share(&shared, 2 * whole.wire_len());
+    let (bytes, compresses) = (shared.config.max_request_bytes, Origin::compresses());
+    let (messages, share) =
+        on_read_pool(move || Ok((split(whole, bytes, compresses)?, share))).await?;
+    let sending = Arc::clone(&shared);
+    Ok(pieces::spawn(&shared.large, |to| async move {
+        whole_answer::send_all(&sending, &to, share, messages).await?;
+        to.send(END).await
     }))
 }
 
 /// Encodes an answer as messages with about `bytes` of keys, and at least one key if any are left.
-fn split(mut whole: RangeReply, bytes: usize) -> VecDeque<Bytes> {
-    let mut messages = VecDeque::new();
+fn split(mut whole: RangeReply, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
+    let length = whole.wire_len();
+    let count = (length / bytes.max(1)).min(whole.kvs.len()) + 1;
+    let mut messages = BytesMut::with_capacity(length + count * START_BYTES);
     let mut all = std::mem::take(&mut whole.kvs).into_iter().peekable();
     loop {
         let (mut kvs, mut taken) = (Vec::new(), 0);
@@ -126,11 +172,12 @@ fn split(mut whole: RangeReply, bytes: usize) -> VecDeque<Bytes> {
             kvs.push(kv);
         }
         if all.peek().is_none() {
-            messages.push_back(frame(&StreamResponse(RangeReply { kvs, ..whole })).into_bytes());
-            return messages;
+            let last = StreamResponse(RangeReply { kvs, ..whole });
+            messages.put(encoded(frame(&last), compresses)?);
+            return Ok(messages.freeze());
         }
         let part = StreamResponse(RangeReply { kvs, ..RangeReply::default() });
-        messages.push_back(frame(&part).into_bytes());
+        messages.put(encoded(frame(&part), compresses)?);
     }
 }
 
@@ -140,6 +187,7 @@ const END: Bytes = Bytes::new();
 struct Messages {
     shared: Arc<Api>,
     messages: Receiver,
+    position: MessagePosition,
 }
 
 impl ChunkSource for Messages {
@@ -150,12 +198,21 @@ impl ChunkSource for Messages {
         Poll::Ready(match ready!(self.messages.poll_recv(cx)) {
             Some(Ok(message)) if message.is_empty() => None,
             Some(Ok(message)) => {
-                self.shared.sent(Method::RangeStream, 1, message.len());
+                let begun = self.position.pass(&message);
+                self.shared.sent(Method::RangeStream, begun, message.len());
                 Some(Ok(message))
             }
             Some(Err(status)) => Some(Err(status)),
             None => Some(Err(Error::Stopped.into())),
         })
+    }
+
+    fn is_inside_message(&self) -> bool {
+        !self.position.is_between()
+    }
+
+    fn compresses(&self) -> bool {
+        true
     }
 }
 

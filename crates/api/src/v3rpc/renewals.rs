@@ -23,6 +23,7 @@ use tonic::Status;
 
 use super::answer_stream::{self, Answers, Gone};
 use super::call::{Call, decode_streamed};
+use super::intake;
 use crate::state::Api;
 use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
 
@@ -96,7 +97,7 @@ async fn read(
     while ids.len() < most {
         // The size of the batch is the limit here, and not tokio's budget: smaller batches would need more rounds.
         let polled = {
-            let mut next = pin!(unconstrained(reader.next()));
+            let mut next = pin!(unconstrained(intake::next(shared, reader)));
             let waits = ids.is_empty();
             poll_fn(|cx| match next.as_mut().poll(cx) {
                 Poll::Pending if waits => Poll::Pending,

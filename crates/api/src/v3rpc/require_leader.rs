@@ -63,7 +63,7 @@ impl ChunkSource for Bound {
         if self.ended {
             return Poll::Ready(None);
         }
-        if self.lost.as_mut().poll(cx).is_ready() {
+        if !self.source.is_inside_message() && self.lost.as_mut().poll(cx).is_ready() {
             self.ended = true;
             return Poll::Ready(Some(Err(Error::NoLeader.into())));
         }

@@ -13,14 +13,13 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_authentication::Credentials;
 use etched_failpoints::{Failpoint, hit_without_sleeping};
 use etched_member::callers::watch_refusal;
 use etched_member::{network_thread, spans};
 use etched_proto::etcdserverpb as pb;
-use etched_proto::raw::{WatchReply, Wire};
 use etched_watch::{Limits, Stream};
 use http::{Request, Response};
 use tokio::task::JoinHandle;
@@ -28,9 +27,10 @@ use tokio::time::Sleep;
 use tonic::Status;
 
 use super::call::{Call, decode_streamed};
+use super::intake;
+use super::watch_chunks::Chunks;
 use crate::state::Api;
-use etched_net::grpc::{Body, ChunkSource, GrpcRequestBody, MessageReader, Method, push_frame};
-use etched_net::origin::{UNSENT_BYTES_MIN, Unsent};
+use etched_net::grpc::{Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method};
 
 use pb::watch_request::RequestUnion;
 
@@ -38,8 +38,9 @@ use pb::watch_request::RequestUnion;
 const OUTBOX_BYTES: usize = 1 << 20;
 /// Under a memory limit, a new stream gets its part of the budget instead, but at least this.
 const OUTBOX_BYTES_MIN: usize = 8 << 10;
-/// Bytes of one chunk for the connection.
+/// Bytes of one chunk for the connection. With many streams, each gets its part of the budget, down to the minimum.
 const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES_MIN: usize = 4 << 10;
 
 pub(super) fn watch(
     call: Call,
@@ -48,7 +49,7 @@ pub(super) fn watch(
 ) -> Response<Body> {
     let shared = Arc::clone(&call.shared);
     let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
-    let outbox_bytes = etched_budgets::get().events.map_or(OUTBOX_BYTES, |all| all / streams);
+    let outbox_bytes = shared.large.limit.map_or(OUTBOX_BYTES, |_| shared.large.events / streams);
     let stream = Arc::new(shared.hub.open_stream(Limits {
         outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
         fragment_bytes: shared.config.message_limit(),
@@ -66,10 +67,9 @@ pub(super) fn watch(
         requests: spans::spawn_local(requests),
         ticker: tokio::task::spawn_local(ticker),
         requests_ended: false,
-        replies: Vec::new(),
+        chunks: Chunks::default(),
         delay: None,
-        unsent: Arc::clone(&call.connection.origins.memory().messages),
-        unread: None,
+        encoding,
     };
     ending.stream(replies, encoding, deadline)
 }
@@ -82,7 +82,7 @@ async fn take_requests(
     stream: Arc<Stream>,
     watching: super::ending::Watching,
 ) -> Result<(), Status> {
-    while let Some(body) = reader.next().await? {
+    while let Some(body) = intake::next(&shared, &mut reader).await? {
         shared.received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
@@ -132,12 +132,10 @@ struct Replies {
     requests: JoinHandle<Result<(), Status>>,
     ticker: JoinHandle<()>,
     requests_ended: bool,
-    replies: Vec<WatchReply>,
-    /// Set while a failpoint holds `replies` back.
+    chunks: Chunks,
+    /// Set while a failpoint holds `chunks` back.
     delay: Option<Pin<Box<Sleep>>>,
-    unsent: Arc<Unsent>,
-    /// Set while `replies` wait for the client to read other messages of its connection.
-    unread: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    encoding: Encoding,
 }
 
 impl ChunkSource for Replies {
@@ -146,13 +144,16 @@ impl ChunkSource for Replies {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>> {
         let this = &mut *self;
-        if let Some(status) = this.poll_requests(cx) {
+        if !this.is_inside_message()
+            && let Some(status) = this.poll_requests(cx)
+        {
             this.shared.metrics.stream_failed("receive", "watch");
             return Poll::Ready(Some(Err(status)));
         }
-        if this.replies.is_empty() {
+        if this.chunks.is_empty() {
             let header = this.shared.header(0);
-            if !ready!(this.stream.poll_replies(cx, &header, CHUNK_BYTES, &mut this.replies)) {
+            if !ready!(this.stream.poll_replies(cx, &header, CHUNK_BYTES, &mut this.chunks.replies))
+            {
                 // The server stops, or authentication was enabled. Either way, the client has to open another stream.
                 return Poll::Ready(Some(Err(Error::Stopped.into())));
             }
@@ -163,26 +164,15 @@ impl ChunkSource for Replies {
             ready!(delay.as_mut().poll(cx));
             this.delay = None;
         }
-        ready!(this.poll_client(cx));
         Poll::Ready(Some(Ok(this.encode())))
+    }
+
+    fn is_inside_message(&self) -> bool {
+        self.chunks.is_inside_message()
     }
 }
 
 impl Replies {
-    /// Each stream sends its own copy of an event. So a connection with many streams must not get all copies at once.
-    fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let bytes = || self.replies.iter().map(Wire::wire_len).sum::<usize>();
-        if self.unread.is_none() && self.unsent.is_full() && bytes() >= UNSENT_BYTES_MIN {
-            let unsent = Arc::clone(&self.unsent);
-            self.unread = Some(Box::pin(async move { unsent.pace().await }));
-        }
-        if let Some(unread) = &mut self.unread {
-            ready!(unread.as_mut().poll(cx));
-            self.unread = None;
-        }
-        Poll::Ready(())
-    }
-
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Option<Status> {
         if self.requests_ended {
             return None;
@@ -200,19 +190,19 @@ impl Replies {
 
     fn encode(&mut self) -> Bytes {
         let started = Instant::now();
-        let mut out = BytesMut::new();
-        let (count, mut events) = (self.replies.len() as u64, 0);
-        for reply in self.replies.drain(..) {
-            events += reply.events.len();
-            push_frame(&reply, &mut out);
+        let part = self.shared.large.events / self.shared.watch_streams.load(Ordering::Relaxed);
+        let (chunk, replies, events) = self.chunks.next(match self.encoding {
+            Encoding::Identity => part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES),
+            // Only whole messages can be compressed.
+            Encoding::Gzip => usize::MAX,
+        });
+        if replies > 0 {
+            self.time(started.elapsed().as_secs_f64(), events);
         }
-        self.time(started.elapsed().as_secs_f64(), events);
-        self.shared.sent(Method::Watch, count, out.len());
-        self.unsent.count(out.freeze())
+        self.shared.sent(Method::Watch, replies as u64, chunk.len());
+        chunk
     }
-}
 
-impl Replies {
     /// Adds the time for a chunk with so many events to the metrics.
     fn time(&self, seconds: f64, events: usize) {
         let metrics = &self.shared.metrics;

@@ -5,193 +5,215 @@
 //! estimate ──> share of the budget, in turn ──> answer ──> pieces ──as fast as the client takes──> HTTP/2 stream
 //!                                                            └──slow client, and others wait──> file ──^
 //! ```
-//! The share is taken before the answer is made, and for a write before it is proposed. It shrinks with each piece that
-//! is sent. Such an answer cannot be made again, so the rest for a slow client moves to a file without a name.
+//! The share is taken before the answer is made, and for a write before it is proposed. Such an answer cannot be made
+//! again, so the rest for a slow client moves to a file. An estimate may delay a request, but only a measured size
+//! refuses it.
 
-use std::collections::VecDeque;
-use std::fs::File;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
+use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::Wire;
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::blocking::{on_read_pool, read_bytes};
-use super::large_range::LARGE_BYTES;
-use super::pieces::{self, Sender, gone, next_permit};
+use super::blocking::read_bytes;
+use super::estimate::Estimate;
+use super::pieces::{self, Sender};
 use super::reply::reply;
+use crate::spill::Spilled;
 use crate::state::Api;
-use crate::state::large_answers::{HOLD, Share};
-use etched_net::grpc::{Framed, GzipMessage, PREFIX};
-use etched_net::origin::{Origin, Unsent};
+use crate::state::large_answers::{HOLD, MemoryPool, SMALL_BYTES, Share};
+use etched_net::grpc::{Framed, PREFIX};
+use etched_net::origin::Origin;
 
-/// Bytes of a piece.
-const PIECE_BYTES: usize = 256 << 10;
-/// No answer moves to the disk if less than this would stay free.
-const FREE_BYTES_MIN: u64 = 1 << 30;
-/// If the answer cannot move to the disk, the client has so much more time. Then the answer ends with an error.
+/// If the answer cannot move to the disk, the client has so much more time. Then the answer fails.
 const LAST_HOLD: Duration = Duration::from_secs(5);
 
-/// Waits for the memory of an answer of about `bytes`, and of `other` bytes that are read for it. None for a small
-/// answer.
-///
-/// # Errors
-/// The answer does not fit into the memory limit of the process.
-pub(super) async fn share(
-    shared: &Api,
-    bytes: usize,
-    other: usize,
-) -> Result<Option<Share>, Status> {
-    if bytes.saturating_add(other) <= LARGE_BYTES {
-        return Ok(None);
-    }
-    // The records and the encoded answer exist at the same time.
-    let needed = bytes.saturating_mul(2);
-    if let Some(limit) = etched_budgets::get().limit.filter(|limit| needed > limit / 4 * 3) {
-        return Err(Status::resource_exhausted(format!(
-            "etched: the answer does not fit into the server's memory limit \
-             of {limit} bytes; ask for fewer keys, or use a plain Range in key order"
-        )));
-    }
-    let origin = Origin::current();
-    let _slot = origin.memory.answers.large_slot().await;
-    Ok(Some(shared.large.whole.share(needed.max(other).min(u32::MAX as usize)).await))
+/// Memory for an answer that is not made yet.
+pub(super) enum Reserved {
+    /// The connection is expected to get it in one piece.
+    OnePiece(Option<Share>),
+    Pieces(Share),
 }
 
-/// Encodes and sends an answer. `share` is that of [`share`]. The answer may differ from its estimate.
+impl Reserved {
+    /// Memory for an answer of about `bytes`, if it needs no turn.
+    pub(super) fn at_once(shared: &Api, bytes: usize) -> Option<Self> {
+        if bytes <= SMALL_BYTES {
+            return Some(Self::OnePiece(None));
+        }
+        let fits = bytes <= shared.large.one_piece_max(Origin::caller());
+        fits.then(|| Self::OnePiece(Some(shared.large.unsent.share_now(bytes))))
+    }
+
+    /// Waits for the memory of an answer of about `bytes`, and of `other` bytes that are read before it.
+    pub(super) async fn of(shared: &Api, pool: &MemoryPool, bytes: usize, other: usize) -> Self {
+        match Self::at_once(shared, bytes.max(other)) {
+            Some(reserved) => reserved,
+            // The records and the encoded answer exist at the same time.
+            None => Self::Pieces(pool.share(bytes.saturating_mul(2).max(other)).await),
+        }
+    }
+
+    /// The share for sending so many bytes piece by piece. They may differ from the estimate.
+    pub(super) fn into_share(self, shared: &Api, bytes: usize) -> Share {
+        match self {
+            Self::OnePiece(_) => shared.large.reads.share_now(bytes),
+            Self::Pieces(mut share) => {
+                share.resize(bytes);
+                share
+            }
+        }
+    }
+}
+
+/// The memory limit, if an answer of so many bytes does not fit into it.
+pub(super) fn exceeded_limit(shared: &Api, bytes: usize) -> Option<usize> {
+    shared.large.limit.filter(|limit| bytes > limit / 8 * 3)
+}
+
+/// Measures the answer to a request whose estimate is too large. The caller has checked the permissions.
+///
+/// # Errors
+/// The answer that the request has now does not fit into the memory limit.
+pub(super) async fn check_size(
+    shared: &Arc<Api>,
+    estimate: Estimate,
+    request: impl FnOnce() -> pb::TxnRequest,
+) -> Result<(), Status> {
+    if exceeded_limit(shared, estimate.answer).is_none() {
+        return Ok(());
+    }
+    let reserved = Reserved::of(shared, &shared.large.reads, 0, estimate.compared).await;
+    let (reading, request) = (Arc::clone(shared), request());
+    let measure = move || {
+        let _reserved = reserved;
+        reading.reader.answer_bytes(&request).map_err(|error| reading.failed(&error))
+    };
+    match exceeded_limit(shared, read_bytes(estimate.compared, measure).await?) {
+        None => Ok(()),
+        Some(limit) => Err(Status::resource_exhausted(format!(
+            "etched: the answer does not fit into the server's memory limit \
+             of {limit} bytes; ask for fewer keys, or use a plain Range in key order"
+        ))),
+    }
+}
+
+/// A transaction with one operation.
+pub(super) fn as_txn(op: pb::request_op::Request) -> pb::TxnRequest {
+    pb::TxnRequest { success: vec![pb::RequestOp { request: Some(op) }], ..Default::default() }
+}
+
+/// Encodes and sends an answer.
 ///
 /// # Errors
 /// The answer is larger than a message may be.
 pub(super) async fn send(
     shared: Arc<Api>,
-    share: Option<Share>,
+    mut reserved: Reserved,
     answer: impl Wire + Send + 'static,
 ) -> Result<Framed, Status> {
+    if let Reserved::OnePiece(share) = &mut reserved {
+        // The answer is counted in its place.
+        *share = None;
+    }
     let bytes = answer.wire_len();
-    if bytes <= LARGE_BYTES {
+    if bytes <= SMALL_BYTES || bytes <= shared.large.one_piece_max(Origin::caller()) {
         return reply(&answer);
     }
-    let share = share.unwrap_or_else(|| shared.large.whole.share_now(2 * bytes));
+    let (share, compresses) = (reserved.into_share(&shared, 2 * bytes), Origin::compresses());
     let encode = move || {
-        let message = reply(&answer)?.into_bytes();
+        let message = reply(&answer)?;
         drop(answer);
-        Ok((cut(&message), share))
+        Ok((if compresses { message.gzip()? } else { message }, share))
     };
-    let (pieces, share) = read_bytes(bytes, encode).await?;
-    send_message(shared, Origin::unsent_pieces(), share, pieces).await
+    let (message, share) = read_bytes(bytes, encode).await?;
+    send_message(shared, share, message.into_bytes()).await
 }
 
-/// Copies, because a piece that the client does not take must not keep the whole answer.
-fn cut(message: &[u8]) -> VecDeque<Bytes> {
-    message.chunks(PIECE_BYTES).map(Bytes::copy_from_slice).collect()
-}
-
-async fn send_message(
+/// Sends a framed message. The result is always [`Framed::Large`], which is not compressed again.
+pub(super) async fn send_message(
     shared: Arc<Api>,
-    unsent: Arc<Unsent>,
     share: Share,
-    pieces: VecDeque<Bytes>,
+    mut message: Bytes,
 ) -> Result<Framed, Status> {
-    pieces::message(|to| async move { send_pieces(&shared, &to, &unsent, share, pieces).await })
-        .await
+    let sending = Arc::clone(&shared);
+    let send = |to: Sender| async move {
+        to.send(Bytes::copy_from_slice(&message[..PREFIX])).await?;
+        message.advance(PREFIX);
+        send_all(&sending, &to, share, message).await
+    };
+    pieces::message(&shared.large, send).await
 }
 
-/// Sends the pieces of an answer that is in memory.
+/// Sends bytes that cannot be made again.
 ///
 /// # Errors
 /// The client has left. Or it reads slowly, others wait, and the disk cannot take the answer.
-pub(super) async fn send_pieces(
+pub(super) async fn send_all(
     shared: &Arc<Api>,
     to: &Sender,
-    unsent: &Arc<Unsent>,
-    mut share: Share,
-    mut pieces: VecDeque<Bytes>,
+    share: Share,
+    data: Bytes,
 ) -> Result<(), Status> {
-    share.resize(pieces.iter().map(Bytes::len).sum());
+    let Some((mut rest, mut share)) = send_or_spill(shared, to, share, data).await? else {
+        return Ok(());
+    };
+    share.hold_for(LAST_HOLD);
+    to.send_until(&mut rest, |_| share.is_due()).await?;
+    if rest.is_empty() {
+        return Ok(());
+    }
+    tracing::warn!(
+        "canceled a large answer, because its client is slow and the disk cannot take it"
+    );
+    Err(Status::unavailable(
+        "etched: the client takes its large answer too slowly while others wait",
+    ))
+}
+
+/// Sends `data`, from the disk if the share has to be given up. Returns the rest if the disk cannot take it.
+pub(super) async fn send_or_spill(
+    shared: &Arc<Api>,
+    to: &Sender,
+    mut share: Share,
+    mut data: Bytes,
+) -> Result<Option<(Bytes, Share)>, Status> {
+    share.resize(data.len());
     share.hold_for(HOLD);
-    let mut may_spill = true;
-    while let Some(length) = pieces.front().map(Bytes::len) {
-        if let Some(permit) = next_permit(to, Some(&share), || {}).await? {
-            permit.send(Ok(unsent.count(pieces.pop_front().unwrap_or_default())));
-            share.resize(share.bytes() - length);
-        } else if std::mem::take(&mut may_spill) {
-            let (shared, copy) = (Arc::clone(shared), pieces.clone());
-            match on_read_pool(move || Ok(Spilled::write(&shared, copy))).await? {
-                Ok(spilled) => {
-                    drop((pieces, share));
-                    return spilled.send(to, unsent).await;
-                }
-                Err(error) => tracing::warn!(%error, "cannot move a large answer to the disk"),
-            }
-            share.hold_for(LAST_HOLD);
-        } else {
-            return Err(Status::unavailable(
-                "etched: the client takes its large answer too slowly while others wait",
-            ));
+    to.send_held(&mut data, &share).await?;
+    if data.is_empty() {
+        return Ok(None);
+    }
+    let (shared, rest) = (Arc::clone(shared), data.clone());
+    let write = move || {
+        let path = shared.config.paths().member.join(format!("answer-{:x}", shared.next_id()));
+        Ok(shared.large.spill.write(&path, shared.disk_available_bytes(), &rest))
+    };
+    match read_bytes(data.len(), write).await? {
+        Ok(spilled) => {
+            drop((data, share));
+            send_spilled(to, spilled).await.map(|()| None)
         }
+        Err(error) => {
+            tracing::debug!(%error, "cannot move a large answer to the disk");
+            Ok(Some((data, share)))
+        }
+    }
+}
+
+async fn send_spilled(to: &Sender, spilled: Spilled) -> Result<(), Status> {
+    let (spilled, mut at) = (Arc::new(spilled), 0);
+    while at < spilled.bytes {
+        to.ready().await?;
+        let (spilled, most) = (Arc::clone(&spilled), to.piece_bytes());
+        let piece =
+            read_bytes(most, move || Ok(spilled.read(at, most))).await?.map_err(|error| {
+                Status::unavailable(format!("etched: cannot read a large answer back: {error}"))
+            })?;
+        at += piece.len();
+        to.send(piece.into()).await?;
     }
     Ok(())
-}
-
-/// Pieces in a file. The file has no name, so nothing stays of it after a crash.
-struct Spilled {
-    file: Arc<File>,
-    lengths: Vec<usize>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Spilled {
-    fn write(shared: &Api, pieces: VecDeque<Bytes>) -> io::Result<Self> {
-        let lengths: Vec<usize> = pieces.iter().map(Bytes::len).collect();
-        let bytes = lengths.iter().sum::<usize>() as u64;
-        let mebibytes = bytes.div_ceil(1 << 20) as u32;
-        let permit = Arc::clone(&shared.large.spilled).try_acquire_many_owned(mebibytes);
-        let permit = permit.map_err(|_| io::Error::other("too many answers are there"))?;
-        if shared.disk_available_bytes() < FREE_BYTES_MIN + bytes {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        let path = shared.config.paths().member.join(format!("answer-{:x}", shared.next_id()));
-        let mut file =
-            File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        std::fs::remove_file(&path)?;
-        pieces.iter().try_for_each(|piece| file.write_all(piece))?;
-        Ok(Self { file: Arc::new(file), lengths, _permit: permit })
-    }
-
-    async fn send(self, to: &Sender, unsent: &Arc<Unsent>) -> Result<(), Status> {
-        let mut at = 0;
-        for &length in &self.lengths {
-            let (permit, file) = (to.reserve().await.map_err(|_| gone())?, Arc::clone(&self.file));
-            let read = move || {
-                let mut piece = vec![0; length];
-                file.read_exact_at(&mut piece, at).map(|()| piece).map_err(|error| {
-                    Status::unavailable(format!("etched: cannot read a large answer back: {error}"))
-                })
-            };
-            permit.send(Ok(unsent.count(read_bytes(length, read).await?.into())));
-            at += length as u64;
-        }
-        Ok(())
-    }
-}
-
-/// Compresses a large message piece by piece, on the read pool. Its length is known only at the end.
-///
-/// # Errors
-/// The error of the source. Nothing of the message has been sent then.
-pub(super) async fn gzip(shared: Arc<Api>, message: Framed) -> Result<Framed, Status> {
-    let share = shared.large.compressed.share(message.len()).await;
-    let (first, mut rest) = message.into_parts();
-    let mut gzip = on_read_pool(move || GzipMessage::default().push(&first[PREFIX..])).await?;
-    while let Some(source) = &mut rest {
-        let piece = std::future::poll_fn(|cx| source.as_mut().poll_chunk(cx)).await;
-        let Some(piece) = piece.transpose()? else { break };
-        gzip = on_read_pool(move || gzip.push(&piece)).await?;
-    }
-    let pieces = on_read_pool(move || Ok(cut(&gzip.finish()?.into_bytes()))).await?;
-    send_message(shared, Arc::clone(&Origin::current().memory.answers), share, pieces).await
 }

@@ -1,24 +1,28 @@
 //! Proposes a Put, a DeleteRange or a Txn in turn, and answers it within the memory budget.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_apply::answer::Answer;
+use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
-use etched_authentication::HasCredentials;
-use etched_mvcc::Reader;
+use etched_auth_store::Action;
+use etched_authentication::{Credentials, HasCredentials};
 use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnReply};
 use etched_proto::{etcdserverpb as pb, txn};
+use pb::request_op::Request as Op;
 use prost::Message as _;
 use tonic::Status;
 
 use super::blocking::on_read_pool;
 use super::estimate::{Estimate, Estimator};
 use super::reply::{mismatch, reply};
-use super::whole_answer;
+use super::whole_answer::{self, Reserved, as_txn, check_size, exceeded_limit};
 use crate::state::Api;
+use crate::state::large_answers::{SMALL_BYTES, Share, TICK};
 use etched_net::grpc::Framed;
-use etched_net::origin::{Origin, UNSENT_BYTES_MIN};
+use etched_net::origin::Origin;
 
 /// A write that has passed its checks, with a quick estimate.
 pub(super) struct Write {
@@ -33,7 +37,7 @@ impl Write {
         shared: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
-        if self.estimate.answer >= UNSENT_BYTES_MIN || self.estimate.is_rough {
+        if self.estimate.answer > SMALL_BYTES || self.estimate.is_rough {
             // Boxed, because the future of a small write should be small.
             return Box::pin(self.run_with_values(shared, credentials)).await;
         }
@@ -50,24 +54,16 @@ impl Write {
 
     /// Waits for the memory of the answer first.
     async fn run_with_values(
-        self,
+        mut self,
         shared: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
-        let Self { field, body, mut estimate } = self;
-        if estimate.is_rough {
-            let (reader, body) = (shared.reader.clone(), body.clone());
-            estimate =
-                on_read_pool(move || Ok(exact(&reader, field, body))).await?.unwrap_or(estimate);
-        }
-        let share = whole_answer::share(&shared, estimate.answer, 0).await?;
-        let unsent = Arc::clone(&Origin::current().memory.answers);
-        // With a share, this must not wait for the client, because others may wait for the share.
-        if share.is_none() && unsent.is_full() {
-            drop(unsent.slot().await);
-        }
-        let _reserved = unsent.reserve(if share.is_some() { 0 } else { estimate.answer });
-        let outcome = shared.writes.propose(credentials, field, &body, estimate.work).await?;
+        let (reserved, mut borrowed) = self.reserve(&shared, credentials.credentials()).await?;
+        let outcome = tokio::select! {
+            outcome = shared.writes.propose(credentials, self.field, &self.body, self.estimate.work) => outcome?,
+            never = return_when_due(&mut borrowed) => match never {},
+        };
+        let reserved = borrowed.map_or(reserved, Reserved::Pieces);
         let header = Some(shared.header(outcome.revision));
         let answer = shared.answer(outcome.result)?;
         let summary = match shared.audit() {
@@ -76,18 +72,91 @@ impl Write {
         };
         let message = match answer {
             Answer::Put(answer) => {
-                whole_answer::send(shared, share, PutReply { header, ..answer }).await
+                whole_answer::send(shared, reserved, PutReply { header, ..answer }).await
             }
             Answer::DeleteRange(answer) => {
-                whole_answer::send(shared, share, DeleteRangeReply { header, ..answer }).await
+                whole_answer::send(shared, reserved, DeleteRangeReply { header, ..answer }).await
             }
             Answer::Txn(answer) => {
-                whole_answer::send(shared, share, TxnReply { header, ..answer }).await
+                whole_answer::send(shared, reserved, TxnReply { header, ..answer }).await
             }
             _ => mismatch(),
         };
         Ok(message?.with_summary(summary))
     }
+
+    /// Waits for the memory of the answer. One that is larger than the pool of writes also borrows from that of reads.
+    async fn reserve(
+        &mut self,
+        shared: &Arc<Api>,
+        credentials: &Credentials,
+    ) -> Result<(Reserved, Option<Share>), Status> {
+        if !self.estimate.is_rough
+            && let Some(reserved) = Reserved::at_once(shared, self.estimate.answer)
+        {
+            return Ok((reserved, None));
+        }
+        let request = self
+            .decode()
+            .ok_or_else(|| Status::internal("etched: cannot decode a request again"))?;
+        let is_allowed = || shared.require(credentials, Action::Txn(&request)).is_ok();
+        if !is_allowed() {
+            // Apply refuses it with etcd's error. Nothing that its caller sees may depend on the keys.
+            self.estimate = Estimate::default();
+            return Ok((Reserved::OnePiece(None), None));
+        }
+        if self.estimate.is_rough {
+            let (reader, request) = (shared.reader.clone(), request.clone());
+            self.estimate =
+                on_read_pool(move || Ok(Estimator::exact(&reader).txn(&request))).await?;
+        }
+        let (bytes, pool) = (self.estimate.answer, &shared.large.write_answers);
+        if exceeded_limit(shared, bytes).is_some() {
+            catch_up(shared).await?;
+            if is_allowed() {
+                check_size(shared, self.estimate, || request.clone()).await?;
+            }
+        }
+        let reserved = shared.writes.in_time(Reserved::of(shared, pool, bytes, 0)).await?;
+        let borrowed = match bytes.saturating_mul(2).saturating_sub(pool.bytes) {
+            0 => None,
+            lacking => Some(shared.large.reads.share(lacking).await),
+        };
+        Ok((reserved, borrowed))
+    }
+
+    /// Decodes the request again, so that the future of a small write need not keep it.
+    fn decode(&self) -> Option<pb::TxnRequest> {
+        let body = self.body.clone();
+        match self.field {
+            Field::Put => Some(as_txn(Op::RequestPut(pb::PutRequest::decode(body).ok()?))),
+            Field::DeleteRange => {
+                Some(as_txn(Op::RequestDeleteRange(pb::DeleteRangeRequest::decode(body).ok()?)))
+            }
+            _ => txn::decode(body).ok(),
+        }
+    }
+}
+
+/// Waits until this member has all committed writes. A member that lags would measure keys that are deleted already.
+async fn catch_up(shared: &Api) -> Result<(), Error> {
+    let since = Origin::begin_waiting();
+    loop {
+        match shared.wait_for_linearizable_read().await {
+            result @ (Ok(()) | Err(Error::Stopped)) => return result,
+            Err(Error::LeaderChanged) if since.elapsed() < shared.config.request_timeout() => {}
+            Err(_) => return Err(shared.writes.timeout(since)),
+        }
+    }
+}
+
+/// Reads must not wait for the quorum of a write.
+async fn return_when_due(borrowed: &mut Option<Share>) -> Infallible {
+    while borrowed.as_ref().is_some_and(|share| !share.is_due()) {
+        tokio::time::sleep(TICK).await;
+    }
+    *borrowed = None;
+    std::future::pending().await
 }
 
 /// An answer without its values, for the audit log.
@@ -108,15 +177,5 @@ fn summary(header: Option<pb::ResponseHeader>, answer: &Answer) -> Result<Framed
         Answer::DeleteRange(answer) => reply(&DeleteRangeReply { header, ..of_delete(answer) }),
         Answer::Txn(answer) => reply(&TxnReply { header, ..of_txn(answer) }),
         _ => reply(&PutReply { header, prev_kv: None }),
-    }
-}
-
-/// Decodes the request again, so that the future of a write need not keep it.
-fn exact(reader: &Reader, field: Field, body: Bytes) -> Option<Estimate> {
-    let mut estimator = Estimator::exact(reader);
-    match field {
-        Field::Txn => Some(estimator.txn(&txn::decode(body).ok()?)),
-        Field::DeleteRange => Some(estimator.delete(&pb::DeleteRangeRequest::decode(body).ok()?)),
-        _ => None,
     }
 }

@@ -16,6 +16,17 @@ pub trait ChunkSource: Send {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>>;
+
+    /// Whether the last chunk ended in the middle of a message. No status can be sent there.
+    fn is_inside_message(&self) -> bool {
+        false
+    }
+
+    /// Whether the source compresses its messages itself. Otherwise the chunks of a compressed call must be whole
+    /// messages.
+    fn compresses(&self) -> bool {
+        false
+    }
 }
 
 /// A plain answer could not be completed. Its end is missing, so that no client takes it for the whole answer.

@@ -10,11 +10,13 @@ use flate2::read::GzDecoder;
 use tokio::task::coop::cooperative;
 use tonic::Status;
 
-use super::budget::{self, MemoryPermit};
 use super::{ChunkSource, Encoding, GrpcRequestBody};
 
 /// Bytes before a message.
 pub const PREFIX: usize = 5;
+
+/// No data become more than so many times smaller by gzip.
+const GZIP_RATIO_MAX: usize = 1032;
 
 /// A message with its prefix, ready for the wire.
 pub enum Framed {
@@ -160,6 +162,20 @@ pub fn push_frame(message: &(impl Wire + ?Sized), out: &mut BytesMut) {
     message.write(out);
 }
 
+/// How much of a message has arrived.
+#[derive(Debug, Clone, Copy)]
+pub struct Arrival {
+    /// Bytes that the whole message needs at most.
+    pub expected: usize,
+    pub received: usize,
+}
+
+impl Arrival {
+    pub const fn complete(bytes: usize) -> Self {
+        Self { expected: bytes, received: bytes }
+    }
+}
+
 /// Cuts a request's body into messages.
 pub struct MessageReader {
     body: GrpcRequestBody,
@@ -170,32 +186,12 @@ pub struct MessageReader {
     encoding: Encoding,
     limit: usize,
     ended: bool,
-    /// Bytes of the memory budget for large messages.
-    share: usize,
-    /// The part of the budget for the present or the last message.
-    permit: MemoryPermit,
 }
 
 impl MessageReader {
-    /// Messages above `limit` bytes are refused before they are read. `threads` threads share the memory for large
-    /// messages.
-    pub fn new(body: GrpcRequestBody, encoding: Encoding, limit: usize, threads: usize) -> Self {
-        let (chunk, buffer, share) = (Bytes::new(), BytesMut::new(), budget::share(threads, limit));
-        Self {
-            body,
-            chunk,
-            buffer,
-            encoding,
-            limit,
-            ended: false,
-            share,
-            permit: MemoryPermit::default(),
-        }
-    }
-
-    /// Ends the reading. Returns the memory permit of the last message.
-    pub fn into_permit(self) -> MemoryPermit {
-        self.permit
+    /// Messages above `limit` bytes are refused before they are read.
+    pub fn new(body: GrpcRequestBody, encoding: Encoding, limit: usize) -> Self {
+        Self { body, chunk: Bytes::new(), buffer: BytesMut::new(), encoding, limit, ended: false }
     }
 
     /// The next message. None after the last one.
@@ -203,9 +199,17 @@ impl MessageReader {
     /// # Errors
     /// The status that ends the call; [`tonic::Code::Cancelled`] if the client has left.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        self.permit = MemoryPermit::default();
+        self.next_within(|_, _| Poll::Ready(Ok(()))).await
+    }
+
+    /// As [`Self::next`], but reads on only while `room` is ready. Meanwhile flow control holds the client back. The
+    /// JSON gateway finds room for its messages itself.
+    pub fn next_within(
+        &mut self,
+        mut room: impl FnMut(&mut Context<'_>, Arrival) -> Poll<Result<(), Status>>,
+    ) -> impl Future<Output = Result<Option<Bytes>, Status>> {
         // If thousands of messages wait in one stream, other tasks get their turn after some of them.
-        cooperative(std::future::poll_fn(|cx| self.poll_next(cx))).await
+        cooperative(std::future::poll_fn(move |cx| self.poll_next(cx, &mut room)))
     }
 
     /// To be called if the caller stops waiting for [`Self::next`]. From then on, messages of the client do not wait in
@@ -219,9 +223,15 @@ impl MessageReader {
         self.ended && self.buffer.len() >= PREFIX
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+    fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+        room: &mut impl FnMut(&mut Context<'_>, Arrival) -> Poll<Result<(), Status>>,
+    ) -> Poll<Result<Option<Bytes>, Status>> {
+        let is_made = self.body.is_made();
         loop {
-            if let Some(message) = self.take_message()? {
+            let room = |arrival| if is_made { Poll::Ready(Ok(())) } else { room(cx, arrival) };
+            if let Some(message) = ready!(self.take_message(room))? {
                 return Poll::Ready(Ok(Some(message)));
             }
             if self.ended {
@@ -248,23 +258,28 @@ impl MessageReader {
         if self.is_cut_short() { Err(Status::internal("unexpected EOF")) } else { Ok(None) }
     }
 
-    fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
+    fn take_message(
+        &mut self,
+        room: impl FnOnce(Arrival) -> Poll<Result<(), Status>>,
+    ) -> Poll<Result<Option<Bytes>, Status>> {
         let waiting = if self.buffer.is_empty() { &self.chunk[..] } else { &self.buffer[..] };
         if let Some((&[flag, ref length @ ..], _)) = waiting.split_first_chunk::<PREFIX>() {
             let length = u32::from_be_bytes(*length) as usize;
             if length > self.limit {
-                return Err(too_large(length, self.limit));
+                return Poll::Ready(Err(too_large(length, self.limit)));
             }
-            if waiting.len() >= PREFIX + length {
-                if self.body.is_made() {
-                    // These messages are not limited by the flow control of a connection.
-                    self.permit.grow_to(length, self.share)?;
-                }
-                return self.message(flag, length).map(Some);
+            if let Some(message) = waiting.get(PREFIX..PREFIX + length) {
+                // A message that has to wait stays compressed, and is decompressed again.
+                let plain = self.decompressed(flag, message)?;
+                ready!(room(Arrival::complete(plain.as_ref().map_or(length, Bytes::len))))?;
+                let message = self.message(length);
+                return Poll::Ready(Ok(Some(plain.unwrap_or(message))));
             }
-            // The buffer grows with the received bytes. An announced length alone costs nothing.
-            let received = waiting.len();
-            self.permit.grow_to(received, self.share)?;
+            let ratio = if flag == 0 { 1 } else { GZIP_RATIO_MAX };
+            let (expected, received) =
+                (length.saturating_mul(ratio).min(self.limit), waiting.len());
+            ready!(room(Arrival { expected, received: received - PREFIX }))?;
+            // The buffer grows with the received bytes. An announced length alone allocates nothing.
             if !self.buffer.is_empty() && received >= length / 4 {
                 // Otherwise the buffer would double for the last bytes.
                 self.buffer.reserve(PREFIX + length - received);
@@ -273,25 +288,25 @@ impl MessageReader {
         if !self.chunk.is_empty() {
             self.buffer.extend_from_slice(&std::mem::take(&mut self.chunk));
         }
-        Ok(None)
+        Poll::Ready(Ok(None))
     }
 
     /// Takes a complete message out of the buffer.
-    fn message(&mut self, flag: u8, length: usize) -> Result<Bytes, Status> {
-        let message = if self.buffer.is_empty() {
+    fn message(&mut self, length: usize) -> Bytes {
+        if self.buffer.is_empty() {
             self.chunk.advance(PREFIX);
             self.chunk.split_to(length)
         } else {
             self.buffer.advance(PREFIX);
             self.buffer.split_to(length).freeze()
-        };
+        }
+    }
+
+    /// None if the message is not compressed.
+    fn decompressed(&self, flag: u8, message: &[u8]) -> Result<Option<Bytes>, Status> {
         match (flag, self.encoding) {
-            (0, _) => Ok(message),
-            (1, Encoding::Gzip) => {
-                let plain = unzip(&message, self.limit)?;
-                self.permit.grow_to(plain.len(), self.share)?;
-                Ok(plain)
-            }
+            (0, _) => Ok(None),
+            (1, Encoding::Gzip) => unzip(message, self.limit).map(Some),
             (1, Encoding::Identity) => {
                 Err(Status::internal("grpc: compressed flag set with identity or empty encoding"))
             }

@@ -5,7 +5,6 @@
 //! and its codes are used throughout.
 
 mod body;
-mod budget;
 mod encoding;
 mod frame;
 mod headers;
@@ -15,10 +14,11 @@ mod request_body;
 mod stream;
 
 pub use body::{Body, ChunkSource};
-pub use budget::{MemoryPermit, share};
 use encoding::start_headers;
 pub use encoding::{Encoding, deadline_exceeded, trailers};
-pub use frame::{Framed, GzipMessage, MessageReader, PREFIX, frame, gzip, push_frame, too_large};
+pub use frame::{
+    Arrival, Framed, GzipMessage, MessageReader, PREFIX, frame, gzip, push_frame, too_large,
+};
 pub use headers::{GrpcHeaders, bad_base64, timeout_text};
 pub use method::{METHODS, Method, MethodKind};
 pub use metrics::MethodCounters;
@@ -46,7 +46,7 @@ pub fn unary(message: Framed, encoding: Encoding, deadline: Option<Instant>) -> 
     let mut response = match message.into_parts() {
         (whole, None) => Response::new(Body::unary(whole)),
         (first, Some(rest)) => {
-            return stream(PrefixedSource::new(first, rest), Encoding::Identity, deadline);
+            stream(PrefixedSource::new(first, rest), Encoding::Identity, deadline)
         }
     };
     start_headers(&mut response, encoding);

@@ -20,7 +20,7 @@ pub fn stream(
     deadline: Option<Instant>,
 ) -> Response<Body> {
     let mut source: Pin<Box<dyn ChunkSource>> = Box::pin(source);
-    if encoding == Encoding::Gzip {
+    if encoding == Encoding::Gzip && !source.compresses() {
         source = Box::pin(Gzip(source));
     }
     if let Some(deadline) = deadline {
@@ -95,6 +95,10 @@ impl ChunkSource for Until {
             return Poll::Ready(Some(Err(deadline_exceeded())));
         }
         self.source.as_mut().poll_chunk(cx)
+    }
+
+    fn is_inside_message(&self) -> bool {
+        self.source.is_inside_message()
     }
 }
 

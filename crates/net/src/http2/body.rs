@@ -13,12 +13,14 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
+
+use super::windows::Opener;
 
 /// The body of a request.
 #[derive(Debug)]
@@ -52,12 +54,16 @@ struct Inflow {
     task: Option<Waker>,
     /// Whether the reader waits and is woken.
     is_awaited: bool,
+    /// Whether the reader has got any bytes. If it waits for more after that, the stream gets its full window.
+    has_read: bool,
+    opener: Option<Opener>,
 }
 
 impl RequestBody {
     /// The body of a request that was just accepted. Most bodies have arrived completely by then.
     pub(super) fn new(
         mut stream: RecvStream,
+        opener: &Opener,
         cx: &mut Context<'_>,
     ) -> (Self, Option<BodyReceiver>) {
         if stream.is_end_stream() {
@@ -79,6 +85,8 @@ impl RequestBody {
             error: None,
             task: None,
             is_awaited: false,
+            has_read: false,
+            opener: Some(opener.clone()),
         }));
         (Self::Streaming(BodyReader(Arc::clone(&inflow))), Some(BodyReceiver(inflow)))
     }
@@ -160,7 +168,12 @@ impl Inflow {
         } else {
             let Some(stream) = &mut self.stream else { return Poll::Ready(None) };
             self.is_awaited = true;
-            let next = ready!(stream.poll_data(cx));
+            let Poll::Ready(next) = stream.poll_data(cx) else {
+                if let Some(opener) = self.opener.take_if(|_| self.has_read) {
+                    opener.open(stream.stream_id().as_u32());
+                }
+                return Poll::Pending;
+            };
             self.is_awaited = false;
             match next {
                 Some(Ok(data)) => data,
@@ -170,6 +183,7 @@ impl Inflow {
         if let Some(stream) = &mut self.stream {
             release(stream, data.len());
         }
+        self.has_read = true;
         // The reader is busy from here on.
         self.pause();
         Poll::Ready(Some(Ok(data)))

@@ -170,7 +170,7 @@ fn reason(trailers: &HeaderMap) -> Reason {
 
 /// The position in a stream of messages.
 #[derive(Debug, Default)]
-struct MessagePosition {
+pub struct MessagePosition {
     /// The received part of the next message's prefix.
     prefix: [u8; PREFIX],
     begun: usize,
@@ -179,11 +179,13 @@ struct MessagePosition {
 }
 
 impl MessagePosition {
-    fn is_between(&self) -> bool {
+    pub fn is_between(&self) -> bool {
         self.begun == 0 && self.left == 0
     }
 
-    fn pass(&mut self, mut data: &[u8]) {
+    /// Returns the number of messages that begin in `data`.
+    pub fn pass(&mut self, mut data: &[u8]) -> u64 {
+        let mut messages = 0;
         while !data.is_empty() {
             if self.left > 0 {
                 let count = self.left.min(data.len());
@@ -198,8 +200,10 @@ impl MessagePosition {
             if self.begun == PREFIX {
                 let [_, length @ ..] = self.prefix;
                 (self.begun, self.left) = (0, u32::from_be_bytes(length) as usize);
+                messages += 1;
             }
         }
+        messages
     }
 }
 
@@ -211,7 +215,9 @@ mod tests {
     fn an_answer_may_end_between_messages_only() {
         let is_between = |parts: &[&[u8]]| {
             let mut position = MessagePosition::default();
-            parts.iter().for_each(|part| position.pass(part));
+            for part in parts {
+                position.pass(part);
+            }
             position.is_between()
         };
         assert!(is_between(&[]));

@@ -27,6 +27,7 @@ mod socket;
 pub mod spelling;
 #[cfg(test)]
 mod tests;
+mod windows;
 
 use std::cell::Cell;
 use std::future::Future;
@@ -44,22 +45,25 @@ use tokio::time::Instant;
 use crate::grpc::Body;
 
 pub use body::RequestBody;
+pub use exchange::MessagePosition;
 pub use filter::PREFACE;
 use hpack::HEADERS_BYTES_MAX;
 use keepalive::{Heard, KeepAlive};
 use socket::FilteredSocket;
+pub use windows::WAITING_REQUESTS_MAX;
+use windows::{Opener, Windows};
 
 /// Why a connection ended early.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Bytes a client may send on one stream before it must wait.
-const STREAM_WINDOW: u32 = 1 << 20;
-/// Bytes a client may send on all streams of a connection before it must wait.
+/// Bytes a client may send on all streams of a connection, in addition to the first windows of waiting requests.
 const CONNECTION_WINDOW: u32 = 16 << 20;
+/// Memory for small frames that wait in the library. With more, it closes the connection.
+const FRAMES_BYTES_MAX: usize = 8 << 20;
 /// Most reset streams of a connection that the library remembers.
 const RESET_STREAMS_MAX: usize = 100_000;
-/// Bytes of answers that may wait in one stream.
-const SEND_BUFFER: usize = 256 << 10;
+/// Bytes of answers that may wait in one stream. Under a low memory limit, they are as few as its first window.
+const SEND_BUFFER: u32 = 256 << 10;
 
 /// The settings of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -68,6 +72,8 @@ pub struct Settings {
     pub max_streams: u32,
     /// The silence after which a client gets a ping, and the time for its answer. None: no pings.
     pub keepalive: Option<(Duration, Duration)>,
+    /// The windows and buffers of streams follow this limit.
+    pub memory_limit: Option<usize>,
 }
 
 /// A connection. It ends when the client closes it, or after [`Self::end`] when all requests are answered.
@@ -78,6 +84,7 @@ pub struct Connection<S, A> {
     silence: Option<(Duration, Duration)>,
     heard: Heard,
     keep_alive: Option<KeepAlive>,
+    opener: Opener,
     ends: bool,
 }
 
@@ -94,20 +101,23 @@ where
 {
     /// Serves the client of `socket`, from which nothing has been read yet. `answer` is called for each request.
     pub fn new(socket: S, remote: Option<SocketAddr>, settings: Settings, answer: A) -> Self {
+        let (first, opener) = (windows::first(settings.memory_limit), Opener::default());
         let mut builder = Builder::new();
         builder
-            .initial_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
+            .initial_window_size(windows::FULL)
+            .initial_connection_window_size(CONNECTION_WINDOW + WAITING_REQUESTS_MAX as u32 * first)
+            .data_frame_budget(FRAMES_BYTES_MAX)
             .max_concurrent_streams(settings.max_streams)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
             .max_local_error_reset_streams(Some(RESET_STREAMS_MAX))
-            .max_send_buffer_size(SEND_BUFFER);
+            .max_send_buffer_size(SEND_BUFFER.min(first) as usize);
         let heard = Heard::new(Cell::new(Instant::now()));
-        let socket = FilteredSocket::new(socket, remote, Heard::clone(&heard));
+        let windows = Windows::new(first, opener.clone());
+        let socket = FilteredSocket::new(socket, remote, Heard::clone(&heard), windows);
         let state = State::Beginning(builder.handshake(socket));
         let silence = settings.keepalive;
-        Self { state, answer, silence, heard, keep_alive: None, ends: false }
+        Self { state, answer, silence, heard, keep_alive: None, opener, ends: false }
     }
 
     /// Accepts no more requests. Accepted requests are still answered.
@@ -162,7 +172,7 @@ where
             let (request, respond) = accepted?;
             let is_head = request.method() == Method::HEAD;
             let (head, stream) = request.into_parts();
-            let (body, receiver) = RequestBody::new(stream, cx);
+            let (body, receiver) = RequestBody::new(stream, &this.opener, cx);
             let answering = (this.answer)(Request::from_parts(head, body));
             tokio::task::spawn_local(exchange::run(answering, respond, receiver, is_head));
         }

@@ -14,7 +14,8 @@ use crate::grpc::Body;
 /// Bytes that a client's socket accepts before the client reads. The server has more to send.
 const UNREAD_MAX: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
-const PINGS: Settings = Settings { max_streams: u32::MAX, keepalive: Some((SECOND, SECOND)) };
+const PINGS: Settings =
+    Settings { max_streams: u32::MAX, keepalive: Some((SECOND, SECOND)), memory_limit: None };
 
 /// Runs a test in simulated time, which passes while all tasks wait.
 fn in_short_time(test: impl Future<Output = ()>) {

@@ -1,4 +1,4 @@
-//! The socket that the HTTP/2 library uses. It contains the [`Filter`] and the log of refused requests.
+//! The socket that the HTTP/2 library uses. It contains the [`Filter`], the [`Windows`] and the log of refused requests.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::filter::Filter;
 use super::keepalive::Heard;
 use super::refusals::{self, Refusals};
+use super::windows::Windows;
 
 /// A socket that passes only bytes that the library accepts.
 pub(super) struct FilteredSocket<S> {
@@ -19,15 +20,21 @@ pub(super) struct FilteredSocket<S> {
     heard: Heard,
     refusals: Refusals,
     filter: Filter,
+    windows: Windows,
     /// Bytes that were kept back or rewritten, and how many of them the library has read.
     ready: Vec<u8>,
     given: usize,
 }
 
 impl<S> FilteredSocket<S> {
-    pub(super) fn new(socket: S, remote: Option<SocketAddr>, heard: Heard) -> Self {
+    pub(super) fn new(
+        socket: S,
+        remote: Option<SocketAddr>,
+        heard: Heard,
+        windows: Windows,
+    ) -> Self {
         let (refusals, filter) = (Refusals::default(), Filter::default());
-        Self { socket, remote, heard, refusals, filter, ready: Vec::new(), given: 0 }
+        Self { socket, remote, heard, refusals, filter, windows, ready: Vec::new(), given: 0 }
     }
 }
 
@@ -84,7 +91,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FilteredSocket<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
-        let written = ready!(Pin::new(&mut this.socket).poll_write_vectored(cx, slices))?;
+        ready!(this.windows.poll_write(cx, &mut this.socket))?;
+        let written = match this.windows.take_settings(slices) {
+            Some(taken) => taken,
+            None => ready!(Pin::new(&mut this.socket).poll_write_vectored(cx, slices))?,
+        };
         this.filter.bdp_ping.wrote(written);
         let mut left = written;
         for slice in slices {
@@ -102,7 +113,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FilteredSocket<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(cx)
+        let this = &mut *self;
+        this.windows.add_updates(cx);
+        ready!(this.windows.poll_write(cx, &mut this.socket))?;
+        Pin::new(&mut this.socket).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::filter::{Filter, FrameHeader, HEAD, PREFACE};
 use super::keepalive::Heard;
 use super::socket::FilteredSocket;
+use super::windows::{Opener, Windows};
 use super::{HEADERS_BYTES_MAX, spelling};
 
 /// Flags of frames.
@@ -80,8 +81,9 @@ impl AsyncRead for Sent<'_> {
 fn pass_into(capacity: usize, bytes: &[u8], size: usize) -> Vec<u8> {
     let bytes = [PREFACE, bytes].concat();
     let heard = Heard::new(Cell::new(Instant::now()));
+    let windows = Windows::new(0, Opener::default());
     let mut socket =
-        pin!(FilteredSocket::new(join(Sent { bytes: &bytes, size }, sink()), None, heard));
+        pin!(FilteredSocket::new(join(Sent { bytes: &bytes, size }, sink()), None, heard, windows));
     let (cx, mut all) = (&mut Context::from_waker(Waker::noop()), Vec::new());
     let mut part = vec![0; capacity];
     loop {

@@ -67,6 +67,7 @@ impl Listener {
                 streams => streams,
             },
             keepalive: pings.then_some((settings.ping_interval, settings.ping_timeout)),
+            memory_limit: None,
         };
         let mut secured = None;
         if let Some(info) = &settings.client_tls {

@@ -39,7 +39,7 @@ impl Proxy {
         let mut headers = passed_headers(&head.headers);
         self.id.mark(&mut headers)?;
         let limit = REQUEST_BYTES_MAX.max(self.settings.max_send_bytes);
-        let mut reader = MessageReader::new(GrpcRequestBody::Connection(body), encoding, limit, 1);
+        let mut reader = MessageReader::new(GrpcRequestBody::Connection(body), encoding, limit);
         if method.kind() == MethodKind::BidiStream {
             let count = count.take().expect("the call has just begun");
             return Ok(match method {

@@ -206,7 +206,7 @@ fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
     const LIMIT: usize = 2000;
     let pieces = body.chunks(length.max(1)).map(Bytes::copy_from_slice).collect();
     let body = GrpcRequestBody::Made(Box::pin(Pieces(pieces)));
-    let mut reader = MessageReader::new(body, encoding, LIMIT, 1);
+    let mut reader = MessageReader::new(body, encoding, LIMIT);
     let mut messages = Vec::new();
     loop {
         let next = pin!(reader.next()).poll(&mut Context::from_waker(Waker::noop()));

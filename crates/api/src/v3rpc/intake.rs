@@ -1,0 +1,175 @@
+//! Finds memory for a request while it arrives, and keeps it until the request is answered.
+//!
+//! ```text
+//! large Put or Txn ──waits unread, in turn──> share for its announced length
+//!                                               │ its client stalls, and others wait
+//! any other request ────────────────────────────┴──> share for the received bytes, or `too many requests`
+//! ```
+//! The second kind of share comes from a pool for which nobody waits. So a client that stops in the middle of a request
+//! holds nobody up.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_net::grpc::{Arrival, MessageReader, Method};
+use etched_net::http2::WAITING_REQUESTS_MAX;
+use etched_net::origin::Origin;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tonic::Status;
+
+use crate::state::Api;
+use crate::state::large_answers::{SMALL_BYTES, Share, TICK};
+
+/// A request up to this size does not wait while there is room. It may be a transaction that needs no quorum.
+const UNQUEUED_BYTES_MAX: usize = 128 << 10;
+/// A client has stalled if it sends less than [`SMALL_BYTES`] in so many ticks. Ticks are counted, because this process
+/// may be paused too.
+const STALL_TICKS: u32 = 10;
+/// It has also stalled if its request takes longer than this.
+const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(60);
+/// So many of the largest messages always fit. In JSON, one message may need eight of them.
+const MESSAGES_MIN: usize = 10;
+
+/// The memory of one request. A small one allocates nothing here.
+#[derive(Default)]
+pub(crate) struct Intake(Option<Box<State>>);
+
+enum State {
+    Queued {
+        share: Pin<Box<dyn Future<Output = Share> + Send>>,
+        since: Instant,
+        timer: Pin<Box<Sleep>>,
+    },
+    Admitted(Admitted),
+    Unqueued(Share),
+}
+
+struct Admitted {
+    share: Share,
+    received: usize,
+    silent_ticks: u32,
+    timer: Pin<Box<Sleep>>,
+}
+
+/// Whether large requests of a method wait for their memory.
+pub(crate) const fn is_queued(method: Method) -> bool {
+    matches!(method, Method::Put | Method::Txn)
+}
+
+/// The next message of a stream. It has its memory only while it arrives.
+pub(super) async fn next(
+    shared: &Api,
+    reader: &mut MessageReader,
+) -> Result<Option<Bytes>, Status> {
+    let mut intake = Intake::default();
+    reader.next_within(|cx, arrival| intake.poll(cx, shared, false, arrival)).await
+}
+
+impl Intake {
+    /// Ready if more of the request may be read. To be called whenever its task runs, until it has arrived.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        shared: &Api,
+        is_queued: bool,
+        arrival: Arrival,
+    ) -> Poll<Result<(), Status>> {
+        let state = match &mut self.0 {
+            Some(state) => &mut **state,
+            None if arrival.expected <= SMALL_BYTES => return Poll::Ready(Ok(())),
+            none => none.insert(Box::new(State::new(shared, is_queued, arrival.expected)?)),
+        };
+        loop {
+            match state {
+                State::Queued { share, since, timer } => {
+                    if let Poll::Ready(share) = share.as_mut().poll(cx) {
+                        *state = State::admitted(share);
+                    } else {
+                        ready!(timer.as_mut().poll(cx));
+                        timer.as_mut().reset(shared.writes.deadline(*since)?);
+                    }
+                }
+                State::Admitted(admitted) => {
+                    if admitted.keeps_share(cx, arrival) {
+                        return Poll::Ready(Ok(()));
+                    }
+                    *state = State::Unqueued(shared.large.unqueued.share_now(0));
+                }
+                State::Unqueued(share) => {
+                    return Poll::Ready(grow(shared, share, arrival.received));
+                }
+            }
+        }
+    }
+}
+
+impl State {
+    fn new(shared: &Api, is_queued: bool, expected: usize) -> Result<Self, Status> {
+        let (queued, unqueued) = (&shared.large.write_requests, &shared.large.unqueued);
+        if !is_queued {
+            Ok(Self::Unqueued(unqueued.share_now(0)))
+        } else if let Some(share) = queued.try_share(expected) {
+            Ok(Self::admitted(share))
+        } else if expected <= UNQUEUED_BYTES_MAX && unqueued.used().by_all < unqueued.bytes / 4 {
+            Ok(Self::Unqueued(unqueued.share_now(expected)))
+        } else if queued.has_too_many(WAITING_REQUESTS_MAX) {
+            Err(too_many_requests())
+        } else {
+            let since = Origin::begin_waiting();
+            let timer = Box::pin(sleep_until(shared.writes.deadline(since)?));
+            Ok(Self::Queued { share: Box::pin(queued.share(expected)), since, timer })
+        }
+    }
+
+    fn admitted(mut share: Share) -> Self {
+        share.hold_for(ARRIVAL_TIME_MAX);
+        Self::Admitted(Admitted {
+            share,
+            received: 0,
+            silent_ticks: 0,
+            timer: Box::pin(sleep(TICK)),
+        })
+    }
+}
+
+impl Admitted {
+    fn keeps_share(
+        &mut self,
+        cx: &mut Context<'_>,
+        Arrival { expected, received }: Arrival,
+    ) -> bool {
+        self.share.resize(expected);
+        if received >= self.received + SMALL_BYTES {
+            (self.received, self.silent_ticks) = (received, 0);
+        }
+        while received < expected && self.timer.as_mut().poll(cx).is_ready() {
+            self.silent_ticks += 1;
+            if self.share.is_due() || self.silent_ticks >= STALL_TICKS && self.share.is_wanted() {
+                return false;
+            }
+            self.timer.as_mut().reset(Instant::now() + TICK);
+        }
+        true
+    }
+}
+
+/// Raises a share of the pool for which nobody waits. Its last eighth is for callers that hold little, so that a refusal
+/// goes to the client that causes it.
+fn grow(shared: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
+    let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
+    let pool = &shared.large.unqueued;
+    let (used, largest) = (pool.used(), shared.config.message_limit());
+    let all = pool.bytes.max(largest.saturating_mul(MESSAGES_MIN));
+    let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
+    if used.by_all + more > allowed {
+        return Err(too_many_requests());
+    }
+    share.resize(bytes);
+    Ok(())
+}
+
+fn too_many_requests() -> Status {
+    Status::resource_exhausted("etcdserver: too many requests")
+}

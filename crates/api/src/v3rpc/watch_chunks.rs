@@ -1,0 +1,94 @@
+//! Encodes the replies of a watch stream chunk by chunk.
+//!
+//! Streams share the bytes of their events. A large event is a chunk of its own, and is not copied. So a stream that is
+//! not read keeps only a few small chunks for itself, and no other stream has to wait for it.
+
+use std::vec::IntoIter;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use etched_proto::raw::{WatchReply, Wire};
+use prost::encoding::{WireType, encode_key, encode_varint};
+
+/// The number of the field `WatchResponse.events`.
+const EVENTS: u32 = 11;
+
+/// Replies that are not encoded yet.
+#[derive(Default)]
+pub(super) struct Chunks {
+    pub(super) replies: Vec<WatchReply>,
+    /// The rest of the reply that is begun.
+    events: IntoIter<Bytes>,
+    /// An event whose length was in the last chunk.
+    large: Option<Bytes>,
+}
+
+impl Chunks {
+    pub(super) fn is_inside_message(&self) -> bool {
+        self.large.is_some() || self.events.len() > 0
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.replies.is_empty() && !self.is_inside_message()
+    }
+
+    /// The next chunk, of about `bytes`. Also returns how many replies begin in it, and the number of their events.
+    pub(super) fn next(&mut self, bytes: usize) -> (Bytes, usize, usize) {
+        if let Some(event) = self.large.take() {
+            return (event, 0, 0);
+        }
+        let (mut out, mut begun, mut events) = (BytesMut::new(), 0, 0);
+        while out.len() < bytes && self.large.is_none() {
+            if let Some(event) = self.events.next() {
+                encode_key(EVENTS, WireType::LengthDelimited, &mut out);
+                encode_varint(event.len() as u64, &mut out);
+                if event.len() < bytes {
+                    out.put_slice(&event);
+                } else {
+                    self.large = Some(event);
+                }
+            } else if let Some(reply) = self.replies.get_mut(begun) {
+                out.put_u8(0);
+                out.put_u32(reply.wire_len() as u32);
+                reply.head.write(&mut out);
+                (begun, events) = (begun + 1, events + reply.events.len());
+                self.events = std::mem::take(&mut reply.events).into_iter();
+            } else {
+                break;
+            }
+        }
+        self.replies.drain(..begun);
+        if self.events.len() == 0 {
+            self.events = IntoIter::default();
+        }
+        (out.freeze(), begun, events)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_net::grpc::frame;
+    use etched_net::http2::MessagePosition;
+    use etched_proto::etcdserverpb::WatchResponse;
+
+    use super::*;
+
+    #[test]
+    fn chunks_of_any_size_make_the_same_messages() {
+        let replies = [&[3, 40, 1][..], &[], &[200]].map(|lengths| WatchReply {
+            head: WatchResponse { watch_id: 7, ..Default::default() },
+            events: lengths.iter().map(|length| vec![*length as u8; *length].into()).collect(),
+        });
+        let whole: Vec<u8> = replies.iter().flat_map(|reply| frame(reply).into_bytes()).collect();
+        for bytes in 1..300 {
+            let mut chunks = Chunks { replies: replies.to_vec(), ..Chunks::default() };
+            let (mut sent, mut position) = (Vec::new(), MessagePosition::default());
+            while !chunks.is_empty() {
+                let (chunk, begun, _) = chunks.next(bytes);
+                assert_eq!(position.pass(&chunk), begun as u64);
+                assert_eq!(chunks.is_inside_message(), !position.is_between());
+                sent.extend(chunk);
+            }
+            assert_eq!(sent, whole);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Gives each stream a small window first, and the full one when the server reads on.
+//!
+//! A request that waits for memory has to stay with its client, and one that is read must not need a round trip for each
+//! small window. The library has only one size for all streams. So it works with [`FULL`], and this module changes what
+//! the client is told: it lowers the size in the first SETTINGS frame, and later sends the difference as a WINDOW_UPDATE.
+//!
+//! Invariant: the client's window is never larger than the library believes.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::BufMut as _;
+use parking_lot::Mutex;
+use tokio::io::AsyncWrite;
+
+/// Bytes that a client may send on a stream that the server reads.
+pub(super) const FULL: u32 = 1 << 20;
+/// So many requests may wait with a used first window. The window of a connection has room for all of them, so that they
+/// hold up no other stream.
+pub const WAITING_REQUESTS_MAX: usize = 4096;
+const FIRST_MIN: usize = 16 << 10;
+/// The library enlarges a window by itself when a third of [`FULL`] has been read.
+const FIRST_MAX: usize = 320 << 10;
+
+const FRAME_HEAD: usize = 9;
+const SETTING_BYTES: usize = 6;
+const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
+/// The length, type and flags of a WINDOW_UPDATE frame.
+const WINDOW_UPDATE: [u8; 5] = [0, 0, 4, 8, 0];
+
+/// The first window of a stream. Those of all waiting requests fit into a quarter of the memory limit.
+pub(super) fn first(memory_limit: Option<usize>) -> u32 {
+    let part = memory_limit.map_or(FIRST_MAX, |limit| limit / 4 / WAITING_REQUESTS_MAX);
+    part.clamp(FIRST_MIN, FIRST_MAX) as u32
+}
+
+/// Asks for the full windows of the streams of one connection.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Opener(Arc<Mutex<Wanted>>);
+
+#[derive(Debug, Default)]
+struct Wanted {
+    streams: Vec<u32>,
+    connection: Option<Waker>,
+}
+
+impl Opener {
+    /// To be called at most once for a stream.
+    pub(super) fn open(self, stream: u32) {
+        let mut wanted = self.0.lock();
+        wanted.streams.push(stream);
+        if let Some(connection) = wanted.connection.take() {
+            connection.wake();
+        }
+    }
+}
+
+/// The frames that this module writes between those of the library.
+pub(super) struct Windows {
+    first: u32,
+    opener: Opener,
+    has_settings: bool,
+    unwritten: Vec<u8>,
+}
+
+impl Windows {
+    pub(super) const fn new(first: u32, opener: Opener) -> Self {
+        Self { first, opener, has_settings: false, unwritten: Vec::new() }
+    }
+
+    /// Takes the library's first write, which is its SETTINGS frame, and returns its length. None for later writes.
+    pub(super) fn take_settings(&mut self, slices: &[IoSlice<'_>]) -> Option<usize> {
+        if std::mem::replace(&mut self.has_settings, true) {
+            return None;
+        }
+        slices.iter().for_each(|slice| self.unwritten.put_slice(slice));
+        let mut settings = self.unwritten[FRAME_HEAD..].chunks_exact_mut(SETTING_BYTES);
+        let window = settings.find(|setting| setting.starts_with(&INITIAL_WINDOW_SIZE));
+        let window = window.expect("a server begins with its settings");
+        window[INITIAL_WINDOW_SIZE.len()..].copy_from_slice(&self.first.to_be_bytes());
+        Some(self.unwritten.len())
+    }
+
+    /// Adds the wanted updates. To be called when the library flushes, because it has written only whole frames then.
+    pub(super) fn add_updates(&mut self, cx: &Context<'_>) {
+        let mut wanted = self.opener.0.lock();
+        wanted.connection.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        for stream in wanted.streams.drain(..) {
+            self.unwritten.put_slice(&WINDOW_UPDATE);
+            self.unwritten.put_u32(stream);
+            self.unwritten.put_u32(FULL - self.first);
+        }
+    }
+
+    /// Has to be ready before the library writes again.
+    pub(super) fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        socket: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<io::Result<()>> {
+        while !self.unwritten.is_empty() {
+            match ready!(Pin::new(&mut *socket).poll_write(cx, &self.unwritten))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => drop(self.unwritten.drain(..written)),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
