@@ -61,12 +61,23 @@ func TestAWatchEndsWhenItsUserLosesThePermission(t *testing.T) {
 		done(root, "change", a.auth.RoleDelete, &pb.AuthRoleDeleteRequest{Role: "c"})
 		after("the role is deleted", s, denied)
 		s = user("d")
-		root.permit("d", read, "k", "")
+		root.permit("d", read, "k2", "")
 		done(root, "change", a.auth.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "d", Key: []byte("k"), RangeEnd: []byte("l")})
 		after("a part of the range is revoked", s, denied)
 		s = user("e")
 		root.permit("e", authpb.Permission_WRITE, "k", "l")
 		after("reading is replaced by writing", s, denied)
+		for _, edit := range [][2]string{{"widened", "m"}, {"narrowed", "k2"}} {
+			name, end := edit[0], edit[1]
+			s = user(name)
+			done(root, "change", a.auth.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: name, Key: []byte("k"), RangeEnd: []byte("l")})
+			root.permit(name, read, "k", end)
+			after("the role is "+name, s, "")
+		}
+		s = user("g")
+		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "g"})
+		root.addUser("g", "g")
+		after("another user has got the name", s, denied)
 		s = user("f")
 		done(root, "change", a.auth.UserChangePassword, &pb.AuthUserChangePasswordRequest{Name: "f", Password: "new"})
 		done(root, "change", a.auth.UserDelete, &pb.AuthUserDeleteRequest{Name: "e"})
@@ -231,4 +242,46 @@ func TestAnAnswerThatCannotFitIntoTheLimitIsRefusedBeforeAnythingIsWritten(t *te
 	all, err := kv.Range(t.Context(), below(pb.RangeRequest_NONE))
 	require.NoError(t, err)
 	require.Len(t, all.Kvs, count)
+}
+
+func TestOnlyTheRealSizeOfAnAnswerRefusesIt(t *testing.T) {
+	_, kv := limited(t, "8MiB", 40)
+	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
+	deletion := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p/039")}}}
+	var small []*pb.RequestOp
+	for n := range 40 {
+		small = append(small, put(fmt.Sprint("p/small", n), ""))
+	}
+	unused, last := []*pb.RequestOp{list}, below(pb.RangeRequest_DESCEND)
+	last.Limit = 40
+	for n, txn := range []*pb.TxnRequest{
+		{Success: small, Failure: unused},
+		{Failure: unused},
+		then(nested(&pb.TxnRequest{Failure: unused})),
+		then(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: last}}),
+		then(deletion, list),
+	} {
+		_, err := kv.Txn(t.Context(), txn)
+		require.NoError(t, err, "transaction %d", n)
+	}
+}
+
+func TestAStrangerDoesNotLearnWhichRangesAreLarge(t *testing.T) {
+	server, kv := limited(t, "8MiB", 40)
+	auth := pb.NewAuthClient(server.Dial(t))
+	_, err := auth.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}})
+	require.NoError(t, err)
+	_, err = auth.UserGrantRole(t.Context(), &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
+	require.NoError(t, err)
+	_, err = auth.AuthEnable(t.Context(), &pb.AuthEnableRequest{})
+	require.NoError(t, err)
+	refused := func(_ proto.Message, err error) {
+		t.Helper()
+		require.ErrorContains(t, err, "user name is empty")
+	}
+	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: below(pb.RangeRequest_NONE)}}
+	refused(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), PrevKv: true}))
+	refused(kv.Txn(t.Context(), then(put("k", ""), list)))
+	refused(kv.Txn(t.Context(), then(list)))
+	refused(kv.Range(t.Context(), below(pb.RangeRequest_DESCEND)))
 }

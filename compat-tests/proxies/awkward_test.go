@@ -1,0 +1,327 @@
+package proxies
+
+// Clients that are awkward but legal must get from etched what they get from etcd, under each memory limit.
+// ETCHED_AWKWARD_SEED chooses other calls.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math/rand"
+	"os"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	. "etched.local/compat-tests/harness"
+)
+
+const (
+	listKeys   = 40
+	valueBytes = 100_000
+	// A call that takes longer hangs.
+	patience = 8 * Deadline
+)
+
+func listKey(n int) []byte { return fmt.Appendf(nil, "list/%02d", n) }
+
+func firstKeys(count int) *pb.RangeRequest {
+	return &pb.RangeRequest{Key: listKey(0), RangeEnd: listKey(count), Serializable: true}
+}
+
+func reading(request *pb.RangeRequest) []*pb.RequestOp {
+	return []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: request}}}
+}
+
+func writing(bytes int) []*pb.RequestOp {
+	return []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("written"), Value: make([]byte, bytes)}}}}
+}
+
+func fillList(t *testing.T, server *Server) {
+	kv, random := pb.NewKVClient(server.Dial(t)), rand.New(rand.NewSource(0))
+	for n := range listKeys {
+		value := make([]byte, valueBytes)
+		random.Read(value[:valueBytes/10])
+		_, err := kv.Put(soon(t), &pb.PutRequest{Key: listKey(n), Value: value})
+		require.NoError(t, err)
+	}
+}
+
+// narrow connects with windows of a fixed size, so a stream that the test does not read takes only 64 KiB.
+func narrow(t *testing.T, address string) *grpc.ClientConn {
+	return (&Server{Client: address}).Dial(t, grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(1<<20))
+}
+
+// lazyCall is a call whose messages are read only when the test says so.
+type lazyCall struct {
+	method string
+	stream grpc.ClientStream
+	cancel func()
+	// A watch is complete with so many events.
+	events int
+	keys   int
+	sum    uint32
+	// Empty until the call is complete.
+	result string
+}
+
+func beginCall(t *testing.T, conn *grpc.ClientConn, method string, request proto.Message, options ...grpc.CallOption) *lazyCall {
+	// The call has no deadline, so each timeout is the server's own.
+	ctx, cancel := context.WithCancel(t.Context())
+	time.AfterFunc(patience, cancel)
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: method == "Watch/Watch"}, "/etcdserverpb."+method, options...)
+	require.NoError(t, err)
+	require.NoError(t, stream.SendMsg(request))
+	return &lazyCall{method: method, stream: stream, cancel: cancel}
+}
+
+func (c *lazyCall) receive() (kvs []*mvccpb.KeyValue, err error) {
+	switch c.method {
+	case "KV/Range":
+		var answer pb.RangeResponse
+		err = c.stream.RecvMsg(&answer)
+		kvs = answer.Kvs
+	case "KV/RangeStream":
+		var answer pb.RangeStreamResponse
+		err = c.stream.RecvMsg(&answer)
+		kvs = answer.GetRangeResponse().GetKvs()
+	case "KV/Txn":
+		var answer pb.TxnResponse
+		err = c.stream.RecvMsg(&answer)
+		for _, response := range answer.Responses {
+			kvs = append(kvs, response.GetResponseRange().GetKvs()...)
+		}
+	default:
+		var answer pb.WatchResponse
+		err = c.stream.RecvMsg(&answer)
+		for _, event := range answer.Events {
+			kvs = append(kvs, event.Kv)
+		}
+	}
+	return kvs, err
+}
+
+// step reads one message.
+func (c *lazyCall) step() {
+	if c.result != "" {
+		return
+	}
+	kvs, err := c.receive()
+	for _, kv := range kvs {
+		c.keys++
+		c.sum = crc32.Update(c.sum, crc32.IEEETable, fmt.Appendf(kv.Value, "%s %d", kv.Key, kv.ModRevision))
+	}
+	switch {
+	case errors.Is(err, io.EOF) || c.events > 0 && c.keys >= c.events:
+		c.result = fmt.Sprintf("%d keys, sum %x", c.keys, c.sum)
+	case status.Code(err) == codes.Unavailable && strings.Contains(err.Error(), "request timed out"),
+		status.Code(err) == codes.DeadlineExceeded:
+		// The server's text depends on when it has noticed the loss of the quorum.
+		c.result = "timed out"
+	case err != nil:
+		c.result = err.Error()
+	}
+}
+
+func (c *lazyCall) finish() string {
+	for c.result == "" {
+		c.step()
+	}
+	return c.result
+}
+
+func randomCall(t *testing.T, random *rand.Rand, conn *grpc.ClientConn) *lazyCall {
+	count := []int{0, 1, 4, 15, listKeys}[random.Intn(5)]
+	request := firstKeys(count)
+	var options []grpc.CallOption
+	if random.Intn(8) == 0 && count < listKeys {
+		options = append(options, grpc.UseCompressor(gzip.Name))
+	}
+	switch random.Intn(8) {
+	case 0, 1:
+		return beginCall(t, conn, "KV/RangeStream", request, options...)
+	case 2:
+		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: reading(request)}, options...)
+	case 3:
+		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: append(writing(10), reading(request)...)}, options...)
+	case 4:
+		return beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: writing(count * 25_000), Failure: reading(request)}, options...)
+	case 5:
+		create := &pb.WatchCreateRequest{Key: listKey(0), RangeEnd: listKey(max(count, 1)), StartRevision: 1}
+		call := beginCall(t, conn, "Watch/Watch", &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}, options...)
+		call.events = max(count, 1)
+		return call
+	case 6:
+		request.SortOrder = pb.RangeRequest_DESCEND
+	}
+	return beginCall(t, conn, "KV/Range", request, options...)
+}
+
+// awkwardCalls begins calls on these connections, cancels some, and never reads others. It reads the rest late, bit by
+// bit and out of order, and returns their results.
+func awkwardCalls(t *testing.T, random *rand.Rand, conns []*grpc.ClientConn) (results []string) {
+	var read, canceled []*lazyCall
+	for range 60 {
+		call := randomCall(t, random, conns[random.Intn(len(conns))])
+		switch fate := random.Intn(6); {
+		case fate == 0:
+			canceled = append(canceled, call)
+		case fate > 2:
+			read = append(read, call)
+		}
+	}
+	for _, call := range canceled {
+		read[random.Intn(len(read))].step()
+		call.cancel()
+	}
+	for _, n := range random.Perm(len(read)) {
+		read[random.Intn(len(read))].step()
+		results = append(results, read[n].method+": "+read[n].finish())
+	}
+	return results
+}
+
+// pair starts two members with the list and with a memory limit; 0 is none. Without the second there is no quorum.
+func pair(t *testing.T, kind Kind, limit int) (first, second *Server) {
+	cluster := PrepareCluster(t, []Kind{kind, kind})
+	if limit > 0 {
+		cluster.Members[0].SetEnv(fmt.Sprintf("GOMEMLIMIT=%dMiB", limit))
+	}
+	cluster.Begin(t)
+	fillList(t, cluster.Members[0])
+	return cluster.Members[0], cluster.Members[1]
+}
+
+// requireWithin checks the peak of a server's memory. The pages of its program do not count.
+func requireWithin(t *testing.T, server *Server, limit int) {
+	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", server.Pid()))
+	require.NoError(t, err)
+	mebibytes := func(name string) int {
+		value, err := strconv.Atoi(regexp.MustCompile(name + `:\s*(\d+)`).FindStringSubmatch(string(text))[1])
+		require.NoError(t, err)
+		return value >> 10
+	}
+	peak := mebibytes("VmHWM") - mebibytes("RssFile")
+	t.Logf("%d of %d MiB", peak, limit)
+	require.LessOrEqual(t, peak, limit)
+}
+
+func TestAwkwardClientsGetWhatEtcdGivesThem(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	seed, err := strconv.ParseInt(cmp.Or(os.Getenv("ETCHED_AWKWARD_SEED"), "1"), 10, 64)
+	require.NoError(t, err)
+	t.Log("seed", seed)
+	var rounds sync.WaitGroup
+	round := func(kind Kind, limit int) *[]string {
+		var results []string
+		rounds.Go(func() {
+			t.Run(fmt.Sprint(kind, "-", limit), func(t *testing.T) {
+				server, other := pair(t, kind, limit)
+				// etcd's own answers are the expected ones for calls through the proxy too.
+				proxy := server.Client
+				if kind == Etched {
+					proxy = before(t, server).Address
+				}
+				random := rand.New(rand.NewSource(seed))
+				conns := []*grpc.ClientConn{narrow(t, server.Client), narrow(t, proxy), narrow(t, proxy)}
+				results = awkwardCalls(t, random, conns)
+				other.Kill()
+				results = append(results, awkwardCalls(t, random, conns)...)
+				if limit > 0 {
+					requireWithin(t, server, limit)
+				}
+			})
+		})
+		return &results
+	}
+	expected, found := round(Etcd, 0), map[int]*[]string{}
+	for _, limit := range []int{128, 256, 0} {
+		found[limit] = round(Etched, limit)
+	}
+	rounds.Wait()
+	for limit, results := range found {
+		require.Equal(t, *expected, *results, "with a limit of %d MiB", limit)
+	}
+}
+
+func limitedServer(t *testing.T, limit string) *Server {
+	NeedsEtched(t)
+	t.Parallel()
+	return StartIn(t, Etched, []string{"GOMEMLIMIT=" + limit})
+}
+
+// unread begins so many lists, and waits until each has its headers.
+func unread(t *testing.T, conn *grpc.ClientConn, method string, count int) (calls []*lazyCall) {
+	for range count {
+		calls = append(calls, beginCall(t, conn, method, firstKeys(listKeys)))
+	}
+	for _, call := range calls {
+		headers, err := call.stream.Header()
+		require.NoError(t, err)
+		require.NotEmpty(t, headers, "the call hangs")
+	}
+	return calls
+}
+
+func TestAStalledClientOfTheProxyHoldsNoOtherUp(t *testing.T) {
+	server := limitedServer(t, "64MiB")
+	fillList(t, server)
+	proxy := before(t, server)
+	stalled, other := unread(t, narrow(t, proxy.Address), "KV/Range", 16), narrow(t, proxy.Address)
+	require.Contains(t, beginCall(t, other, "KV/Range", firstKeys(1)).finish(), "1 keys")
+	list := beginCall(t, other, "KV/Range", firstKeys(listKeys)).finish()
+	require.Contains(t, list, "40 keys")
+	require.Equal(t, list, stalled[0].finish())
+}
+
+func TestRangeStreamsOfOneConnectionCanBeReadOneAfterTheOther(t *testing.T) {
+	server := limitedServer(t, "64MiB")
+	fillList(t, server)
+	conn := narrow(t, server.Client)
+	list := beginCall(t, conn, "KV/Range", firstKeys(listKeys)).finish()
+	for _, call := range unread(t, conn, "KV/RangeStream", 10) {
+		require.Equal(t, list, call.finish())
+	}
+}
+
+// The writes fill the memory for requests and that for answers. No clock is needed: a read that waits for them comes
+// after their timeout, and a write that waits twice comes after a write that is sent at that timeout.
+func TestWritesWithoutAQuorumHoldNoLocalReadUpAndFailTogether(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	server, other := pair(t, Etched, 64)
+	other.Kill()
+	const count = 80
+	conn, failed := narrow(t, server.Client), make(chan string, count)
+	for n := range count {
+		call := beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: writing(n % 4 * 100_000), Failure: reading(firstKeys(2))})
+		go func() { failed <- call.finish() }()
+	}
+	for _, keys := range []int{1, 15} {
+		require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(keys)).finish(), fmt.Sprint(keys, " keys"))
+		require.Contains(t, beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: reading(firstKeys(keys))}).finish(), fmt.Sprint(keys, " keys"))
+	}
+	require.Zero(t, len(failed), "the reads have waited for the writes")
+	require.Equal(t, "timed out", <-failed)
+	require.Equal(t, "timed out", beginCall(t, narrow(t, server.Client), "KV/Txn", &pb.TxnRequest{Success: writing(1)}).finish())
+	require.Equal(t, count-1, len(failed))
+	for range count - 1 {
+		require.Equal(t, "timed out", <-failed)
+	}
+}
