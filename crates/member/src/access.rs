@@ -40,11 +40,6 @@ impl MemberState {
         LogPosition { term, commit, applied }
     }
 
-    /// The number of threads that serve connections, with the one for other members.
-    pub fn network_threads(&self) -> usize {
-        self.mailboxes.len()
-    }
-
     /// An id for a request, which no other member gives.
     pub fn next_id(&self) -> u64 {
         self.ids.next()
