@@ -347,6 +347,7 @@ const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
             "etched-datadir",
             "etched-lease",
             "etched-member",
+            "etched-transport",
             "etched-watch",
         ],
     ),
