@@ -204,3 +204,22 @@ func TestAClusterWithAJoinSecretAdmitsOnlyThoseThatHaveIt(t *testing.T) {
 	allServe(t, "first", next)
 	require.NotContains(t, first.Log()+next.Log(), "the-secret-of-this-test")
 }
+
+func TestAClusterThatWasUpgradedFromAnEarlierReleaseTakesANewMember(t *testing.T) {
+	t.Parallel()
+	Needs(t, "$ETCHED_OLD_BIN")
+	cluster := StartCluster(t, slices.Repeat([]Kind{"etched_old"}, 3), anyChange)
+	put(t, client(t, cluster.Members[0]), "key", "first")
+	for _, s := range cluster.Members {
+		s.Stop(t)
+		s.Kind = Etched
+		s.Restart(t)
+	}
+	next := cluster.Prepare(t, Etched)
+	addByHand(t, cluster.Members[0], next, false)
+	allServe(t, "first", cluster.Members...)
+	cluster.Join(t, next)
+	next.Stop(t)
+	next.Restart(t)
+	allServe(t, "first", cluster.Members...)
+}

@@ -258,3 +258,44 @@ func TestMembersThatDifferentToolsHaveRestoredFormOneCluster(t *testing.T) {
 	allServe(t, "new", members...)
 	sameHash(t, members)
 }
+
+func TestVotersWaitWhileALearnerRunsThatWasNotRolledBack(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := setup{}.start(t, 3, anyChange)
+	voters, learner := cluster.Members, cluster.Prepare(t, Etched)
+	addByHand(t, voters[0], learner, true)
+	allServe(t, "first", voters...)
+	cluster.Join(t, learner)
+	killAll(voters...)
+	var copies []func()
+	for _, s := range voters {
+		copies = append(copies, copyData(t, s))
+	}
+	RestartAll(t, voters)
+	setKey(t, voters[0], "a mistake")
+	for _, s := range voters {
+		awaitKnown(t, s, learner)
+	}
+	for _, putBack := range copies {
+		putBack()
+	}
+	launchAll(t, voters...)
+	staysOut(t, voters[0], learner.PeerURL()+" may have them")
+	learner.Kill()
+	allServe(t, "first", voters...)
+}
+
+func TestARestoreWithoutTheMembersWalDirIsNotUndone(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := setup{joins: true}.start(t, 3, "--wal-dir=<data>-log")
+	s := cluster.Members[0]
+	file := saveSnapshot(t, s)
+	s.Kill()
+	require.NoError(t, os.RemoveAll(s.DataDir+"-log"))
+	setup{}.restore(t, cluster, s, file)
+	require.Equal(t, 1, s.Ended(t))
+	require.Contains(t, s.Lines("the server cannot go on")[0].Text("error"), "--wal-dir")
+	require.Empty(t, setAside(t, s))
+}

@@ -1,0 +1,40 @@
+// Sectors that cannot be read.
+
+package clusters
+
+import (
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	. "etched.local/compat-tests/harness"
+)
+
+func TestAFileThatCannotBeReadAtTheStartIsRepaired(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	library := filepath.Join(t.TempDir(), "unreadable.so")
+	said, err := exec.Command("cc", "-shared", "-fPIC", "-o", library, "testdata/unreadable.c").CombinedOutput()
+	require.NoError(t, err, "%s", said)
+	victim := setup{joins: true}.start(t, 3).Members[0]
+	for _, one := range []struct {
+		file, kind    string
+		from, repairs int
+	}{
+		{storeOf(victim), "store", 0, 1},
+		{storeOf(victim), "store", 4096, 2},
+		{lastSegment(t, victim), "member", 0, 1},
+	} {
+		victim.Stop(t)
+		var about syscall.Stat_t
+		require.NoError(t, syscall.Stat(one.file, &about))
+		victim.SetEnv("LD_PRELOAD="+library, fmt.Sprint("UNREADABLE_INODE=", about.Ino), fmt.Sprint("UNREADABLE_FROM=", one.from))
+		victim.Launch(t)
+		awaitVoter(t, victim, one.kind, one.repairs)
+		allServe(t, "first", victim)
+	}
+}
