@@ -4,7 +4,8 @@
 //
 // There are three checks:
 //
-//  1. If etcd serves the right data after a procedure, so does etched (settle).
+//  1. If etcd serves the right data after a procedure, so does etched (settle). After a restore, etched must do so
+//     even if etcd does not, because etcd mixes histories.
 //  2. etched never sets aside or overwrites the last sound copy of an acknowledged write (checkLastCopy).
 //  3. Two sides never both acknowledge writes, unless the operator has asked for a new cluster (write).
 //
@@ -25,6 +26,7 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 
@@ -123,10 +125,11 @@ func compare(t *testing.T, steps []step, logs string) {
 	}
 	for at, s := range steps {
 		t.Log(s.name)
+		mustServe := outcomes[0][at].failure == nil || strings.HasPrefix(s.name, "restore")
 		for number, f := range flavours {
 			found := outcomes[number][at]
 			report := t.Logf
-			if f != etcd && (found.harm != nil || outcomes[0][at].failure == nil) {
+			if f != etcd && (found.harm != nil || mustServe) {
 				report = t.Errorf
 			}
 			if found.failure != nil || found.harm != nil {
