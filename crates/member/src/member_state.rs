@@ -487,22 +487,28 @@ impl MemberState {
         self.cluster.read().has_alarm(AlarmType::Nospace)
     }
 
-    /// Whether the data of this member exceeds its quota with `cost` more bytes.
+    /// Whether `cost` more bytes are a reason for alarm NOSPACE. A follower that catches up has records that the leader
+    /// has removed long ago. It leaves the verdict to the leader until it has removed them too.
     pub fn exceeds_quota(&self, cost: u64) -> bool {
-        self.config.quota_bytes.is_some_and(|quota| self.live_bytes() + cost >= quota)
+        let catches_up =
+            || !*self.published.borrow() || self.flush.is_removing() || self.flush.is_behind();
+        self.is_near_quota(cost) && (self.is_leader() || !catches_up())
     }
 
-    /// Bytes of the data in the store's file and of the records that are not there yet.
+    /// Whether the data of this member leaves at most `bytes` of its quota.
+    pub(crate) fn is_near_quota(&self, bytes: u64) -> bool {
+        self.config.quota_bytes.is_some_and(|quota| self.live_bytes() + bytes >= quota)
+    }
+
+    /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.file_sizes.in_use(self.reader.memory_bytes() as u64)
     }
 
-    /// Counts the pages of the store's file for the quota, if that is due and the last commit is a checkpoint. Blocks.
+    /// Counts the pages of the store's file, if that is due and the last commit is a checkpoint. Blocks.
     pub(crate) fn count_pages(&self) -> Result<(), etched_storage::Error> {
-        if self.file_sizes.needs_count(self.config.quota_bytes)
-            && let Some(page_bytes) = self.storage.page_bytes()?
-        {
-            self.file_sizes.counted(page_bytes);
+        if self.storage.uncounted_bytes() > 0 && self.storage.count_pages()?.is_some() {
+            self.measure_file();
         }
         Ok(())
     }
@@ -518,7 +524,7 @@ impl MemberState {
     /// etcd's file has new data after a tenth of a second, and dashboards expect that.
     pub fn sizes(&self) -> (u64, u64) {
         let file = self.storage.sizes().unwrap_or_default().file_bytes;
-        let in_use = self.live_bytes();
+        let in_use = self.file_sizes.measured().live_bytes + self.reader.memory_bytes() as u64;
         (file.max(in_use), in_use)
     }
 

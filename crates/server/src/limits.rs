@@ -80,8 +80,8 @@ pub(crate) fn defragment(config: &Config, storage: &Storage) -> Result<(), Start
     if threshold == 0 {
         return Ok(());
     }
-    let file_bytes = storage.sizes()?.file_bytes;
-    let in_use = bytes_in_use(storage, threshold)?;
+    storage.count_pages()?;
+    let etched_storage::Sizes { file_bytes, live_bytes: in_use, .. } = storage.sizes()?;
     if file_bytes.saturating_sub(in_use) < threshold {
         tracing::info!(
             "current-db-size-bytes" = file_bytes,
@@ -107,17 +107,6 @@ pub(crate) fn defragment(config: &Config, storage: &Storage) -> Result<(), Start
         "finished defragmenting directory"
     );
     Ok(())
-}
-
-/// Bytes that a copy of the file would have. This is an estimate if the estimate already shows that there is too little
-/// to free, because counting the pages reads the whole file. The estimate alone is not enough to copy the file: records
-/// larger than a page take up to twice their bytes, and such a file would be copied at each start.
-fn bytes_in_use(storage: &Storage, threshold: u64) -> Result<u64, StartError> {
-    let sizes = storage.sizes()?;
-    if sizes.file_bytes.saturating_sub(sizes.live_bytes) < threshold {
-        return Ok(sizes.live_bytes);
-    }
-    Ok(storage.allocated_bytes()?)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use etched_wal::disk::{Disk, DiskFile, OpenMode};
 
-use crate::file::{Contents, SECTOR_BYTES};
+use crate::file::{BLOCK_BYTES, Contents, SECTOR_BYTES, blocks_of};
 use crate::tree::{Id, Tree};
 use etched_fuzz::Rng;
 
@@ -64,6 +64,8 @@ struct State {
     /// As `capacity`, but the store's file is on another disk.
     log_capacity: Option<u64>,
     store_volume: StoreVolume,
+    /// See [`SimDisk::take_unseen`].
+    taken_unseen: u64,
     /// Reads, writes and syncs of the store's file.
     store_operations: u64,
     read_only: bool,
@@ -124,9 +126,14 @@ impl SimDisk {
         self.state().store_volume = bytes.map_or(StoreVolume::Endless, StoreVolume::Left);
     }
 
-    /// From now on a store hears that its file is alone on a volume of this size.
+    /// From now on a store's file is alone on a volume of this size, which has holes and refuses writes when it is full.
     pub fn set_store_volume(&self, bytes: u64) {
         self.state().store_volume = StoreVolume::Size(bytes);
+    }
+
+    /// Another program has so many bytes of that volume whenever the store writes, but not when it asks for the space.
+    pub fn take_unseen(&self, bytes: u64) {
+        self.state().taken_unseen = bytes;
     }
 
     pub(crate) fn store_volume(&self) -> StoreVolume {
@@ -341,7 +348,15 @@ impl SimFile {
 
     /// Bytes that the file takes on the disk.
     pub(crate) fn taken_bytes(&self) -> io::Result<u64> {
-        self.with(|file| file.reserved)
+        self.with(|file| file.blocks.len() as u64 * BLOCK_BYTES)
+    }
+
+    /// Turns these ranges into holes.
+    pub(crate) fn punch(&self, ranges: &[std::ops::Range<u64>]) -> io::Result<()> {
+        self.change(|state| {
+            ranges.iter().for_each(|range| state.tree.file(self.id).punch(range));
+            Ok(())
+        })
     }
 
     /// Counts an operation of the store.
@@ -389,7 +404,17 @@ impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.change(|state| {
             state.check_space(self.id, offset + bytes.len() as u64, self.is_store)?;
-            state.tree.file(self.id).write(offset, bytes);
+            let file = state.tree.file(self.id);
+            if let (StoreVolume::Size(size), true) = (state.store_volume, self.is_store) {
+                let new = blocks_of(offset, bytes.len())
+                    .filter(|block| !file.blocks.contains(block))
+                    .count();
+                let taken = (file.blocks.len() + new) as u64 * BLOCK_BYTES;
+                if new > 0 && taken + state.taken_unseen > size {
+                    return Err(io::Error::from_raw_os_error(ENOSPC));
+                }
+            }
+            file.write(offset, bytes);
             Ok(())
         })
     }

@@ -1,11 +1,19 @@
 //! The contents of one simulated file, now and when they were last durable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use etched_fuzz::Rng;
 
 /// Written whole or not at all.
 pub(crate) const SECTOR_BYTES: u64 = 512;
+
+pub(crate) const BLOCK_BYTES: u64 = 4096;
+
+/// The blocks that have a part of these bytes.
+pub(crate) const fn blocks_of(offset: u64, length: usize) -> Range<u64> {
+    offset / BLOCK_BYTES..(offset + length as u64).div_ceil(BLOCK_BYTES)
+}
 
 /// Invariant: `bytes` with the sectors of `unsynced` and `lost` put back, cut or extended to
 /// `durable_len`, is what the disk holds for sure.
@@ -14,6 +22,8 @@ pub(crate) struct Contents {
     pub(crate) bytes: Vec<u8>,
     /// Space taken, from the start of the file.
     pub(crate) reserved: u64,
+    /// The blocks that are no holes.
+    pub(crate) blocks: BTreeSet<u64>,
     durable_len: u64,
     /// Sectors changed since the last sync, as they were then.
     unsynced: BTreeMap<u64, Vec<u8>>,
@@ -28,6 +38,16 @@ impl Contents {
         self.grow(end);
         self.bytes[offset as usize..end as usize].copy_from_slice(bytes);
         self.reserved = self.reserved.max(end);
+        self.blocks.extend(blocks_of(offset, bytes.len()));
+    }
+
+    pub(crate) fn punch(&mut self, bytes: &Range<u64>) {
+        for block in bytes.start / BLOCK_BYTES..bytes.end / BLOCK_BYTES {
+            if self.blocks.contains(&block) {
+                self.write(block * BLOCK_BYTES, &[0; BLOCK_BYTES as usize]);
+                self.blocks.remove(&block);
+            }
+        }
     }
 
     pub(crate) fn set_len(&mut self, len: u64) {
@@ -35,6 +55,7 @@ impl Contents {
         self.grow(len);
         self.bytes.truncate(len as usize);
         self.reserved = self.reserved.min(len);
+        self.blocks.split_off(&len.div_ceil(BLOCK_BYTES));
     }
 
     pub(crate) fn allocate(&mut self, len: u64, reserved: u64) {

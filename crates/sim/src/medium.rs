@@ -94,6 +94,13 @@ impl Medium for SimMedium {
         self.sync_folder()
     }
 
+    fn punch(&self, ranges: &[std::ops::Range<u64>]) -> io::Result<()> {
+        match self.disk.store_volume() {
+            StoreVolume::Size(_) => self.disk.open(&self.main, OpenMode::Write)?.punch(ranges),
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
     fn space(&self) -> io::Result<DiskSpace> {
         let file = || self.disk.open(&self.main, OpenMode::Write);
         let (available, taken, total) = match self.disk.store_volume() {

@@ -185,9 +185,16 @@ pub(crate) struct State {
     pub(crate) row_bytes: u64,
     /// This has a row of its own.
     pub(crate) index: IndexState,
+    pub(crate) pages: crate::page_count::PageCount,
 }
 
 impl State {
+    /// Bytes of all live rows, with the place of each in its page.
+    pub(crate) fn all_row_bytes(&self) -> u64 {
+        let rows = self.counts.records + self.counts.rows.iter().sum::<u64>();
+        self.record_bytes + self.row_bytes + self.index.bytes + rows * 4
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         let mut put = |number: u64| out.extend_from_slice(&number.to_le_bytes());

@@ -102,7 +102,9 @@ impl OpenFile {
             _ => guard.io("create it", error),
         })?;
         guard.run(|| {
-            let file = Self::on(backend, guard, options, UnchangedPages::default())?;
+            // A file gets its name only when all of it is on the disk.
+            let options = Options { outlasts_full_disk: false, ..options.clone() };
+            let file = Self::on(backend, guard, &options, UnchangedPages::default())?;
             file.write(Durability::Checkpoint, |writing| {
                 writing.open_table(RECORDS)?;
                 for table in Table::ALL {
@@ -150,6 +152,7 @@ impl OpenFile {
         fill: impl FnOnce(&WriteTransaction) -> std::result::Result<T, redb::Error>,
     ) -> Result<T> {
         let guard = &self.guard;
+        assert!(!self.writes_stopped.load(Ordering::Acquire), "a replaced file gets no commit");
         hit(Failpoint::BeforeStartDbTxn);
         let begun = self.db().begin_write();
         let mut writing = begun.map_err(|error| guard.redb("begin a write", error))?;
@@ -169,14 +172,19 @@ impl OpenFile {
         Ok(value)
     }
 
-    /// The exact number of bytes in used pages. This is slow, because it reads all trees.
-    pub(crate) fn allocated_bytes(&self) -> Result<u64> {
-        self.guard.run(|| {
-            let begun = self.db().begin_write();
-            let writing = begun.map_err(|error| self.guard.redb("begin a write", error))?;
-            let stats = writing.stats().map_err(|error| self.guard.redb("read", error))?;
-            Ok(stats.allocated_pages() * stats.page_size() as u64)
-        })
+    /// Counts the pages of the last checkpoint.
+    pub(crate) fn count_pages(&self) -> Result<trees::Pages> {
+        let counted = self.pages.medium().and_then(|medium| trees::count(&*medium));
+        counted.map_err(|error| self.guard.redb("read", redb::Error::Io(error)))
+    }
+
+    /// Called when a new file has become the main file.
+    pub(crate) fn installed(&self, options: &Options) {
+        let file = self.pages.medium().expect("redb has the file until the drop");
+        assert!(!file.has_backlog(), "a file gets its name only when it is complete");
+        if options.outlasts_full_disk {
+            file.keep_backlog();
+        }
     }
 
     /// After this call, the handle writes nothing more to the disk.
@@ -289,7 +297,7 @@ fn verify(
     let locked = trees::verify(backend, for_writing, &mut |_, _| {});
     // This releases the lock. Dropping the file would do so too.
     let _ = backend.close();
-    locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|_| in_use())
+    locked.map_err(|error| guard.redb("read", redb::Error::Io(error))).and_then(|()| in_use())
 }
 
 /// Writes the format version, so that older versions of etched refuse the file.

@@ -78,6 +78,11 @@ impl Guard {
         self.noted(Error::Io { file: self.file(), action, source })
     }
 
+    /// The error of a call that has not touched the file, which stays in use.
+    pub(crate) fn harmless(&self, action: &'static str, source: io::Error) -> Error {
+        Error::Io { file: self.file(), action, source }
+    }
+
     /// Refuses when anything failed before: what is not understood is not written to.
     pub(crate) fn check(&self) -> Result<()> {
         if self.first.get().is_some() { Err(self.stopped()) } else { Ok(()) }

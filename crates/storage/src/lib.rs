@@ -37,8 +37,10 @@
 //! | `medium` | where the file lies |
 //! | `pages` | a checksum of every page in memory, so that nothing vanishes unseen |
 //! | `pages/unchanged` | redb's checksums of the pages that were there at the open |
+//! | `pages/volume` | writes that find no space wait in memory; free blocks go back to the volume |
+//! | `page_count` | the bytes in use |
 //! | `pages/write_behind` | writes a new file in large pieces, on a thread of its own |
-//! | `trees` | redb's checksums of branches and of its lists of free pages, verified at an open |
+//! | `trees` | redb's checksums of branches and of its lists of free pages, verified at an open; the pages in use |
 //! | `read_only` | opens a file without changing it |
 //! | `guard` | errors and panics of redb as one line |
 
@@ -54,6 +56,7 @@ mod medium;
 #[cfg(target_os = "linux")]
 mod only_handle;
 mod packed;
+mod page_count;
 mod pages;
 mod parts;
 mod read_only;

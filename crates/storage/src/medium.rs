@@ -10,9 +10,10 @@ use std::{
     fmt::Debug,
     fs::{File, Metadata, OpenOptions, TryLockError},
     io,
+    ops::Range,
     os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use redb::{StorageBackend, backends::FileBackend};
@@ -155,7 +156,23 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// The operating system's.
     fn install_copy(&self) -> io::Result<()>;
 
-    /// The free and the used space.
+    /// After [`install_copy`](Self::install_copy) has failed: whether the old file surely has its name still.
+    fn is_unreplaced(&self) -> bool {
+        false
+    }
+
+    /// Turns these ranges of the main file into holes.
+    ///
+    /// # Errors
+    /// The operating system's. Not every file system has holes.
+    fn punch(&self, _ranges: &[Range<u64>]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Keeps so many bytes from other programs, if the medium can. 0 releases them.
+    fn reserve(&self, _bytes: u64) {}
+
+    /// The free and the used space. Reserved bytes count as free.
     ///
     /// # Errors
     /// The operating system's.
@@ -169,13 +186,18 @@ pub(crate) struct FileMedium {
     copy: PathBuf,
     /// Device and number of the file opened last.
     opened: Mutex<Option<(u64, u64)>>,
+    /// The same for the file that was opened or installed last.
+    current: Mutex<Option<(u64, u64)>>,
+    /// A file without a name, and its bytes. The system frees it when the process exits.
+    reserved: Mutex<Option<(File, u64)>>,
 }
 
 impl FileMedium {
     pub(crate) fn new(main: &Path) -> Self {
         let mut copy = main.as_os_str().to_owned();
         copy.push(".new");
-        Self { main: main.to_owned(), copy: copy.into(), opened: Mutex::default() }
+        let (opened, current, reserved) = Default::default();
+        Self { main: main.to_owned(), copy: copy.into(), opened, current, reserved }
     }
 
     fn folder(&self) -> &Path {
@@ -198,6 +220,10 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn identity(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
@@ -216,13 +242,13 @@ impl Medium for FileMedium {
         let opened = OpenOptions::new().read(true).write(true).open(&self.main);
         let Some(file) = if_present(opened)? else { return Ok(None) };
         self.sync_folder()?;
-        *self.opened.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(identity(&file.metadata()?));
+        let opened = Some(identity(&file.metadata()?));
+        (*lock(&self.opened), *lock(&self.current)) = (opened, opened);
         backend(file).map(Some)
     }
 
     fn is_main(&self) -> io::Result<bool> {
-        let opened = *self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let opened = *lock(&self.opened);
         let main = if_present(std::fs::metadata(&self.main))?;
         Ok(main.map(|main| identity(&main)) == opened)
     }
@@ -251,8 +277,50 @@ impl Medium for FileMedium {
     }
 
     fn install_copy(&self) -> io::Result<()> {
+        // An error before the rename costs only the copy.
+        let (folder, copy) = (File::open(self.folder())?, std::fs::metadata(&self.copy)?);
         std::fs::rename(&self.copy, &self.main)?;
-        self.sync_folder()
+        folder.sync_all()?;
+        *lock(&self.current) = Some(identity(&copy));
+        Ok(())
+    }
+
+    fn is_unreplaced(&self) -> bool {
+        std::fs::metadata(&self.main)
+            .is_ok_and(|main| Some(identity(&main)) == *lock(&self.current))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn punch(&self, ranges: &[Range<u64>]) -> io::Result<()> {
+        use rustix::fs::{FallocateFlags, fallocate};
+        let file = OpenOptions::new().write(true).open(&self.main)?;
+        if Some(identity(&file.metadata()?)) != *lock(&self.current) {
+            return Err(io::Error::other("another file has its name"));
+        }
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(ranges
+            .iter()
+            .try_for_each(|range| fallocate(&file, hole, range.start, range.end - range.start))?)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn reserve(&self, bytes: u64) {
+        use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, open};
+        let take = || {
+            let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+            let file = open(self.folder(), flags, Mode::RUSR | Mode::WUSR).ok()?;
+            fallocate(&file, FallocateFlags::empty(), 0, bytes).ok()?;
+            let file = File::from(file);
+            // ZFS accepts the call, and reserves nothing.
+            let taken = file.metadata().ok()?.blocks() * 512;
+            Some((file, taken))
+        };
+        let new = (bytes > 0).then(take).flatten();
+        let old = std::mem::replace(&mut *lock(&self.reserved), new);
+        if let Some((file, _)) = old {
+            // Some file systems free a closed file only later. After an error, that has to do.
+            let _ = file.set_len(0).and_then(|()| file.sync_all());
+        }
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
@@ -260,10 +328,13 @@ impl Medium for FileMedium {
         let taken =
             if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        let reserved = lock(&self.reserved).as_ref().map_or(0, |(_, bytes)| *bytes);
         Ok(match bytes(disk.f_blocks) {
             // ramfs and some FUSE file systems report no size.
             0 => DiskSpace { available: u64::MAX, taken, total: u64::MAX },
-            total => DiskSpace { available: bytes(disk.f_bavail), taken, total },
+            total => {
+                DiskSpace { available: bytes(disk.f_bavail).saturating_add(reserved), taken, total }
+            }
         })
     }
 }

@@ -67,6 +67,7 @@ pub(crate) fn split(
         end += length;
     }
     codec::keep_rest(stored, revision, count, end);
+    assert!(stored.len() <= ROW_BYTES_MAX, "the rest of a record fits into one page");
     Ok((end + usize::from(count) * PART_HEAD_BYTES) as u64)
 }
 

@@ -1,4 +1,4 @@
-//! Verifies, when a file is opened, the pages that no other check covers.
+//! Walks the trees of the last checkpoint: to verify the pages that no other check covers, and to find the pages in use.
 //!
 //! ```text
 //! header ──> tree of our tables ──> each table: branches only        (a leaf is verified when it is read)
@@ -11,7 +11,7 @@
 //!
 //! Invariant: a page is followed only after its checksum has matched. So the walk ends, whatever the file contains.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::io;
 
 use redb::StorageBackend;
@@ -40,9 +40,19 @@ const VALUE_WIDTH: usize = 47;
 const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
-/// Verifies the trees of the last commit. `allocator` adds redb's own tables, which matter only for writing.
-/// Returns the bytes of the pages of these trees, or 0 if the last commit is no checkpoint. Passes the first block and
-/// the checksum of each page to `found`.
+/// The table of records, and redb's table of pages that only older readers still need.
+const RECORDS: &[u8] = b"key";
+const PAGES_OF_READERS: &[u8] = b"data_pages_unreachable";
+/// A count reads two of so many leaves of records.
+const SAMPLE_LEAVES: u64 = 127;
+
+/// Which of its two commits a header names.
+pub(crate) fn slot(header: &[u8]) -> Option<bool> {
+    header.get(FLAGS).map(|flags| flags & SECOND_COMMIT != 0)
+}
+
+/// Verifies the trees of the last commit. `allocator` adds redb's own tables, which matter only for writing. Passes the
+/// first block and the checksum of each page to `found`.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for a damaged page; the errors of `file`.
@@ -50,31 +60,106 @@ pub(crate) fn verify(
     file: &dyn StorageBackend,
     allocator: bool,
     found: &mut dyn FnMut(u64, PageSum),
-) -> io::Result<u64> {
+) -> io::Result<()> {
+    let mut with_sum = |page: Page| {
+        if let Some(sum) = page.sum {
+            found(page.offset / BLOCK as u64, sum);
+        }
+    };
+    walk_file(file, if allocator { Extent::Trees } else { Extent::Ours }, &mut with_sum).map(drop)
+}
+
+/// For each block, whether the last checkpoint or a reader of an older commit needs it. None if that is not known.
+pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bool>>> {
+    let mut used = vec![false; file.len()? as usize / BLOCK];
+    let mut mark = |page: Page| {
+        used[page.offset as usize / BLOCK..][..page.bytes as usize / BLOCK].fill(true);
+    };
+    Ok(walk_file(file, Extent::Everything, &mut mark)?.then(|| {
+        used[0] = true;
+        used
+    }))
+}
+
+/// The pages of our tables.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Pages {
+    pub(crate) bytes: u64,
+    /// Bytes that a copy would save by filling the leaves better. This comes from a sample.
+    pub(crate) loose: u64,
+}
+
+/// Counts the pages of our tables at the last checkpoint.
+pub(crate) fn count(file: &dyn StorageBackend) -> io::Result<Pages> {
+    let (mut pages, mut leaves, mut before) = (Pages::default(), 0_u64, None);
+    walk_file(file, Extent::Ours, &mut |page| {
+        pages.bytes += page.bytes;
+        if page.has_records {
+            leaves += 1;
+            let before = before.replace(page).filter(|_| leaves.is_multiple_of(SAMPLE_LEAVES));
+            let loose = before.and_then(|before| loose_bytes(file, before, page));
+            pages.loose += SAMPLE_LEAVES * loose.unwrap_or(0) as u64;
+        }
+    })?;
+    Ok(pages)
+}
+
+/// Bytes of `leaf` that a copy would fill with rows of the `next` one. None after damage, which other reads report.
+fn loose_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Option<usize> {
+    let read = |page: Page| {
+        let mut bytes = vec![0; page.bytes as usize];
+        file.read(page.offset, &mut bytes).ok()?;
+        page.sum?.matches(&bytes).then_some(bytes)
+    };
+    let (widths, leaf, next) = (leaf.sum?.widths, read(leaf)?, read(next)?);
+    let (gap, head) = (leaf.len() - used_bytes(&leaf, widths)?, 4 + widths.key?);
+    let first_row = head + number::<4>(&next, 4)?.checked_sub(4 + head * keys(&next))?;
+    // A row of several pages is from an older format. A copy splits it into parts.
+    Some(if leaf.len() > BLOCK { gap.saturating_sub(BLOCK / 2) } else { gap - gap % first_row })
+}
+
+/// The pages that a walk finds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Ours,
+    /// Also those of redb's tables.
+    Trees,
+    /// Also those of older readers. The walk fails unless it finds all pages.
+    Everything,
+}
+
+#[derive(Clone, Copy)]
+struct Page {
+    offset: u64,
+    bytes: u64,
+    sum: Option<PageSum>,
+    /// Whether it is a leaf of the table of records, and not the first one.
+    has_records: bool,
+}
+
+/// Returns false if it may not have found all pages.
+fn walk_file(
+    file: &dyn StorageBackend,
+    extent: Extent,
+    found: &mut dyn FnMut(Page),
+) -> io::Result<bool> {
     let (mut header, length) = ([0; BLOCK], file.len()?);
     if length >= BLOCK as u64 {
         file.read(0, &mut header)?;
     }
     if header[FLAGS] & TWO_PHASES == 0 {
         // redb refuses such a file, or verifies all of it and makes new lists of free pages.
-        return Ok(0);
+        return Ok(false);
     }
     let count = |at| number::<4>(&header, at).expect("it is in the header") as u64;
     let (head_pages, data_pages) = (count(REGION_HEAD_PAGES), count(REGION_DATA_PAGES));
-    let trees = Trees {
-        file,
-        length,
-        head_pages,
-        data_pages,
-        bytes: Cell::new(0),
-        found: RefCell::new(found),
-    };
+    let trees = Trees { file, length, head_pages, data_pages, extent, found: RefCell::new(found) };
     let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
     trees.tables(root(commit, OUR_TABLES), Leaves::First(None))?;
-    if allocator {
+    if extent != Extent::Ours {
         trees.tables(root(commit, REDBS_TABLES), Leaves::All)?;
     }
-    Ok(trees.bytes.get())
+    Ok(head_pages == 0)
 }
 
 /// A page as its parent names it.
@@ -155,23 +240,27 @@ struct Trees<'f> {
     /// Pages of a region: before its data, and of its data.
     head_pages: u64,
     data_pages: u64,
-    /// Bytes of the pages so far, with the leaves that were not read.
-    bytes: Cell<u64>,
-    found: RefCell<&'f mut dyn FnMut(u64, PageSum)>,
+    extent: Extent,
+    found: RefCell<&'f mut dyn FnMut(Page)>,
 }
 
 impl Trees<'_> {
     /// Verifies a tree of tables, and each table in it.
     fn tables(&self, tree: Option<Child>, leaves: Leaves) -> io::Result<()> {
         let Some(tree) = tree else { return Ok(()) };
-        self.walk(tree, 0, Widths::default(), &mut Leaves::All, &mut |leaf| {
+        self.walk(tree, 0, (&[], Widths::default()), &mut Leaves::All, &mut |leaf| {
             for (name, table) in rows(leaf) {
                 let Some(root) = root(table, TABLE_ROOT) else { continue };
                 let width = |at| flagged(table, at).then(|| number::<4>(table, at + 1)).flatten();
                 let widths = Widths { key: width(KEY_WIDTH), value: width(VALUE_WIDTH) };
-                let walked = self.walk(root, 0, widths, &mut { leaves }, &mut |_| Ok(()));
+                let needs_all = self.extent == Extent::Everything;
+                let mut visit = |leaf: &[u8]| match needs_all && name == PAGES_OF_READERS {
+                    true => self.listed_pages(leaf, widths),
+                    false => Ok(()),
+                };
+                let walked = self.walk(root, 0, (name, widths), &mut { leaves }, &mut visit);
                 // The store is whole without its saved index. `found` has the damaged page, so a read of it fails.
-                if name != crate::saved_index::TABLE.as_bytes() {
+                if needs_all || name != crate::saved_index::TABLE.as_bytes() {
                     walked?;
                 }
             }
@@ -179,20 +268,37 @@ impl Trees<'_> {
         })
     }
 
+    /// Finds the pages that the values of this leaf list. A value has their number in two bytes, and then the pages.
+    fn listed_pages(&self, leaf: &[u8], widths: Widths) -> io::Result<()> {
+        let bad =
+            || io::Error::new(io::ErrorKind::InvalidData, "a list of freed pages does not parse");
+        let mut start = 4 + (4 + widths.key.ok_or_else(bad)?) * keys(leaf);
+        for row in 0..keys(leaf) {
+            let list = number::<2>(leaf, start)
+                .and_then(|count| leaf.get(start + 2..start + 2 + 8 * count));
+            for page in list.ok_or_else(bad)?.as_chunks().0 {
+                let (offset, bytes) =
+                    self.locate(Child { page: u64::from_le_bytes(*page), checksum: 0 })?;
+                self.found.borrow_mut()(Page { offset, bytes, sum: None, has_records: false });
+            }
+            start = number::<4>(leaf, 4 + 4 * row).ok_or_else(bad)?;
+        }
+        Ok(())
+    }
+
     fn walk(
         &self,
         child: Child,
         depth: usize,
-        widths: Widths,
+        (table, widths): (&[u8], Widths),
         leaves: &mut Leaves,
         visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let (offset, bytes) = self.locate(child)?;
-        self.bytes.set(self.bytes.get().saturating_add(bytes));
-        if let Some(sum) = PageSum::of(child, widths) {
-            self.found.borrow_mut()(offset / BLOCK as u64, sum);
-        }
-        if matches!(*leaves, Leaves::First(Some(known)) if known == depth) {
+        let is_skipped = matches!(*leaves, Leaves::First(Some(known)) if known == depth);
+        let (sum, has_records) = (PageSum::of(child, widths), is_skipped && table == RECORDS);
+        self.found.borrow_mut()(Page { offset, bytes, sum, has_records });
+        if is_skipped {
             return Ok(());
         }
         let mut page = vec![0; bytes as usize];
@@ -202,7 +308,7 @@ impl Trees<'_> {
         }
         if page[0] == BRANCH {
             return children(&page)
-                .try_for_each(|child| self.walk(child, depth + 1, widths, leaves, visit));
+                .try_for_each(|child| self.walk(child, depth + 1, (table, widths), leaves, visit));
         }
         if let Leaves::First(known) = leaves {
             *known = Some(depth);

@@ -168,8 +168,12 @@ pub struct Sizes {
     /// never below `live_bytes`, because the system allocates space for a commit only when it writes the data to the
     /// disk.
     pub file_bytes: u64,
-    /// Bytes that live rows need, with the overhead of their pages. It is an estimate for pages that are well filled.
+    /// Bytes of the pages in use. This is `dbSizeInUse` in Status.
     pub live_bytes: u64,
+    /// The part of them that a copy of the file needs too.
+    pub copy_bytes: u64,
+    /// The part of them that the rows would need in well filled pages.
+    pub row_bytes: u64,
 }
 
 /// How far a check of the file's pages has come.
@@ -204,6 +208,9 @@ pub struct Options {
     pub write_behind: bool,
     /// The known checksums of this file. Default none: the open reads redb's own.
     pub sums: Option<BlockChecksums>,
+    /// Keep writes that find no space in memory, and own the margin on the volume. The caller must ask
+    /// [`Storage::has_backlog`](crate::Storage::has_backlog) before it relies on a checkpoint. Default false.
+    pub outlasts_full_disk: bool,
 }
 
 impl Default for Options {
@@ -214,6 +221,7 @@ impl Default for Options {
             unsynced_bytes: 1 << 20,
             write_behind: false,
             sums: None,
+            outlasts_full_disk: false,
         }
     }
 }

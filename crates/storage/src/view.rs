@@ -346,22 +346,9 @@ impl View {
         })
     }
 
-    /// What live rows need on the disk, with the overhead of well filled pages.
-    pub(crate) const fn live_bytes(&self) -> u64 {
-        let bytes = self.row_bytes();
-        bytes + bytes / 24
-    }
-
-    /// Bytes of all live rows.
-    pub(crate) const fn row_bytes(&self) -> u64 {
-        let counts = &self.state.counts;
-        let mut rows = counts.records;
-        let mut place = 0;
-        while place < counts.rows.len() {
-            rows += counts.rows[place];
-            place += 1;
-        }
-        self.state.record_bytes + self.state.row_bytes + self.state.index.bytes + rows * 4
+    /// Bytes of all live rows, and the last count of their pages.
+    pub(crate) fn rows_and_pages(&self) -> (u64, crate::page_count::PageCount) {
+        (self.state.all_row_bytes(), self.state.pages)
     }
 
     fn check_count(&self, table: &str, found: u64, expected: u64) -> Result<()> {

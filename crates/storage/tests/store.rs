@@ -1,6 +1,7 @@
 //! What a commit, a read, a reopen and a defragmentation do, on real files and in memory.
 
 mod common;
+mod space;
 
 use std::{
     collections::BTreeSet,
@@ -288,8 +289,8 @@ fn pages_stay_full_when_half_of_the_records_are_removed() {
         let (_, storage) = holding(&records);
         let removed = gone.iter().map(|(revision, _)| *revision).collect();
         storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
-        let pages = storage.page_bytes().unwrap().unwrap();
-        let least = holding(&kept).1.page_bytes().unwrap().unwrap();
+        let pages = storage.count_pages().unwrap().unwrap();
+        let least = holding(&kept).1.count_pages().unwrap().unwrap();
         assert!(pages <= least + least / 20, "{length}: {pages} for {least}");
     }
 }
@@ -479,12 +480,12 @@ fn records_that_are_larger_than_a_page_take_little_more_than_their_bytes() {
         let (bytes, revisions) = (records.len() * length, records.iter().map(|(at, _)| *at));
         let revisions: Vec<Revision> = revisions.collect();
         storage.commit(&Commit { records, ..at(1) }, Durability::Checkpoint).unwrap();
-        let pages = storage.page_bytes().unwrap().expect("a checkpoint") as usize;
+        let pages = storage.count_pages().unwrap().expect("a checkpoint") as usize;
         assert!((bytes..bytes + bytes / 4).contains(&pages), "{length}: {pages} for {bytes}");
         storage.remove_records(&revisions).unwrap();
-        assert_eq!(storage.page_bytes().unwrap(), None);
+        assert_eq!(storage.count_pages().unwrap(), None);
         storage.commit(&at(2), Durability::Checkpoint).unwrap();
-        assert!(storage.page_bytes().unwrap() < Some(20_000), "{length}: parts are left");
+        assert!(storage.count_pages().unwrap() < Some(20_000), "{length}: parts are left");
         assert!(storage.sizes().unwrap().live_bytes < 100_000);
     }
 }
@@ -701,9 +702,7 @@ fn the_last_records_on_a_full_disk_take_space_that_others_leave_free() {
     let needs = |margin| {
         (0..).step_by(10_000).find(|available| {
             medium.disk().available = Some(*available);
-            let is_sure = storage.surely_has_space_for(1 << 20, margin).unwrap();
-            assert!(!is_sure || storage.has_space_for(1 << 20, margin).unwrap());
-            is_sure
+            storage.has_space_for(1 << 20, margin).unwrap()
         })
     };
     let margins = [Margin::None, Margin::LastDeletions, Margin::Deletions, Margin::Data];
@@ -718,7 +717,7 @@ fn the_space_for_records_of_any_length_is_known_before_they_are_written() {
         let (storage, _) = medium.open().unwrap();
         // Each file has some pages that no record takes.
         storage.commit(&at(1), Durability::Checkpoint).unwrap();
-        let before = storage.allocated_bytes().unwrap();
+        let before = storage.count_pages().unwrap().unwrap();
         let records = (1..=(1 << 20) / length as i64).map(|main| {
             let bytes = std::iter::repeat_with(|| random.next_u64() as u8).take(length).collect();
             (Revision { main, sub: 0 }, Record { tombstone: false, bytes })
@@ -726,7 +725,7 @@ fn the_space_for_records_of_any_length_is_known_before_they_are_written() {
         let commit = Commit { records: records.collect(), ..at(2) };
         storage.commit(&commit, Durability::Checkpoint).unwrap();
         storage.commit(&at(3), Durability::Checkpoint).unwrap();
-        let taken = storage.allocated_bytes().unwrap() - before;
+        let taken = storage.count_pages().unwrap().unwrap() - before;
         let known = commit.records.len() as u64 * record_bytes(length);
         assert!((taken..taken * 3 / 2).contains(&known), "{length}: {known}, took {taken}");
     }

@@ -47,6 +47,7 @@ impl Apply {
         waiter: Option<Waiter>,
     ) -> Option<Waiter> {
         self.compactions.began = Some(began);
+        self.shared.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
         if !is_physical {
             return waiter;
         }
@@ -93,6 +94,7 @@ impl Apply {
         let now = clock::now();
         let pause = if !self.shared.flush.removes_enough() && self.sweep_slice() {
             self.finish_batch()?;
+            self.shared.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
             self.shared.config.compaction_pause
         } else {
             BLOCKED_SWEEP_PAUSE

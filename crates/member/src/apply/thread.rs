@@ -26,6 +26,10 @@ use crate::background::spawn_permanent;
 use crate::raft::event::Event;
 use crate::raft::inbox::Inbox;
 
+/// A compaction gets a slice after so many bytes of entries. Otherwise a member that catches up would remove nothing until
+/// it has applied all of them.
+const SWEEP_AFTER_BYTES: usize = 1 << 20;
+
 /// A job of the apply thread.
 pub(crate) enum Job {
     /// Committed entries, without membership changes. The raft thread limits how many of them wait.
@@ -159,7 +163,25 @@ impl Queue {
                 Job::Sweep => apply.compactions.paused_until = None,
             }
         }
-        apply.apply(&entries, true, || self.ends.load(Ordering::Acquire))?;
+        let ends = || self.ends.load(Ordering::Acquire);
+        let mut rest = &entries[..];
+        loop {
+            let mut bytes = 0;
+            let fits = |entry: &&Entry| {
+                let before = bytes;
+                bytes += entry.data.len();
+                before < SWEEP_AFTER_BYTES
+            };
+            let part;
+            (part, rest) = rest.split_at(rest.iter().take_while(fits).count());
+            apply.apply(part, true, ends)?;
+            if rest.is_empty() || ends() {
+                break;
+            }
+            if apply.next_sweep().is_some() {
+                apply.sweep()?;
+            }
+        }
         fence(Ordering::SeqCst);
         if self.reports.swap(false, Ordering::Relaxed) {
             apply.shared.inbox.push(Event::Wake);

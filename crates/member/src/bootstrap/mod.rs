@@ -145,8 +145,8 @@ pub fn boot<D: Disk>(
         users: Arc::new(Users::new(users)),
         cluster: Arc::new(RwLock::new(cluster)),
     };
-    // Without space for its file, that holds at least for this start.
-    let counts_rows = file_sizes::counts_rows(&disk, &paths, found.format).unwrap_or(true);
+    let founds = log.begins && !log.start.entries.is_empty();
+    let counts_rows = file_sizes::counts_rows(&disk, &paths, found.format, founds);
     let file_sizes = FileSizes::new(storage.sizes()?, counts_rows);
     let shared = Arc::new(MemberState {
         member_id: log.member_id,

@@ -62,7 +62,12 @@ pub fn open_storage<D: Disk>(
             let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;
             !marks.is_empty() && marks.iter().all(|mark| mark.index == 0)
         });
-    let options = etched_storage::Options { cache_bytes, create, ..Default::default() };
+    let options = etched_storage::Options {
+        cache_bytes,
+        create,
+        outlasts_full_disk: true,
+        ..Default::default()
+    };
     let open_with = |prepared: Option<PreparedIndex>| match prepared
         .and_then(|prepared| prepared.open(&paths.store, &options, open))
     {

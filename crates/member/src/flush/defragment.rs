@@ -108,9 +108,7 @@ fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
     shared.metrics.defrag_inflight.set(0.0);
     shared.metrics.defrag.observe(started.elapsed().as_secs_f64());
     let old = result?;
-    shared.file_sizes.replaced();
     shared.measure_file();
-    shared.count_pages()?;
     tracing::info!(took = ?started.elapsed(), "finished defragmenting directory");
     Ok(old)
 }

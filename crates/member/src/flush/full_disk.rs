@@ -12,7 +12,7 @@
 //! accepted, because they make space.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::{Durability, Error as StorageError, Margin};
@@ -21,32 +21,13 @@ use super::queue::Step;
 use super::{Flusher, space};
 use crate::clock;
 use crate::disk_state::FileState;
-use crate::member_state::MemberState;
 
 /// Time between two checks whether there is space again.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
-/// A check may read the whole file. The pause after it is so many times as long as the check.
-const LOOK_REST: u32 = 10;
 /// So many checkpoints in a row can free space, see [`Flusher::idle_checkpoints`].
 const USEFUL_CHECKPOINTS: u32 = 2;
 /// Deletions are accepted again when there is space for so many bytes of tombstones.
 const TOMBSTONES_BYTES: u64 = 1 << 20;
-
-/// A pause after an attempt to write a step, because the attempt may have read all of a large file.
-#[derive(Debug)]
-pub(super) struct Pause {
-    until: Instant,
-    /// Free bytes of the disk at its beginning.
-    left: u64,
-}
-
-impl Pause {
-    /// The pause ends early when the volume has more space.
-    pub(super) fn is_over(&self, shared: &MemberState) -> bool {
-        clock::now() >= self.until
-            || space::available_bytes(shared) >= self.left.saturating_add(space::NEW_RECORDS_BYTES)
-    }
-}
 
 impl Flusher {
     /// Whether new records found no space in the file, and the alarm for that is not disarmed yet. Only this thread
@@ -76,14 +57,10 @@ impl Flusher {
         }
     }
 
-    /// Called when there was no space for a step that began at `began`. Makes space, or refuses further changes. After
+    /// Called when there was no space for a step. Makes space, or refuses further changes. After
     /// that, the step is tried again.
-    pub(super) fn make_space(
-        &mut self,
-        error: &StorageError,
-        began: Instant,
-    ) -> Result<(), StorageError> {
-        if self.shared.storage.check().is_ok() && self.free_space()? {
+    pub(super) fn make_space(&mut self, error: &StorageError) -> Result<(), StorageError> {
+        if self.free_space()? {
             return Ok(());
         }
         match self.shared.disk.commit_refused() {
@@ -97,10 +74,7 @@ impl Flusher {
                     "the disk has no room for deletions either; only compactions are taken"
                 );
             }
-            FileState::UsedUp => {
-                let until = clock::now() + PAUSE.max(clock::since(began) * LOOK_REST);
-                self.pause = Some(Pause { until, left: space::available_bytes(&self.shared) });
-            }
+            FileState::UsedUp => self.paused_until = Some(clock::now() + PAUSE),
         }
         self.shared.raise(AlarmType::Nospace);
         Ok(())
@@ -121,6 +95,9 @@ impl Flusher {
                 _ => break,
             }
         }
+        // This gives free pages back to the volume, where the log can use them too.
+        self.shared.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
+        self.shared.measure_file();
         if let Some(log) = self.shared.log() {
             log.free_space();
         }
@@ -128,16 +105,8 @@ impl Flusher {
     }
 
     /// Tells the raft thread how many tombstones fit into the file.
-    pub(crate) fn measure_deletion_space(&mut self) -> Result<(), StorageError> {
-        let (storage, started) = (&self.shared.storage, clock::now());
-        let mut space = storage.spare_bytes(Margin::Deletions)?;
-        let walks = space < self.lease_reserve && self.next_walk <= started && !self.was_full();
-        if walks && self.lease_reserve > super::deletions::FEW_TOMBSTONES_BYTES {
-            // This also counts the free pages of the file.
-            storage.has_space_for(self.lease_reserve, Margin::Deletions)?;
-            self.next_walk = clock::now() + clock::since(started) * LOOK_REST;
-            space = storage.spare_bytes(Margin::Deletions)?;
-        }
+    pub(crate) fn measure_deletion_space(&self) -> Result<(), StorageError> {
+        let space = self.shared.storage.spare_bytes(self.lease_reserve, Margin::Deletions)?;
         let space = space.saturating_sub(etched_storage::COMMIT_BYTES);
         self.shared.raft_status.deletion_space.store(space, Relaxed);
         Ok(())
@@ -146,10 +115,9 @@ impl Flusher {
     /// After the disk was full: checks whether there is space for deletions and for new records again, when no records
     /// are left to remove. Until there is space, the alarm is raised again each time it is disarmed.
     pub(super) fn look_for_space(&mut self) -> Result<(), StorageError> {
-        let started = clock::now();
         // A client that waits for a physical compaction expects the freed space after it.
         let is_awaited = self.removals.is_due();
-        let is_due = self.next_look <= started || is_awaited;
+        let is_due = self.next_look <= clock::now() || is_awaited;
         let log_is_full = is_awaited && self.shared.disk.log_is_full();
         if !(self.was_full() || log_is_full) || self.removals.has_next() || !is_due {
             return Ok(());
@@ -160,26 +128,16 @@ impl Flusher {
         if !self.was_full() {
             return Ok(());
         }
-        let walks = self.next_walk <= started || is_awaited;
         let (storage, disk) = (&self.shared.storage, &self.shared.disk);
         let needed = space::NEW_RECORDS_BYTES + self.lease_reserve;
-        let has_space = match walks {
-            true => storage.has_space_for(needed, Margin::Data)?,
-            false => storage.surely_has_space_for(needed, Margin::Data)?,
-        };
-        if has_space || walks {
-            disk.records_measured(has_space);
-        }
-        if storage.surely_has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
+        disk.records_measured(storage.has_space_for(needed, Margin::Data)?);
+        if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
             disk.tombstones_fit();
         }
         if self.lacks_space() {
             self.shared.raise(AlarmType::Nospace);
         } else if !self.shared.has_nospace_alarm() {
             disk.alarm_ended();
-        }
-        if walks {
-            self.next_walk = clock::now() + clock::since(started) * LOOK_REST;
         }
         self.next_look = clock::now() + PAUSE;
         Ok(())

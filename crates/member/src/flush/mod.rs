@@ -36,7 +36,6 @@ use etched_wal::SnapshotMark;
 
 use crate::background::Pace;
 use crate::clock;
-use crate::flush::full_disk::Pause;
 use crate::flush::queue::{Step, tell};
 use crate::flush::removals::Removals;
 use crate::member_state::MemberState;
@@ -49,6 +48,10 @@ const REMOVED_PART: u64 = 128;
 const REMOVED_BYTES_MIN: u64 = 1 << 20;
 /// A checkpoint is due so long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
+/// Only the pages of a checkpoint can be counted. If a count is due, the checkpoint comes after this time, or when this
+/// part of the quota has changed.
+const COUNT_DELAY: Duration = Duration::from_secs(1);
+const COUNT_QUOTA_PART: u64 = 32;
 /// Records that one commit removes on a full disk. Each may need another page until the next checkpoint.
 const FULL_DISK_SLICE: usize = removals::SLICE / 8;
 
@@ -74,10 +77,10 @@ pub struct Flusher {
     idle_checkpoints: u32,
     /// On a full disk, the time of the next check for space.
     next_look: Instant,
-    /// The time from which that check may read the whole file.
-    next_walk: Instant,
-    /// Set after a step that found no space at all.
-    pause: Option<Pause>,
+    /// After a step that found no space at all, the time of the next attempt.
+    paused_until: Option<Instant>,
+    /// The last commit has left writes in memory, because they found no space.
+    has_backlog: bool,
     /// Bytes that new data leaves free for the tombstones of all keys with leases, see [`deletions`].
     lease_reserve: u64,
 }
@@ -99,8 +102,8 @@ impl Flusher {
             unsynced_since: None,
             idle_checkpoints: 0,
             next_look: clock::now(),
-            next_walk: clock::now(),
-            pause: None,
+            paused_until: None,
+            has_backlog: false,
             lease_reserve: 0,
         };
         flusher.limit_waiting_bytes();
@@ -130,20 +133,22 @@ impl Flusher {
         self.shared.count_pages()?;
         self.measure_deletion_space()?;
         while self.write_next_step(None)? {
-            while self.pause.is_some() && !self.shared.flush.stops_within(full_disk::PAUSE) {
-                self.pause.take_if(|pause| pause.is_over(&self.shared));
+            if self.paused_until.take().is_some() {
+                self.shared.flush.pause(full_disk::PAUSE);
             }
         }
         // A save of the key index may have made commits after the last checkpoint. The file would not be closed then.
-        let shared = &self.shared;
-        shared
-            .storage
-            .index_writer()
-            .checkpoint(|| shared.sync_commit(shared.storage.applied().index))
+        let storage = &self.shared.storage;
+        match storage.index_writer().checkpoint(|| self.shared.sync_commit(storage.applied().index))
+        {
+            Err(StorageError::NoSpace { usable: true, .. }) => Ok(()),
+            done => done,
+        }
     }
 
     fn checkpoint_at(&self) -> Option<Instant> {
-        self.unsynced_since.map(|since| since + CHECKPOINT_DELAY)
+        let is_soon = self.has_backlog || self.shared.storage.uncounted_bytes() > 0;
+        Some(self.unsynced_since? + if is_soon { COUNT_DELAY } else { CHECKPOINT_DELAY })
     }
 
     /// The time at which there is work even without new changes.
@@ -157,8 +162,8 @@ impl Flusher {
     /// Whether [`Self::run`] would write a step now.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn has_work(&mut self) -> bool {
-        self.pause.take_if(|pause| pause.is_over(&self.shared));
-        self.pause.is_none() && self.shared.flush.is_due(self.next_deadline())
+        self.paused_until.take_if(|until| *until <= clock::now());
+        self.paused_until.is_none() && self.shared.flush.is_due(self.next_deadline())
     }
 
     /// Waits until a commit is due, or until `at_most`. Then writes the oldest waiting step. Returns false after the
@@ -173,14 +178,19 @@ impl Flusher {
             >= space::checkpoint_log_bytes(&self.shared, left)
             || self.has_removed_much()
             || self.frees_pages
-            || self.shared.file_sizes.needs_count(self.shared.config.quota_bytes)
+            || self.shared.config.quota_bytes.is_some_and(|quota| {
+                self.shared.storage.uncounted_bytes() > quota / COUNT_QUOTA_PART
+            })
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
-        let started = clock::now();
         let going_on = match self.commit(step, durability) {
-            Err(error) if error.is_no_space() && !self.shared.flush.is_stopping() => {
-                self.make_space(&error, started)?;
+            // The next start applies the log again.
+            Err(StorageError::NoSpace { usable: true, .. }) if self.shared.flush.is_stopping() => {
+                false
+            }
+            Err(error @ StorageError::NoSpace { usable: true, .. }) => {
+                self.make_space(&error)?;
                 if self.removals.is_due() {
                     // `make_space` may have removed the last records of a compaction. Its client is answered below.
                     self.look_for_space()?;
@@ -236,7 +246,7 @@ impl Flusher {
                 self.removals.add(std::mem::take(&mut step.dropped));
                 self.removals.fits_one_slice()
             }
-            false => self.next_removal <= clock::now(),
+            false => self.next_removal <= clock::now() || self.shared.flush.is_behind(),
         };
         if due {
             self.take_slice(&mut step.commit);
@@ -244,7 +254,9 @@ impl Flusher {
     }
 
     fn take_slice(&mut self, commit: &mut Commit) {
-        let most = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE };
+        // A member that catches up must remove records as fast as it adds them.
+        let added = if self.shared.flush.is_behind() { commit.records.len() } else { 0 };
+        let most = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE + added };
         commit.removed = self.removals.take(most, &mut commit.rows);
     }
 
@@ -283,7 +295,9 @@ impl Flusher {
         if !step.commit.removed.is_empty() {
             self.next_removal = clock::now() + pace.rest(&self.shared.raft_status);
         }
-        self.committed(step, durability);
+        // For invariant 3.
+        self.has_backlog = self.shared.storage.has_backlog();
+        self.committed(step, if self.has_backlog { Durability::Buffered } else { durability });
         Ok(true)
     }
 
@@ -295,9 +309,10 @@ impl Flusher {
         self.applied = commit.applied;
         self.log_bytes = log_bytes;
         self.removed += commit.removed.len();
-        self.shared.flush.removing.fetch_sub(commit.removed.len(), Ordering::Relaxed);
         self.conf_state = commit.conf_state.or(self.conf_state.take());
         self.shared.measure_file();
+        // Whoever sees that the removals are done must also see the size after them.
+        self.shared.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
         tell(committed);
         if let Some((revision, _)) = commit.records.last() {
             self.shared.inbox.push(Event::Flushed(*revision));

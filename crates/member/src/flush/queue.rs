@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -48,6 +48,8 @@ pub struct FlushQueue {
     changed: Condvar,
     /// Removed records that are still in the file.
     pub(super) removing: AtomicUsize,
+    /// Whether a compaction will drop further records. Apply sets this.
+    pub(crate) sweeping: AtomicBool,
     /// See [`Self::waiting_bytes_max`].
     waiting_bytes_max: AtomicUsize,
     /// The same on a disk with much free space.
@@ -133,6 +135,7 @@ impl FlushQueue {
             state: Mutex::default(),
             changed: Condvar::new(),
             removing: AtomicUsize::new(0),
+            sweeping: AtomicBool::new(false),
             waiting_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
             memory_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
             defragmenting: Arc::default(),
@@ -191,9 +194,14 @@ impl FlushQueue {
         self.removing.load(Ordering::Relaxed) >= removals::WAITING_MAX
     }
 
-    /// Whether records that a compaction dropped are still in the file.
+    /// Whether records that a compaction has dropped, or will drop, are still in the file.
     pub(crate) fn is_removing(&self) -> bool {
-        self.removing.load(Ordering::Relaxed) > 0
+        self.sweeping.load(Ordering::Acquire) || self.removing.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether changes come faster than the file takes them.
+    pub(crate) fn is_behind(&self) -> bool {
+        !self.state.lock().full.is_empty()
     }
 
     /// Most bytes of records that are not in the file yet. All of them must fit into the file. Above it, proposals with
@@ -288,11 +296,10 @@ impl FlushQueue {
             || deadlines.any(|at| at <= clock::now())
     }
 
-    /// Waits for `time`, or until [`Self::stop`] is called. Returns whether it was called.
-    pub(super) fn stops_within(&self, time: Duration) -> bool {
+    /// Waits for `time`, or until [`Self::stop`] is called.
+    pub(super) fn pause(&self, time: Duration) {
         let (mut state, until) = (self.state.lock(), clock::now() + time);
         while !state.stop && !self.changed.wait_until(&mut state, until).timed_out() {}
-        state.stop
     }
 
     /// Puts a step back that could not be written, in front of all others.

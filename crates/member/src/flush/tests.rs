@@ -99,7 +99,7 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
 }
 
 #[test]
-fn space_that_comes_from_outside_is_seen_before_the_file_is_looked_through_again() {
+fn space_that_comes_from_outside_is_seen_at_the_next_look() {
     let disk = SimDisk::new();
     let mut member = start(&disk);
     disk.set_left_for_store(Some(0));
@@ -109,8 +109,7 @@ fn space_that_comes_from_outside_is_seen_before_the_file_is_looked_through_again
         member.flush().expect("a working disk");
     }
     disk.set_left_for_store(None);
-    let now = Instant::now();
-    (member.flusher().next_look, member.flusher().next_walk) = (now, now + Duration::from_hours(1));
+    member.flusher().next_look = Instant::now();
     member.flush().expect("there is room");
     assert!(!member.shared.disk.file_is_full());
 }
@@ -191,4 +190,41 @@ async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() 
     let in_batch = status.visible.fetch_add(1, Ordering::AcqRel) + 1;
     assert_eq!(in_batch, status.applied.load(Ordering::Acquire) + 1);
     assert!(tokio::time::timeout(minute, shared.commit_now()).await.is_err());
+}
+
+/// Puts keys and values of these lengths that do not compress, and writes them to the file.
+fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: usize) {
+    let mut rng = etched_sim::Rng::new(seed);
+    for _ in 0..50 {
+        let (key, value) = (rng.bytes(key).into(), rng.bytes(value).into());
+        member
+            .propose(Field::Put, &pb::PutRequest { key, value, ..Default::default() })
+            .expect("a working disk");
+    }
+    member.flush().expect("a full disk is no error");
+}
+
+#[test]
+fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
+    let disk = SimDisk::new();
+    let mut member = start(&disk);
+    disk.set_store_volume(1 << 30);
+    put_noise(&mut member, 1, 10, 1000);
+    disk.take_unseen(1 << 30);
+    put_noise(&mut member, 2, 10, 10_000);
+    assert!(member.shared.storage.has_backlog());
+    member.flush().expect("a full disk is no error");
+    assert!(member.shared.has_nospace_alarm());
+    disk.restart(Loss::Process);
+    assert_eq!(start(&disk).shared.reader.keys(), 100);
+}
+
+#[test]
+fn an_index_that_would_be_too_large_is_not_written() {
+    use crate::upkeep::index::{Job, work};
+    let mut member = start(&SimDisk::new());
+    put_noise(&mut member, 1, 8000, 8000);
+    let shared = &member.shared;
+    let mut between_steps = || assert_eq!(shared.storage.index_status().bytes, 0);
+    assert!(!work(shared, Job::Save, 1000, &mut between_steps).expect("a working disk"));
 }

@@ -13,6 +13,10 @@ use super::{Fatal, RaftThread};
 use crate::apply::thread::Job;
 use crate::{clock, report};
 
+/// A leader keeps entries for an absent member up to twice the bytes of its store, or up to so many. Beyond that, a
+/// snapshot costs that member less time and space.
+const LACKED_BYTES_MIN: usize = 16 << 20;
+
 impl<D: Disk> RaftThread<D> {
     /// Passes `entries` to apply, after those that wait. Returns whether there were any that could go.
     pub(super) fn hand_to_apply(&mut self, entries: Vec<Entry>) -> Result<bool, Fatal> {
@@ -93,9 +97,16 @@ impl<D: Disk> RaftThread<D> {
             self.applied,
             self.last_committed
         );
-        self.wants_commit &= stored == self.stored;
+        let is_stored = stored != self.stored;
+        self.wants_commit &= !is_stored;
         (self.stored, self.applied) = (stored, applied);
         self.node.set_stored(stored);
+        if is_stored {
+            let worth = usize::try_from(2 * self.shared.live_bytes())
+                .unwrap_or(usize::MAX)
+                .max(LACKED_BYTES_MIN);
+            self.node.keep_lacked_entries(self.shared.config.lacked_bytes_max().min(worth));
+        }
         self.node.applied(applied);
         // A leader keeps all entries that the file lacks. It should not keep more than it was configured to.
         let keeps_more = applied - stored > self.shared.config.snapshot_catch_up_entries as u64;

@@ -119,7 +119,7 @@ fn disarm_removed(shared: &MemberState) {
 async fn disarm_own(shared: &Arc<MemberState>, countdown: &mut Countdown) {
     let largest = shared.config.max_request_bytes as u64;
     let margin = |quota: u64| (quota / QUOTA_PART).max(largest.min(quota / 2));
-    let is_near_quota = shared.exceeds_quota(shared.config.quota_bytes.map_or(0, margin));
+    let is_near_quota = shared.is_near_quota(shared.config.quota_bytes.map_or(0, margin));
     if !countdown.is_over(clock::now(), !is_near_quota && !shared.disk.lacks_space()) {
         return;
     }
@@ -133,7 +133,7 @@ async fn disarm_own(shared: &Arc<MemberState>, countdown: &mut Countdown) {
     }
 }
 
-/// This may read the whole file.
+/// This may wait for the disk.
 fn disk_has_space(shared: &MemberState) -> bool {
     let usable = shared.sizes().0.saturating_add(shared.storage.available_bytes());
     let reserve = crate::flush::deletions::lease_reserve(&shared.lessor.lock());

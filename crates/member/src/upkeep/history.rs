@@ -81,7 +81,7 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
                 "nobody compacts the store, and it grows towards its quota"
             );
         }
-        if compacts && shared.is_leader() && shared.exceeds_quota(quota / FREE_PART) {
+        if compacts && shared.is_leader() && shared.is_near_quota(quota / FREE_PART) {
             compact_oldest(shared).await;
         }
     }

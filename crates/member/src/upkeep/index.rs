@@ -28,7 +28,7 @@ const BLOCK_BYTES: usize = (64 << 10) - 32;
 const STEP_BLOCKS: usize = 8;
 /// The pause after a save.
 const REST: Duration = Duration::from_secs(10);
-/// The pause after an index was given up.
+/// The pause after an index was given up. It is repeated until the store has changed, or the disk has more space.
 const RETRY: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +55,7 @@ fn due(
 }
 
 pub(super) async fn run(shared: &Arc<MemberState>) {
+    let mut has_given_up = false;
     loop {
         tokio::time::sleep(TICK).await;
         // A compaction would make a new index stale at once.
@@ -69,16 +70,29 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
             let mut pace = Pace::new(&shared.raft_status);
             work(shared, job, BLOCK_BYTES, &mut || pace.pause(&shared.raft_status))
         };
-        let rest = match on_thread(shared, paced).await {
-            Some(Ok(true)) => REST,
-            Some(Err(error)) => {
-                // After damage, the flusher ends the member.
-                tracing::warn!(error = %error, "failed to save the key index");
-                RETRY
+        match on_thread(shared, paced).await {
+            Some(Ok(true)) => {
+                has_given_up = false;
+                tokio::time::sleep(REST).await;
+                continue;
             }
-            _ => RETRY,
-        };
-        tokio::time::sleep(rest).await;
+            // After damage, the flusher ends the member.
+            Some(Err(error)) => tracing::warn!(error = %error, "failed to save the key index"),
+            Some(Ok(false)) if !std::mem::replace(&mut has_given_up, true) => {
+                tracing::info!(
+                    "the keys are too large to be saved separately; a start reads all records"
+                );
+            }
+            _ => {}
+        }
+        let (stored, available) = (shared.storage.applied(), shared.storage.available_bytes());
+        let enough = available.saturating_add(store_bytes / CHANGED_PART);
+        loop {
+            tokio::time::sleep(RETRY).await;
+            if shared.storage.applied() != stored || shared.storage.available_bytes() > enough {
+                break;
+            }
+        }
     }
 }
 
@@ -89,7 +103,7 @@ fn store_bytes(shared: &MemberState) -> u64 {
 /// Whether `bytes` fit with a reserve, so that an index does not bring the member to alarm NOSPACE.
 fn has_space_for(shared: &MemberState, bytes: u64) -> bool {
     let reserve = shared.config.quota_bytes.unwrap_or_default() / QUOTA_PART;
-    !shared.exceeds_quota(bytes + reserve) && !shared.disk.lacks_space()
+    !shared.is_near_quota(bytes + reserve) && !shared.disk.lacks_space()
 }
 
 fn must_yield(shared: &MemberState) -> bool {
@@ -125,8 +139,14 @@ pub(crate) fn work(
     }
     // An interrupted save has left its blocks.
     remove_stale(shared, &mut writer, pause)?;
-    let outcome =
-        (job == Job::Save).then(|| save(shared, &mut writer, block_bytes, pause)).transpose()?;
+    let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
+    // The size of a first index is not known, so it is measured before anything is written.
+    let is_first = shared.storage.index_status().changed_bytes.is_none();
+    for writes in [false, true] {
+        if outcome == Some(Outcome::Saved) && (writes || is_first) {
+            outcome = Some(save(shared, &mut writer, block_bytes, writes, pause)?);
+        }
+    }
     match outcome {
         Some(Outcome::Saved) => writer.finish()?,
         Some(Outcome::Yielded) => return Ok(true),
@@ -153,10 +173,12 @@ fn remove_stale(
     Ok(())
 }
 
+/// Unless it `writes`, this only finds out how a save would turn out.
 fn save(
     shared: &MemberState,
     writer: &mut IndexWriter<'_>,
     block_bytes: usize,
+    writes: bool,
     pause: &mut dyn FnMut(),
 ) -> Result<Outcome, Error> {
     let mut encoder = shared.reader.encode_index(writer.begin());
@@ -169,13 +191,17 @@ fn save(
         }
         let step: u64 = blocks.iter().map(|block| block.len() as u64).sum();
         bytes += step;
-        let needed = 2 * step + crate::flush::deletions::lease_reserve(&shared.lessor.lock());
-        let fits = shared.storage.surely_has_space_for(needed, etched_storage::Margin::Data)?;
-        if bytes > bytes_max || !fits || !has_space_for(shared, step) {
+        let unwritten = if writes { step } else { bytes };
+        let needed =
+            step + unwritten + crate::flush::deletions::lease_reserve(&shared.lessor.lock());
+        let fits = shared.storage.has_space_for(needed, etched_storage::Margin::Data)?;
+        if bytes > bytes_max || !fits || !has_space_for(shared, unwritten) {
             return Ok(Outcome::TooLarge);
         }
-        writer.add(&blocks)?;
-        shared.measure_file();
+        if writes {
+            writer.add(&blocks)?;
+            shared.measure_file();
+        }
         pause();
     }
     Ok(Outcome::Yielded)

@@ -22,14 +22,15 @@ const REFILL: Duration = Duration::from_secs(600);
 const TURN: Duration = Duration::from_secs(2);
 /// The speed of a copy that pauses for requests.
 const COPY_BYTES_A_SECOND: u64 = 10 << 20;
-/// The pause after a copy that failed.
+/// The pause after a copy that failed or gained nothing. It gets four times as long with each further one.
 const RETRY: Duration = Duration::from_secs(60);
+const RETRY_MAX: Duration = Duration::from_hours(24);
 
 /// The sizes at one tick.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     file_bytes: u64,
-    /// Bytes that the rows need in well filled pages.
+    /// Bytes that a copy needs.
     live_bytes: u64,
     quota_bytes: Option<u64>,
     /// Number of members whose turn comes earlier.
@@ -39,25 +40,21 @@ struct Sample {
 /// Decides when a copy is due.
 #[derive(Debug)]
 struct Schedule {
-    /// The size of the last copy, in multiples of its rows. Rows of some lengths fill their pages badly, and another
-    /// copy would not change that.
-    overhead: f64,
     /// Since when enough space is unused, the lowest size of the rows since then, and their highest growth from it.
     waiting: Option<(Instant, u64, u64)>,
 }
 
 impl Schedule {
     const fn new() -> Self {
-        Self { overhead: 1.0, waiting: None }
+        Self { waiting: None }
     }
 
     fn is_due(&mut self, now: Instant, sample: Sample) -> bool {
         let Sample { file_bytes, live_bytes, quota_bytes, rank } = sample;
-        let needed = (live_bytes as f64 * self.overhead) as u64;
-        let unused = file_bytes.saturating_sub(needed);
+        let unused = file_bytes.saturating_sub(live_bytes);
         // Near the quota, a smaller gain is worth a copy.
         let is_large = quota_bytes.is_some_and(|quota| file_bytes > quota - quota / 10);
-        if unused < UNUSED_BYTES_MIN.max(needed / if is_large { 4 } else { 2 }) {
+        if unused < UNUSED_BYTES_MIN.max(live_bytes / if is_large { 4 } else { 2 }) {
             self.waiting = None;
             return false;
         }
@@ -72,39 +69,42 @@ impl Schedule {
         self.waiting = None;
         grown as f64 * REFILL.div_duration_f64(waited) < unused as f64
     }
-
-    fn copied(&mut self, sample: Sample) {
-        self.overhead =
-            (sample.file_bytes as f64 / sample.live_bytes.max(1) as f64).clamp(1.0, 2.0);
-    }
 }
 
 pub(super) async fn run(shared: &Arc<MemberState>) {
-    let mut schedule = Schedule::new();
-    let mut has_warned = false;
+    let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), RETRY, false);
     while shared.config.is_on(GATE) {
         tokio::time::sleep(TICK).await;
         // A copy would also get the records that a compaction is about to remove.
-        let is_due = !shared.flush.is_removing() && schedule.is_due(clock::now(), sample(shared));
+        let before = sample(shared);
+        let is_due = !shared.flush.is_removing() && schedule.is_due(clock::now(), before);
         if !is_due || shared.flush.defragmenting().try_lock().is_err() {
             continue;
         }
-        let fits = on_thread(shared, |shared| shared.storage.has_space_for_copy()).await;
-        if fits != Some(true) {
+        let check = |shared: &MemberState| {
+            let checked = shared.storage.check_space_for_copy();
+            shared.measure_file();
+            checked
+        };
+        if let Some(Err(error)) = on_thread(shared, check).await {
             if !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!("the store's file cannot shrink: the disk has no space for a copy");
+                tracing::warn!(error = %error, "the store's file cannot shrink by a copy");
             }
             continue;
         }
         has_warned = false;
         match defragment::run_unasked(Arc::clone(shared)).await {
-            Ok(()) => schedule.copied(sample(shared)),
-            Err(Error::Stopped) => return,
-            Err(error) => {
-                tracing::warn!(error = %error, "failed to shrink the store's file");
-                tokio::time::sleep(RETRY).await;
+            Ok(()) if sample(shared).file_bytes + UNUSED_BYTES_MIN / 2 < before.file_bytes => {
+                retry = RETRY;
+                continue;
             }
+            // Some file systems take much more for a file than its pages.
+            Ok(()) => {}
+            Err(Error::Stopped) => return,
+            Err(error) => tracing::warn!(error = %error, "failed to shrink the store's file"),
         }
+        tokio::time::sleep(retry).await;
+        retry = RETRY_MAX.min(4 * retry);
     }
 }
 
@@ -113,7 +113,7 @@ fn sample(shared: &MemberState) -> Sample {
     let rank = shared.cluster.read().members.range(..shared.member_id).count();
     Sample {
         file_bytes: sizes.file_bytes,
-        live_bytes: sizes.live_bytes + shared.reader.memory_bytes() as u64,
+        live_bytes: sizes.copy_bytes + shared.reader.memory_bytes() as u64,
         quota_bytes: shared.config.quota_bytes,
         rank: rank as u32,
     }
@@ -154,14 +154,5 @@ mod tests {
         assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at)), None);
         assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at % 4 * 20)), None);
         assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at / 5)), Some(10));
-    }
-
-    #[test]
-    fn a_copy_that_gained_nothing_is_not_repeated() {
-        let mut schedule = Schedule::new();
-        assert!(due_at(&mut schedule, |_| sizes(190, 100)).is_some());
-        schedule.copied(sizes(190, 100));
-        assert_eq!(due_at(&mut schedule, |_| sizes(190, 100)), None);
-        assert!(due_at(&mut schedule, |_| sizes(190, 50)).is_some());
     }
 }

@@ -11,6 +11,7 @@
 //! [`write_behind`] syncs its own data.
 
 mod unchanged;
+mod volume;
 mod write_behind;
 
 use std::{
@@ -25,6 +26,7 @@ use std::{
 use redb::StorageBackend;
 
 pub(crate) use unchanged::UnchangedPages;
+use volume::VolumeFile;
 use write_behind::WriteBehind;
 
 pub(crate) use crate::trees::BLOCK;
@@ -81,7 +83,7 @@ pub(crate) fn with_syncs<T>(syncs: Syncs, write: impl FnOnce() -> T) -> T {
 /// The backend that redb gets. It adds the checksums to that of a medium.
 #[derive(Debug)]
 pub(crate) struct CheckedPages {
-    inner: Arc<dyn StorageBackend>,
+    inner: Arc<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
     writes_stopped: Arc<AtomicBool>,
@@ -107,7 +109,7 @@ impl CheckedPages {
             false => (inner.into(), options.unsynced_bytes),
         };
         Self {
-            inner,
+            inner: Arc::new(VolumeFile::new(inner, options.outlasts_full_disk)),
             sums: options.sums.clone().unwrap_or_default().0,
             unchanged: Arc::new(unchanged),
             writes_stopped,
@@ -184,7 +186,7 @@ impl CheckedPages {
 #[derive(Debug)]
 pub(crate) struct PageChecker {
     /// Weak, so that the file is closed when redb closes it.
-    medium: Weak<dyn StorageBackend>,
+    medium: Weak<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
 }
@@ -222,13 +224,21 @@ impl PageChecker {
         Ok(CheckedPart { end: end * BLOCK as u64, length: blocks * BLOCK as u64 })
     }
 
+    /// Forgets the sums of blocks that become holes.
+    pub(crate) fn forget(&self, bytes: &std::ops::Range<u64>) {
+        let blocks = bytes.start / BLOCK as u64..bytes.end / BLOCK as u64;
+        self.unchanged.forget(blocks.clone());
+        let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
+        blocks.for_each(|block| set(&sums, block, UNKNOWN));
+    }
+
     /// Whether the pages that were there at the open have checksums.
     pub(crate) fn knows_old_pages(&self) -> bool {
         self.unchanged.end() > 0
     }
 
     /// The file without redb's cache and buffer.
-    pub(crate) fn medium(&self) -> io::Result<Arc<dyn StorageBackend>> {
+    pub(crate) fn medium(&self) -> io::Result<Arc<VolumeFile>> {
         self.medium.upgrade().ok_or_else(|| io::Error::other("it is closed"))
     }
 

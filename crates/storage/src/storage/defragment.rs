@@ -29,10 +29,11 @@ use crate::{
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_state},
     guard::Guard,
+    page_count::PageCount,
     pages::{Syncs, with_syncs},
     removal::remove_records,
     retired::Retired,
-    types::{Durability, Table},
+    types::{Durability, Margin, Table},
     view::{Misses, View},
 };
 
@@ -98,11 +99,14 @@ impl Storage {
     /// [`Error::NoSpace`] with `usable`, [`Error::Io`], [`Error::Stopped`].
     pub fn begin_defragment(&self) -> Result<Defragmentation<'_>> {
         let turn = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
-        self.view().guard().check()?;
-        self.check_space(0)?;
+        self.check_space_for_copy()?;
         // The copy has its own guard, so that an error in it does not stop the file.
         let guard = Arc::new(Guard::new(&self.medium.name()));
         let file = OpenFile::create(self.medium.as_ref(), &guard, &self.options);
+        if file.as_ref().is_err_and(|error| !matches!(error, Error::InUse { .. })) {
+            // If this fails, the next defragmentation or open removes the copy.
+            let _ = self.medium.discard_copy();
+        }
         let copy = Defragmentation {
             storage: self,
             file: file.map_err(usable)?,
@@ -112,13 +116,23 @@ impl Storage {
             installed: false,
             _turn: turn,
         };
-        self.writer().journal = Some(Journal::default());
+        let other = self.writer().journal.replace(Journal::default());
+        assert!(other.is_none(), "there is one copy at a time");
         Ok(copy)
     }
 
-    /// Whether the disk has space for a copy now.
-    pub fn has_space_for_copy(&self) -> bool {
-        self.check_space(0).is_ok()
+    /// Checks that the disk has space for a copy now. If there is too little, this first gives the free pages back.
+    ///
+    /// # Errors
+    /// As [`Self::begin_defragment`].
+    pub fn check_space_for_copy(&self) -> Result<()> {
+        self.check()?;
+        if self.uncounted_bytes() > 0 {
+            self.count_pages()?;
+        }
+        let needed = self.bytes_for_copy()?;
+        space::make_space(self, &mut self.writer(), needed, Margin::None)?;
+        self.check_space(0)
     }
 
     /// Free bytes that the disk needs for a copy.
@@ -129,7 +143,7 @@ impl Storage {
         self.needed_and_available(0).map(|(needed, _)| needed)
     }
 
-    /// Checks that there is space for the rest of a copy that has `copied` bytes.
+    /// Checks that there is space for the rest of a copy that has `copied` bytes of rows.
     fn check_space(&self, copied: u64) -> Result<()> {
         let (needed, available) = self.needed_and_available(copied)?;
         if available < needed {
@@ -140,12 +154,17 @@ impl Storage {
 
     fn needed_and_available(&self, copied: u64) -> Result<(u64, u64)> {
         let view = self.view();
-        let space = self.medium.space().map_err(|error| view.guard().io("stat", error))?;
-        let whole = view.live_bytes() + EMPTY_COPY_BYTES;
-        let lacks = whole.saturating_sub(copied);
+        let space = self
+            .medium
+            .space()
+            .map_err(|error| view.guard().harmless("ask for the free space", error))?;
+        let (rows, pages) = view.rows_and_pages();
+        let whole = pages.in_a_copy(rows) + EMPTY_COPY_BYTES;
+        let lacks =
+            whole.saturating_sub((whole as f64 * copied as f64 / rows.max(1) as f64) as u64);
         let left = space::free_after_copy(&space, whole);
-        // Pages that wait in the buffer of the copy, or that are filled badly.
-        let more = whole.min(self.options.cache_bytes as u64);
+        // Pages that wait in the buffer of the copy, and the error of the count.
+        let more = lacks / 8 + whole.min(self.options.cache_bytes as u64 / 2);
         Ok((lacks + more + left, space.available))
     }
 }
@@ -174,7 +193,7 @@ impl Defragmentation<'_> {
 
     /// The newest view, and the changes up to it.
     fn begin_step(&self) -> Result<(Arc<View>, Journal)> {
-        self.storage.check_space(self.state.record_bytes + self.state.row_bytes)?;
+        self.storage.check_space(self.state.all_row_bytes())?;
         let mut writer = self.storage.writer();
         // Both are taken under the lock, so that they belong to the same commit.
         Ok((self.storage.view(), writer.take_journal()))
@@ -229,7 +248,7 @@ impl Defragmentation<'_> {
     /// index does not change during the call. If it returns false, the copy is given up.
     ///
     /// # Errors
-    /// As [`step`](Self::step). An error of the rename stops the handle.
+    /// As [`step`](Self::step). An error after the rename stops the handle.
     pub fn finish(mut self, sync_log: impl FnOnce() -> bool) -> Result<Retired> {
         self.settle()?;
         let storage = self.storage;
@@ -245,6 +264,10 @@ impl Defragmentation<'_> {
         self.copy(&view, &journal, &rest, Durability::Checkpoint)?;
         if self.state.counts != *view.counts() {
             return Err(guard.damaged("a copy does not hold as many rows as the file"));
+        }
+        assert_eq!(self.state.applied, writer.state.applied, "the copy has the last commit");
+        if self.state.pages.overdue(self.state.all_row_bytes()) > 0 {
+            self.state.pages = PageCount::new(self.file.count_pages()?, self.state.all_row_bytes());
         }
         // After an error here, the system frees the old file all at once.
         let replaced = storage.medium.keep_main_open().unwrap_or_default();
@@ -278,12 +301,14 @@ impl Defragmentation<'_> {
 
     fn install(&mut self, writer: &mut Writer, guard: &Guard) -> Result<Arc<View>> {
         let installed = self.storage.medium.install_copy();
-        self.installed = true;
-        installed.map_err(|error| guard.io("put the copy in its place", error))?;
+        self.installed = installed.is_ok() || !self.storage.medium.is_unreplaced();
+        let failed = if self.installed { Guard::io } else { Guard::harmless };
+        installed.map_err(|error| failed(guard, "put the copy in its place", error))?;
+        self.file.installed(&self.storage.options);
         // The old file has no name any more, so nothing has to be written to it.
         writer.file.stop_writes();
         writer.file = Arc::clone(&self.file);
-        writer.free_bytes = 0;
+        writer.space.free_bytes = 0;
         writer.state = self.state.clone();
         writer.buffered_bytes = 0;
         writer.journal = None;
@@ -300,6 +325,10 @@ impl Defragmentation<'_> {
     ) -> Result<()> {
         let rows = if self.rows { journal.rows.clone() } else { all_rows(view)? };
         let from = self.from;
+        assert!(
+            slice.places.first().is_none_or(|(first, ..)| *first >= from),
+            "a record is copied once"
+        );
         // The other removed records are not copied yet, or not in the view.
         let removed = journal.removed.iter().copied().filter(|removed| *removed < from);
         let removed: Vec<Revision> = removed.collect();

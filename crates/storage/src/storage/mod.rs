@@ -19,7 +19,8 @@ use crate::{
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_format, put_state},
     guard::Guard,
-    medium::{FileMedium, Medium},
+    medium::{DiskSpace, FileMedium, Medium},
+    page_count::{PageCount, well_filled},
     pages::{Syncs, with_syncs},
     read_only::ReadOnlyMedium,
     removal::remove_records,
@@ -48,6 +49,8 @@ pub struct Storage {
     /// The view of the last commit. The lock is held only to clone or to replace it.
     view: RwLock<Arc<View>>,
     writer: Mutex<Writer>,
+    /// The last answer of the medium.
+    space: Mutex<DiskSpace>,
 }
 
 /// The state of the writer. Only the thread that has locked it changes the file.
@@ -64,8 +67,7 @@ pub(crate) struct Writer {
     pub(crate) buffered_bytes: u64,
     /// The changes that a copy in progress still needs. None without such a copy.
     pub(crate) journal: Option<Journal>,
-    /// Bytes of free pages in the file, as far as [`space`] knows them.
-    pub(crate) free_bytes: u64,
+    space: space::Space,
 }
 
 impl Storage {
@@ -103,6 +105,7 @@ impl Storage {
                 let file = OpenFile::create(medium.as_ref(), &guard, &options)?;
                 let installed = medium.install_copy();
                 installed.map_err(|error| guard.io("put it in its place", error))?;
+                file.installed(&options);
                 (file, FORMAT_VERSION, State::default())
             }
         };
@@ -120,12 +123,13 @@ impl Storage {
             format,
         };
         let last = view.last()?;
-        let (buffered_bytes, journal, free_bytes) = (0, None, 0);
-        let writer = Writer { file, format, last, state, buffered_bytes, journal, free_bytes };
+        let (buffered_bytes, journal, space) = (0, None, space::Space::default());
+        let writer = Writer { file, format, last, state, buffered_bytes, journal, space };
         let (view, writer) = (RwLock::new(Arc::new(view)), Mutex::new(writer));
         // The sums are those of this file. A copy gets its own.
         let options = Options { sums: None, ..options };
-        Ok((Self { medium, options, copying: Mutex::default(), view, writer }, boot))
+        let space = Mutex::new(DiskSpace { available: u64::MAX, taken: 0, total: u64::MAX });
+        Ok((Self { medium, options, copying: Mutex::default(), view, writer, space }, boot))
     }
 
     /// Writes `commit` as a whole or not at all. Readers see it when the call returns, and the commit before it until
@@ -166,6 +170,7 @@ impl Storage {
                 let rows = commit.rows.iter();
                 let rows = rows.map(|(table, key, value)| (*table, &**key, value.as_deref()));
                 change_rows(writing, &mut state, rows)?;
+                state.pages.changed += changed + state.row_bytes.abs_diff(writer.state.row_bytes);
                 if writer.format < FORMAT_VERSION {
                     put_format(writing)?;
                 }
@@ -233,18 +238,31 @@ impl Storage {
             .map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
     }
 
-    /// Bytes of the pages of all tables. None unless the last commit is a checkpoint. This reads the branch pages, about
-    /// a hundredth of the file, and commits wait for it.
+    /// Counts the bytes of the pages of all tables, for [`sizes`](Self::sizes). None unless the last commit is a
+    /// checkpoint. This reads about a fortieth of the file, and commits wait for it.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
-    pub fn page_bytes(&self) -> Result<Option<u64>> {
-        let Writer { file, buffered_bytes: 0, .. } = &*self.writer() else { return Ok(None) };
-        let counted = file
-            .pages
-            .medium()
-            .and_then(|medium| crate::trees::verify(&*medium, false, &mut |_, _| {}));
-        counted.map(Some).map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
+    pub fn count_pages(&self) -> Result<Option<u64>> {
+        let mut writer = self.writer();
+        if writer.buffered_bytes > 0 {
+            return Ok(None);
+        }
+        let pages = writer.file.count_pages()?;
+        writer.state.pages = PageCount::new(pages, writer.state.all_row_bytes());
+        self.publish(&writer)?;
+        Ok(Some(pages.bytes))
+    }
+
+    /// Bytes that have changed since the last count of the pages, or 0 if that count is still good.
+    pub fn uncounted_bytes(&self) -> u64 {
+        let (rows, pages) = self.view().rows_and_pages();
+        pages.overdue(rows)
+    }
+
+    /// Whether writes wait in memory for space. Then the last checkpoint may not be durable yet.
+    pub fn has_backlog(&self) -> bool {
+        self.writer().file.pages.medium().is_ok_and(|file| file.has_backlog())
     }
 
     /// The index of the last commit.
@@ -268,54 +286,50 @@ impl Storage {
     /// The size of the file.
     ///
     /// # Errors
-    /// [`Error::Io`] if the operating system returns an error.
+    /// [`Error::Stopped`].
     pub fn sizes(&self) -> Result<Sizes> {
-        let view = self.view();
-        let space = self.medium.space().map_err(|error| view.guard().io("stat", error))?;
-        // What was just committed may not be in the file yet.
-        let live_bytes = (view.live_bytes() + EMPTY_BYTES).min(space.taken.max(view.row_bytes()));
-        Ok(Sizes { file_bytes: space.taken.max(live_bytes), live_bytes })
+        self.check()?;
+        let (taken, (rows, pages)) = (self.space().taken, self.view().rows_and_pages());
+        let live_bytes = pages.in_use(rows) + EMPTY_BYTES;
+        Ok(Sizes {
+            // What was just committed may not be in the file yet.
+            file_bytes: taken.max(live_bytes),
+            live_bytes,
+            copy_bytes: pages.in_a_copy(rows) + EMPTY_BYTES,
+            row_bytes: live_bytes.min(well_filled(rows) + EMPTY_BYTES),
+        })
+    }
+
+    /// The space of the medium. If the question fails, the last answer counts.
+    fn space(&self) -> DiskSpace {
+        let answer = self.medium.space();
+        let mut last = self.space.lock().unwrap_or_else(PoisonError::into_inner);
+        *last = answer.unwrap_or(*last);
+        *last
     }
 
     /// Free bytes on the medium of the file. A medium that cannot tell counts as one with space.
     pub fn available_bytes(&self) -> u64 {
-        self.medium.space().map_or(u64::MAX, |space| space.available)
+        self.space().available
     }
 
-    /// Whether there is space for this many more bytes and for `margin`. Slow if there may be too little: see
-    /// [`allocated_bytes`](Self::allocated_bytes).
+    /// Whether there is space for this many more bytes and for `margin`. If there may be too little, this first gives
+    /// the free pages back to the volume.
     ///
     /// # Errors
-    /// [`Error::Io`] if the operating system returns an error.
+    /// As [`commit`](Self::commit).
     pub fn has_space_for(&self, bytes: u64, margin: Margin) -> Result<bool> {
         space::fits(self, &mut self.writer(), bytes, margin, Durability::Checkpoint)
     }
 
-    /// As [`has_space_for`](Self::has_space_for), but without reading the file. Counts only the free space on the medium,
-    /// and the free pages that an earlier call found.
+    /// The most bytes that fit, after [`has_space_for`](Self::has_space_for) was asked for `wanted` bytes.
     ///
     /// # Errors
-    /// [`Error::Io`] if the operating system returns an error.
-    pub fn surely_has_space_for(&self, bytes: u64, margin: Margin) -> Result<bool> {
-        space::fits_without_walk(self, &self.writer(), bytes, margin, Durability::Checkpoint)
-    }
-
-    /// The most bytes for which [`surely_has_space_for`](Self::surely_has_space_for) is true.
-    ///
-    /// # Errors
-    /// [`Error::Io`] if the operating system returns an error.
-    pub fn spare_bytes(&self, margin: Margin) -> Result<u64> {
-        let spare = space::spare_bytes(self, &self.writer(), margin, Durability::Checkpoint)?;
+    /// As [`commit`](Self::commit).
+    pub fn spare_bytes(&self, wanted: u64, margin: Margin) -> Result<u64> {
+        let spare =
+            space::spare_bytes(self, &mut self.writer(), wanted, margin, Durability::Checkpoint)?;
         Ok(spare.unwrap_or_default())
-    }
-
-    /// Bytes of used pages in the file. This is slow, because it reads all trees, and it waits for commits. Pages whose
-    /// rows were removed by the last commits still count until the next checkpoint.
-    ///
-    /// # Errors
-    /// As [`View::get`].
-    pub fn allocated_bytes(&self) -> Result<u64> {
-        self.writer().file.allocated_bytes()
     }
 
     pub(crate) fn writer(&self) -> MutexGuard<'_, Writer> {
@@ -326,6 +340,7 @@ impl Storage {
     pub(crate) fn publish(&self, writer: &Writer) -> Result<Arc<View>> {
         let view = Arc::new(writer.file.view(writer.state.clone())?);
         let mut shown = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        assert!(view.applied() >= shown.applied(), "readers never see an older commit");
         Ok(std::mem::replace(&mut *shown, view))
     }
 }
@@ -342,6 +357,7 @@ impl Drop for Storage {
 impl Writer {
     /// Called after a commit that added at most `bytes`.
     fn committed(&mut self, state: State, bytes: u64, durability: Durability) {
+        assert!(state.applied >= self.state.applied, "the file never goes back in the log");
         self.format = FORMAT_VERSION;
         self.state = state;
         self.buffered_bytes = match durability {

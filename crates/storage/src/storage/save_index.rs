@@ -174,16 +174,10 @@ impl IndexWriter<'_> {
         let file = Arc::clone(&writer.file);
         file.guard.check()?;
         let margin = if bytes == 0 { Margin::None } else { Margin::Data };
-        if !space::fits_without_walk(
-            self.storage,
-            writer,
-            COMMIT_BYTES + bytes,
-            margin,
-            durability,
-        )? {
+        if !space::fits(self.storage, writer, COMMIT_BYTES + bytes, margin, durability)? {
             return Err(Error::NoSpace { file: file.guard.file(), usable: true });
         }
-        writer.free_bytes = writer.free_bytes.saturating_sub(COMMIT_BYTES + bytes);
+        writer.space.free_bytes = writer.space.free_bytes.saturating_sub(COMMIT_BYTES + bytes);
         let mut state = writer.state.clone();
         file.guard.run(|| {
             file.write(durability, |writing| {
@@ -194,6 +188,7 @@ impl IndexWriter<'_> {
                 put_state(writing, &state)
             })
         })?;
+        assert_eq!(state.counts, writer.state.counts, "an index changes no other table");
         writer.committed(state, bytes, durability);
         self.storage.publish(writer).map(drop)
     }

@@ -1,9 +1,10 @@
-//! Checks whether the disk has space for a commit, before redb writes anything.
+//! Finds space for a commit, before redb writes anything.
 //!
-//! redb refuses everything after one failed write, so a disk that gets full during a commit costs a restart. After this
-//! check, the store stays usable: the commit is refused as a whole, reads continue, and the next commit works as soon
-//! as there is space. If another program takes the space between check and write, the error is [`Error::NoSpace`]
-//! without `usable`.
+//! Only the free space of the volume counts. redb chooses the pages that it writes, and a large record cannot use
+//! single free pages. So when space gets short, the free pages of the file go back to the volume as holes.
+//!
+//! While there is plenty of space, the store owns its margin, so that another program cannot take it all at once. A write
+//! that finds no space all the same waits in `pages/volume`. Commits are refused until it is in the file.
 
 use super::{Storage, Writer};
 use crate::{
@@ -34,6 +35,17 @@ const BRANCH_PART: u64 = 32;
 const RECORD_HEAD_BYTES: u64 = 25;
 /// Checksum and flags alone.
 const STORED_HEAD_BYTES: usize = 5;
+
+/// Without holes, free pages count only in runs of this length, which any record can use.
+const RUN_PAGES: usize = 16;
+
+/// What the writer knows about the space.
+#[derive(Debug, Default)]
+pub(crate) struct Space {
+    owns_margin: bool,
+    /// Bytes of free pages that the file system could not turn into holes, less what commits have used since.
+    pub(crate) free_bytes: u64,
+}
 
 impl Margin {
     fn bytes(self, space: &DiskSpace) -> u64 {
@@ -68,11 +80,11 @@ pub(crate) fn check(
     if !fits(storage, writer, spends + reserved, margin, durability)? {
         return Err(Error::NoSpace { file: writer.file.guard.file(), usable: true });
     }
-    writer.free_bytes = writer.free_bytes.saturating_sub(spends);
+    writer.space.free_bytes = writer.space.free_bytes.saturating_sub(spends);
     Ok(spends - COMMIT_BYTES)
 }
 
-/// Whether there is space for a commit of this many bytes. Walks the file's tree if there may be too little.
+/// Whether there is space for a commit of this many bytes.
 pub(crate) fn fits(
     storage: &Storage,
     writer: &mut Writer,
@@ -80,45 +92,89 @@ pub(crate) fn fits(
     margin: Margin,
     durability: Durability,
 ) -> Result<bool> {
-    if fits_without_walk(storage, writer, spends, margin, durability)? {
-        return Ok(true);
-    }
-    let taken = space(storage, writer)?.taken;
-    writer.free_bytes = taken.saturating_sub(writer.file.allocated_bytes()?);
-    fits_without_walk(storage, writer, spends, margin, durability)
+    Ok(spare_bytes(storage, writer, spends, margin, durability)?
+        .is_some_and(|spare| spare >= spends))
 }
 
-/// The same without a walk. Counts the free space on the medium, and the free pages that the last walk found, less the
-/// bytes that commits have used since.
-pub(crate) fn fits_without_walk(
-    storage: &Storage,
-    writer: &Writer,
-    spends: u64,
-    margin: Margin,
-    durability: Durability,
-) -> Result<bool> {
-    Ok(spare_bytes(storage, writer, margin, durability)?.is_some_and(|spare| spare >= spends))
-}
-
-/// The most bytes for which [`fits_without_walk`] is true. None if even the margin is not free.
+/// The most bytes that a commit may take, after an attempt to make space for `wanted`. None if even the margin is not free.
 pub(crate) fn spare_bytes(
     storage: &Storage,
-    writer: &Writer,
+    writer: &mut Writer,
+    wanted: u64,
     margin: Margin,
     durability: Durability,
 ) -> Result<Option<u64>> {
-    let space = space(storage, writer)?;
-    let need = margin.bytes(&space)
-        // The data of earlier commits that is still in redb's buffer. That is at most half of its memory.
-        + writer.buffered_bytes.min(storage.options.cache_bytes as u64 / 2)
-        + written_later(storage, writer)
-        // The allocator state that a checkpoint writes: some bits for every page.
-        + if durability == Durability::Checkpoint { space.taken / 4096 } else { 0 };
-    Ok(space.available.saturating_add(writer.free_bytes).checked_sub(need))
+    // redb's buffer has at most half of its memory.
+    let unwritten = writer.buffered_bytes.min(storage.options.cache_bytes as u64 / 2)
+        + written_later(storage, writer);
+    let Some(space) = make_space(storage, writer, wanted + unwritten, margin)? else {
+        return Ok(None);
+    };
+    // A checkpoint writes some bits for every page.
+    let allocator = if durability == Durability::Checkpoint { space.taken / 4096 } else { 0 };
+    let need = margin.bytes(&space) + unwritten + allocator;
+    Ok(space.available.saturating_add(writer.space.free_bytes).checked_sub(need))
 }
 
-fn space(storage: &Storage, writer: &Writer) -> Result<DiskSpace> {
-    storage.medium.space().map_err(|error| writer.file.guard.io("stat", error))
+/// Releases the margin and the free pages if `wanted` bytes would leave little. Returns the space after that, or None if
+/// earlier writes still find none.
+pub(crate) fn make_space(
+    storage: &Storage,
+    writer: &mut Writer,
+    wanted: u64,
+    margin: Margin,
+) -> Result<Option<DiskSpace>> {
+    let guard = std::sync::Arc::clone(&writer.file.guard);
+    guard.check()?;
+    let file = writer.file.pages.medium().map_err(|error| guard.io("write", error))?;
+    let space = storage.space();
+    let whole = Margin::Data.bytes(&space);
+    let (available, wanted) = (
+        if file.has_backlog() { 0 } else { space.available },
+        wanted + COMMIT_BYTES + space.taken / 4096,
+    );
+    // The next file of the log must fit beside an owned margin.
+    let plenty = whole + whole.max(wanted);
+    if available >= plenty {
+        let may_own = storage.options.outlasts_full_disk
+            && writer.journal.is_none()
+            && space.total < u64::MAX;
+        if may_own
+            && available >= plenty + whole
+            && !std::mem::replace(&mut writer.space.owns_margin, true)
+        {
+            storage.medium.reserve(whole);
+        }
+        return Ok(Some(space));
+    }
+    if std::mem::take(&mut writer.space.owns_margin) {
+        storage.medium.reserve(0);
+    }
+    // The log needs space too, so many free pages go back before a commit lacks them.
+    let unused =
+        space.taken.saturating_sub(writer.state.pages.in_use(writer.state.all_row_bytes()));
+    let credit = writer.space.free_bytes;
+    if available + credit < wanted + margin.bytes(&space) || unused > whole + credit {
+        give_back(storage, writer)
+            .map_err(|error| guard.redb("release free pages", redb::Error::Io(error)))?;
+    }
+    Ok(file.catch_up().map_err(|error| guard.io("write", error))?.then(|| storage.space()))
+}
+
+/// Turns the free pages into holes. This reads a hundredth of the file, at most once for each checkpoint.
+fn give_back(storage: &Storage, writer: &mut Writer) -> std::io::Result<()> {
+    let (pages, mut has_holes) = (&writer.file.pages, true);
+    let used = pages.medium()?.give_back(&mut |runs| {
+        runs.iter().for_each(|run| pages.forget(run));
+        has_holes = has_holes && storage.medium.punch(runs).is_ok();
+        has_holes
+    })?;
+    if let Some(used) = used {
+        let runs = used[1..].chunks(RUN_PAGES).filter(|run| run.contains(&true)).count();
+        let free = storage.space().taken.saturating_sub((runs * RUN_PAGES) as u64 * PAGE_BYTES);
+        writer.space.free_bytes = if has_holes { 0 } else { free };
+    }
+    Ok(())
 }
 
 /// Bytes that redb has written, but that are not in the file yet because of [`Options::write_behind`].

@@ -43,6 +43,8 @@ pub struct Disk {
     pub space_lies: bool,
     /// Bytes that were read.
     pub read: usize,
+    /// After so many bytes, each read fails as at a bad sector.
+    pub readable: Option<usize>,
     locked: Vec<bool>,
 }
 
@@ -169,6 +171,9 @@ impl StorageBackend for MemFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let mut disk = self.disk.disk();
         disk.read += out.len();
+        if disk.readable.is_some_and(|readable| disk.read > readable) {
+            return Err(rustix::io::Errno::IO.into());
+        }
         let range = usize::try_from(offset).ok().and_then(|from| {
             let until = from.checked_add(out.len())?;
             disk.files[self.id].get(from..until)

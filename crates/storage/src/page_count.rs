@@ -1,0 +1,51 @@
+//! The one measure of the bytes in use: the pages at the last count, with the rows that were added or removed since.
+//!
+//! A count reads a fortieth of the file. It is due when a sixteenth of the store has changed. A row takes at most twice
+//! its bytes, so the measure is wrong by at most that sixteenth.
+
+use crate::trees::Pages;
+
+const CHANGED_PART: u64 = 16;
+/// Less change is not worth a count.
+const CHANGED_BYTES_MIN: u64 = 256 << 10;
+/// Well filled pages need this part of their rows in addition.
+const USUAL_PART: u64 = 24;
+
+/// The last count. It is not in the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct PageCount {
+    /// Bytes of the pages that were no rows. None before the first count.
+    unfilled: Option<u64>,
+    /// The part of them that a copy would fill.
+    loose: u64,
+    /// Bytes of the rows that were added since, plus those of the rows that were removed.
+    pub(crate) changed: u64,
+}
+
+/// Bytes that so many bytes of rows take in well filled pages.
+pub(crate) const fn well_filled(rows: u64) -> u64 {
+    rows + rows / USUAL_PART
+}
+
+impl PageCount {
+    pub(crate) const fn new(pages: Pages, rows: u64) -> Self {
+        Self { unfilled: Some(pages.bytes.saturating_sub(rows)), loose: pages.loose, changed: 0 }
+    }
+
+    /// Bytes of the pages in use, if the rows have so many bytes now.
+    pub(crate) fn in_use(self, rows: u64) -> u64 {
+        // redb merges a leaf of which less than a third is left.
+        self.unfilled.map_or(well_filled(rows), |unfilled| rows + unfilled.min(3 * rows))
+    }
+
+    /// The same for a copy of the file.
+    pub(crate) fn in_a_copy(self, rows: u64) -> u64 {
+        self.in_use(rows).saturating_sub(self.loose).max(rows)
+    }
+
+    /// The changed bytes if a count is due, and otherwise 0.
+    pub(crate) fn overdue(self, rows: u64) -> u64 {
+        let changed = if self.unfilled.is_some() { self.changed } else { rows };
+        if changed > CHANGED_BYTES_MIN.max(self.in_use(rows) / CHANGED_PART) { changed } else { 0 }
+    }
+}

@@ -1,0 +1,243 @@
+//! The lowest layer above the file. It keeps writes that find no space in memory, and gives free blocks back.
+//!
+//! ```text
+//! write ── no space, or others wait ──> backlog ── catch_up, in the same order ──> file
+//! read <── the file, with the backlog over it
+//! ```
+//! redb refuses all reads and writes after one failed write, so it must never see a full disk.
+//!
+//! Invariants:
+//! 1. The file gets all writes and syncs in their order. With a backlog, it is what a killed process would have left.
+//! 2. No commit begins while there is a backlog. So the backlog has at most one commit and redb's buffer.
+//! 3. A block is given back only if the checkpoint in the file does not need it, and it was not written since.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use redb::StorageBackend;
+
+use crate::medium::locks_of;
+use crate::trees::{self, BLOCK};
+
+/// Blocks that are looked at while writes wait.
+const SLICE_BLOCKS: usize = 2048;
+
+#[derive(Debug)]
+enum Operation {
+    Write(u64, Vec<u8>),
+    SetLen(u64),
+    Sync,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Block {
+    Old,
+    /// It was written after the checkpoint in the file.
+    New,
+    Hole,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    backlog: VecDeque<Operation>,
+    blocks: Vec<Block>,
+    /// Which of its two commits the header in the file names. Each checkpoint changes that.
+    slot: Option<bool>,
+    /// Whether the free blocks of that checkpoint were looked for.
+    is_searched: bool,
+}
+
+/// A file on a volume that may get full.
+#[derive(Debug)]
+pub(crate) struct VolumeFile {
+    file: Arc<dyn StorageBackend>,
+    keeps_backlog: AtomicBool,
+    /// Reads and syncs need no lock while this is false.
+    has_backlog: AtomicBool,
+    state: Mutex<State>,
+}
+
+impl VolumeFile {
+    pub(crate) fn new(file: Arc<dyn StorageBackend>, keeps_backlog: bool) -> Self {
+        Self {
+            file,
+            keeps_backlog: keeps_backlog.into(),
+            has_backlog: false.into(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Without this, a write that finds no space fails.
+    pub(crate) fn keep_backlog(&self) {
+        self.keeps_backlog.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.has_backlog.load(Ordering::Acquire)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes as much of the backlog as fits. Returns whether that was all. It must not be called again after an error.
+    pub(crate) fn catch_up(&self) -> io::Result<bool> {
+        while self.has_backlog() {
+            let mut state = self.state();
+            let operation = state.backlog.pop_front().expect("one caller at a time takes from it");
+            let done = match &operation {
+                Operation::Write(offset, data) => self.write_now(&mut state, *offset, data),
+                Operation::SetLen(length) => self.file.set_len(*length),
+                Operation::Sync => self.file.sync_data(),
+            };
+            if let Err(error) = done {
+                // The system forgets the pages of a failed sync, so that cannot be repeated.
+                let may_repeat = is_full(&error) && !matches!(operation, Operation::Sync);
+                state.backlog.push_front(operation);
+                return if may_repeat { Ok(false) } else { Err(error) };
+            }
+            self.has_backlog.store(!state.backlog.is_empty(), Ordering::Release);
+        }
+        Ok(true)
+    }
+
+    fn write_now(&self, state: &mut State, offset: u64, data: &[u8]) -> io::Result<()> {
+        let blocks = offset as usize / BLOCK..(offset as usize + data.len()).div_ceil(BLOCK);
+        state.blocks(blocks).fill(Block::New);
+        self.file.write(offset, data)?;
+        if offset == 0
+            && let Some(slot) = trees::slot(data)
+            && state.slot.replace(slot) == Some(!slot)
+        {
+            for block in state.blocks.iter_mut().filter(|block| **block == Block::New) {
+                *block = Block::Old;
+            }
+            state.is_searched = false;
+        }
+        Ok(())
+    }
+
+    fn now_or_later(
+        &self,
+        now: impl FnOnce(&mut State) -> io::Result<()>,
+        later: impl FnOnce() -> Operation,
+    ) -> io::Result<()> {
+        let mut state = self.state();
+        if state.backlog.is_empty() {
+            match now(&mut state) {
+                Err(error) if is_full(&error) && self.keeps_backlog.load(Ordering::Acquire) => {}
+                done => return done,
+            }
+        }
+        state.backlog.push_back(later());
+        self.has_backlog.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Passes all runs of free blocks to `punch`, which returns whether they are holes now. Returns for each block
+    /// whether it is in use, or None if there was no checkpoint since the last call. No commit may run in that time.
+    pub(crate) fn give_back(
+        &self,
+        punch: &mut dyn FnMut(&[Range<u64>]) -> bool,
+    ) -> io::Result<Option<Vec<bool>>> {
+        if std::mem::replace(&mut self.state().is_searched, true) {
+            return Ok(None);
+        }
+        let Some(mut used) = trees::used_blocks(&*self.file)? else { return Ok(None) };
+        for (first, used) in (0..).step_by(SLICE_BLOCKS).zip(used.chunks_mut(SLICE_BLOCKS)) {
+            // redb also writes to make space for a read. The lock keeps such a write out of the new holes.
+            let mut state = self.state();
+            let mut runs: Vec<Range<u64>> = Vec::new();
+            let blocks = state.blocks(first..first + used.len());
+            for ((number, block), is_used) in (first..).zip(blocks).zip(used) {
+                *is_used |= *block == Block::New;
+                let bytes = (number * BLOCK) as u64..((number + 1) * BLOCK) as u64;
+                match runs.last_mut() {
+                    _ if *is_used || *block == Block::Hole => {}
+                    Some(last) if last.end == bytes.start => last.end = bytes.end,
+                    _ => runs.push(bytes),
+                }
+            }
+            if !runs.is_empty() && punch(&runs) {
+                for run in runs {
+                    state
+                        .blocks(run.start as usize / BLOCK..run.end as usize / BLOCK)
+                        .fill(Block::Hole);
+                }
+            }
+        }
+        // Some file systems count the blocks as free only after this.
+        self.file.sync_data()?;
+        Ok(Some(used))
+    }
+}
+
+impl State {
+    fn blocks(&mut self, blocks: Range<usize>) -> &mut [Block] {
+        self.blocks.resize(self.blocks.len().max(blocks.end), Block::Old);
+        &mut self.blocks[blocks]
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+impl StorageBackend for VolumeFile {
+    fn len(&self) -> io::Result<u64> {
+        let state = self.state();
+        let last = state.backlog.iter().rev().find_map(|operation| match operation {
+            Operation::SetLen(length) => Some(*length),
+            _ => None,
+        });
+        last.map_or_else(|| self.file.len(), Ok)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if !self.has_backlog() {
+            return self.file.read(offset, out);
+        }
+        let (state, end) = (self.state(), offset + out.len() as u64);
+        let (present, absent) =
+            out.split_at_mut((self.file.len()?.clamp(offset, end) - offset) as usize);
+        if !present.is_empty() {
+            self.file.read(offset, present)?;
+        }
+        absent.fill(0);
+        for operation in &state.backlog {
+            let Operation::Write(start, data) = operation else { continue };
+            let (from, to) = (offset.max(*start), end.min(start + data.len() as u64));
+            if from < to {
+                let within = |first: u64| (from - first) as usize..(to - first) as usize;
+                out[within(offset)].copy_from_slice(&data[within(*start)]);
+            }
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.now_or_later(|_| self.file.set_len(len), || Operation::SetLen(len))
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        if self.has_backlog() {
+            self.state().backlog.push_back(Operation::Sync);
+            return Ok(());
+        }
+        self.file.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let later = || Operation::Write(offset, data.to_vec());
+        self.now_or_later(|state| self.write_now(state, offset, data), later)
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.file.close()
+    }
+
+    locks_of!(file);
+}

@@ -1,0 +1,175 @@
+//! A store on a volume that gets full, the count of its pages, and failures that must not stop it.
+
+use std::collections::VecDeque;
+
+use etched_sim::{Loss, SimDisk};
+use etched_storage::Sizes;
+
+use super::common::Model;
+use super::*;
+
+const VOLUME_BYTES: u64 = 8 << 20;
+
+fn open_on(disk: &SimDisk) -> Storage {
+    let options =
+        Options { cache_bytes: 256 << 10, outlasts_full_disk: true, ..Options::default() };
+    disk.open_store(Path::new("/db"), options).expect("a store opens on a full volume too").0
+}
+
+fn on_volume() -> (SimDisk, Storage) {
+    let disk = SimDisk::new();
+    disk.set_store_volume(VOLUME_BYTES);
+    let storage = open_on(&disk);
+    (disk, storage)
+}
+
+/// Removes records, and frees their pages.
+fn remove<'a>(storage: &Storage, records: impl Iterator<Item = &'a (Revision, Record)>) {
+    let revisions: Vec<Revision> = records.map(|(revision, _)| *revision).collect();
+    for slice in revisions.chunks(100).chain([&[][..]; 2]) {
+        let commit = Commit { removed: slice.to_vec(), ..at(1) };
+        storage.commit(&commit, Durability::Checkpoint).expect("removals have space");
+    }
+}
+
+fn add(storage: &Storage, records: &[(Revision, Record)]) -> Result<(), Error> {
+    storage.commit(&Commit { records: records.to_vec(), ..at(1) }, Durability::Checkpoint)
+}
+
+fn counted(storage: &Storage) -> Sizes {
+    storage.count_pages().and_then(|_| storage.sizes()).expect("a sound file")
+}
+
+#[test]
+fn large_records_get_the_space_of_single_free_pages_and_are_then_refused() {
+    let (_, storage) = on_volume();
+    let records = noise([3900; 1300].into_iter().chain([20_000; 300]));
+    let (small, large) = records.split_at(1300);
+    add(&storage, small).unwrap();
+    remove(&storage, small.iter().step_by(2));
+    let taken = 5 * large.chunks(5).take_while(|some| add(&storage, some).is_ok()).count();
+    assert!((130..300).contains(&taken), "{taken} large records");
+    assert!(storage.check().is_ok() && !storage.has_backlog());
+    assert_eq!(Model::read(&storage).unwrap().records.len(), 650 + taken);
+}
+
+/// Holes are made after each step, also while commits are buffered, wait for space, or have readers.
+#[test]
+fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row() {
+    let mut backlogs = 0;
+    for seed in 0..6 {
+        eprintln!("seed {seed}");
+        let ((disk, mut storage), mut rng) = (on_volume(), Rng::new(seed));
+        let (mut workload, mut readers) = (Workload::new(seed), VecDeque::new());
+        // The last durable checkpoint, and those after it.
+        let mut checkpoints = vec![Model::default()];
+        for _ in 0..60 {
+            let (before, commit) = (workload.model.clone(), workload.commit(rng.below(80)));
+            let durability = rng.pick(&[Durability::Buffered, Durability::Checkpoint]);
+            let left = storage.available_bytes().saturating_sub(rng.below_u64(40_000));
+            disk.take_unseen(if rng.chance(30) { left } else { 0 });
+            match storage.commit(&commit, durability) {
+                Ok(()) if durability == Durability::Checkpoint => {
+                    checkpoints.push(workload.model.clone())
+                }
+                Ok(()) => {}
+                Err(Error::NoSpace { usable: true, .. }) => workload.model = before,
+                Err(error) => panic!("{error}"),
+            }
+            backlogs += u32::from(storage.has_backlog());
+            if rng.chance(60) {
+                assert!(!storage.has_space_for(VOLUME_BYTES, Margin::Data).unwrap());
+            }
+            if !storage.has_backlog() {
+                checkpoints.drain(..checkpoints.len() - 1);
+            }
+            storage.check_pages(0, 4 * VOLUME_BYTES as usize).unwrap();
+            readers.push_front((storage.view(), workload.model.records.clone()));
+            readers.truncate(1 + rng.below(12));
+            for (view, records) in &readers {
+                let [found] = scanned::<1>(view).unwrap();
+                assert!(found.into_iter().eq(records.clone()));
+            }
+            if rng.chance(10) {
+                disk.restart(rng.pick(&[Loss::Process, Loss::Unsynced, Loss::Torn(seed)]));
+                readers.clear();
+                storage = open_on(&disk);
+                checkpoints.retain(|model| model.applied == storage.applied());
+                workload.model = checkpoints.first().expect("no checkpoint is lost").clone();
+            }
+            workload.model.expect(&storage);
+        }
+    }
+    assert!(backlogs > 10, "only {backlogs} commits have found no space");
+}
+
+#[test]
+fn the_bytes_in_use_are_right_within_a_tenth_while_records_change_their_size() {
+    for lengths in [[2050, 1980], [1980, 2050]] {
+        let records = noise(lengths.into_iter().flat_map(|length| [length; 2000]));
+        let (old, new) = records.split_at(2000);
+        let [(_, storage), (_, exact)] = [holding(old), holding(old)];
+        for (old, new) in old.chunks(50).zip(new.chunks(50)) {
+            for store in [&storage, &exact] {
+                let removed = old.iter().map(|(revision, _)| *revision).collect();
+                store
+                    .commit(
+                        &Commit { records: new.to_vec(), removed, ..at(1) },
+                        Durability::Checkpoint,
+                    )
+                    .unwrap();
+            }
+            if storage.uncounted_bytes() > 0 {
+                counted(&storage);
+            }
+            let (told, exact) = (storage.sizes().unwrap().live_bytes, counted(&exact).live_bytes);
+            assert!(told.abs_diff(exact) < exact / 10, "{told} for {exact}");
+        }
+    }
+}
+
+#[test]
+fn the_size_of_a_copy_is_known_before_it_is_made() {
+    // Pages that a copy cannot fill better, and pages that single removals have left half empty.
+    for (length, removals) in [(2200, 0), (1900, 40)] {
+        let records = noise(std::iter::repeat_n(length, 2000));
+        let (_, storage) = holding(&records);
+        (0..removals).for_each(|nth| remove(&storage, records.iter().skip(2 * nth).step_by(80)));
+        let known = counted(&storage).copy_bytes;
+        assert!(storage.bytes_for_copy().unwrap() > known);
+        storage.defragment().unwrap();
+        let Sizes { live_bytes, copy_bytes, .. } = storage.sizes().unwrap();
+        assert!(known.abs_diff(live_bytes) < live_bytes / 4, "{length}: {known} for {live_bytes}");
+        assert_eq!(copy_bytes, live_bytes, "another copy gains nothing");
+    }
+}
+
+#[test]
+fn a_failed_rename_or_question_for_space_costs_only_the_copy() {
+    let folder = tempfile::tempdir().unwrap();
+    let [here, away] = ["here", "away"].map(|name| folder.path().join(name));
+    std::fs::create_dir(&here).unwrap();
+    let ((storage, _), mut workload) = (open(&here.join("db")), Workload::new(1));
+    let copy = storage.begin_defragment().unwrap();
+    let failed = copy.finish(|| std::fs::remove_file(here.join("db.new")).is_ok()).unwrap_err();
+    assert!(failed.to_string().contains("put the copy in its place: No such"), "{failed}");
+    workload.fill(&storage, 1, 5);
+    std::fs::rename(&here, &away).unwrap();
+    let failed = storage.defragment().unwrap_err();
+    assert!(failed.to_string().contains("ask for the free space: No such"), "{failed}");
+    workload.fill(&storage, 1, 5);
+    drop(storage);
+    workload.model.expect(&open(&away.join("db")).0);
+}
+
+#[test]
+fn a_read_error_at_any_point_of_an_open_is_damage() {
+    let (medium, storage) = holding(&noise(std::iter::repeat_n(1000, 20)));
+    drop(storage);
+    for readable in (0..).step_by(2048) {
+        let medium = MemMedium::with_main(medium.main_bytes());
+        medium.disk().readable = Some(readable);
+        let Err(error) = medium.open() else { return assert!(readable > 0) };
+        assert!(error.is_damage(), "after {readable} bytes: {error}");
+    }
+}
