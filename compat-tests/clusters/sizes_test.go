@@ -1,0 +1,93 @@
+package clusters
+
+// What members count for the quota, and when they leave their files alone.
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	. "etched.local/compat-tests/harness"
+)
+
+func inUse(t *testing.T, s *Server) int64 {
+	status, err := pb.NewMaintenanceClient(s.Dial(t)).Status(soon(t), &pb.StatusRequest{})
+	require.NoError(t, err)
+	return status.DbSizeInUse
+}
+
+func TestAMemberThatMissedManyCompactionsRaisesNoAlarmForItsQuota(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, "--quota-backend-bytes=8000000").Members
+	lead(t, members, members[0])
+	members[2].Stop(t)
+	u := newTenant(t, members[:2], 1)
+	for range 12 {
+		require.NoError(t, u.write("a", 0, 100_000, 2_000_000))
+		u.remove("a")
+	}
+	members[2].Restart(t)
+	sameHash(t, members)
+	require.NoError(t, newTenant(t, members[2:], 1).write("a", 0, 100, 1))
+	require.NotContains(t, members[0].Log(), "NOSPACE")
+}
+
+// Values of 2,100 bytes fill half of their pages.
+func TestWhatFitsTheQuotaOfAnUpgradedMemberFitsThatOfANewOne(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	cluster := StartCluster(t, []Kind{Etched}, "--quota-backend-bytes=8000000")
+	old := cluster.Members[0]
+	old.Stop(t)
+	require.NoError(t, os.WriteFile(filepath.Join(old.DataDir, "member", "quota-counts-rows"), nil, 0o600))
+	old.Restart(t)
+	joined := added(t, cluster, old, Etched)
+	require.NoError(t, newTenant(t, cluster.Members, 1).write("a", 0, 2100, 6_000_000))
+	awaitRest(t, joined, 4*time.Second)
+	require.NoError(t, newTenant(t, []*Server{joined}, 1).write("b", 0, 100, 1))
+	require.InEpsilon(t, inUse(t, old), inUse(t, joined), 0.1)
+}
+
+func TestTheSizeInUseIsThatOfACopyFarBelowTheQuotaToo(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	server := Start(t, Etched)
+	u := newTenant(t, []*Server{server}, 1)
+	require.NoError(t, u.write("a", 0, 2200, 6_000_000))
+	awaitRest(t, server, 4*time.Second)
+	before := inUse(t, server)
+	_, err := u.client.Defragment(soon(t), server.Client)
+	require.NoError(t, err)
+	status, err := u.client.Status(soon(t), server.Client)
+	require.NoError(t, err)
+	require.InEpsilon(t, status.DbSize, before, 0.1)
+	require.InEpsilon(t, status.DbSize, status.DbSizeInUse, 0.1)
+}
+
+// etcd also takes some writes beyond its quota, until its next commit. So this asks what its file needs for the data.
+func TestTheQuotaRefusesNoDataThatFitsIntoEtcds(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	for _, size := range []int{300, 1400, 2100, 6200, 100_000} {
+		t.Run(fmt.Sprint(size), func(t *testing.T) {
+			t.Parallel()
+			const quota = 8_000_000
+			u := newTenant(t, []*Server{Start(t, Etched, fmt.Sprint("--quota-backend-bytes=", quota))}, 1)
+			require.ErrorIs(t, u.write("a", 0, size, 2*quota), rpctypes.ErrNoSpace)
+			etcd := Start(t, Etcd)
+			oracle := newTenant(t, []*Server{etcd}, 1)
+			require.NoError(t, oracle.write("a", 0, size, u.puts*size))
+			Eventually(t, "a file above the quota", func() bool {
+				status, err := oracle.client.Status(soon(t), etcd.Client)
+				return err == nil && status.DbSize >= quota
+			})
+		})
+	}
+}

@@ -1,0 +1,285 @@
+package clusters
+
+// Members on small real volumes. ETCHED_SEED and ETCHED_VOLUME_STEPS choose another or a longer random run.
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"maps"
+	"math"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	. "etched.local/compat-tests/harness"
+)
+
+const volumeBytes = 64 << 20
+
+// newVolume mounts a volume in the namespace of a process that lives as long as the test, and returns its path.
+func newVolume(t *testing.T, bytes int) string {
+	dir := t.TempDir()
+	script := fmt.Sprintf(`mount -t tmpfs -o size=%d none "$0"; echo; exec cat`, bytes)
+	holder := exec.Command("unshare", "--map-root-user", "--mount", "sh", "-ec", script, dir)
+	in, err := holder.StdinPipe()
+	require.NoError(t, err)
+	out, err := holder.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, holder.Start())
+	t.Cleanup(func() { require.NoError(t, errors.Join(in.Close(), holder.Wait())) })
+	_, err = out.Read(make([]byte, 1))
+	require.NoError(t, err)
+	return fmt.Sprintf("/proc/%d/root%s", holder.Process.Pid, dir)
+}
+
+// tenant writes to the first member of a cluster, and remembers what was acknowledged.
+type tenant struct {
+	t       *testing.T
+	members []*Server
+	client  *clientv3.Client
+	source  *rand.ChaCha8
+	sums    map[string]uint32
+	puts    int
+}
+
+func newTenant(t *testing.T, members []*Server, seed uint64) *tenant {
+	var key [32]byte
+	copy(key[:], fmt.Sprint(seed))
+	return &tenant{t: t, members: members, client: client(t, members[0]), source: rand.NewChaCha8(key), sums: map[string]uint32{}}
+}
+
+func onVolumes(t *testing.T, kinds []Kind, bytes int, seed uint64) *tenant {
+	NeedsEtched(t)
+	Needs(t, "namespaces")
+	t.Parallel()
+	cluster := PrepareCluster(t, kinds)
+	for _, member := range cluster.Members {
+		member.DataDir = filepath.Join(newVolume(t, bytes), "data")
+	}
+	cluster.Begin(t)
+	return newTenant(t, cluster.Members, seed)
+}
+
+func (u *tenant) noise(length int) []byte {
+	bytes := make([]byte, length)
+	_, _ = u.source.Read(bytes)
+	return bytes
+}
+
+// write puts about so many bytes. The keys begin with the letters of groups in turn. It returns the first error.
+func (u *tenant) write(groups string, keyBytes, valueBytes, total int, options ...clientv3.OpOption) error {
+	for each := keyBytes + valueBytes; total > 0; {
+		var puts []clientv3.Op
+		sums := map[string]uint32{}
+		for range min(100, 1+400_000/each) {
+			u.puts++
+			key, value := fmt.Sprintf("%c/%08d/%s", groups[u.puts%len(groups)], u.puts, u.noise(keyBytes)), u.noise(valueBytes)
+			puts, sums[key] = append(puts, clientv3.OpPut(key, string(value), options...)), crc32.ChecksumIEEE(value)
+			total -= each
+		}
+		if _, err := u.client.Txn(soon(u.t)).Then(puts...).Commit(); err != nil {
+			return err
+		}
+		maps.Copy(u.sums, sums)
+	}
+	return nil
+}
+
+// forget is called after a deletion. Only a refused one has surely left its keys.
+func (u *tenant) forget(prefix string, err error) {
+	if !errors.Is(err, rpctypes.ErrNoSpace) {
+		maps.DeleteFunc(u.sums, func(key string, _ uint32) bool { return strings.HasPrefix(key, prefix) })
+	}
+}
+
+// remove deletes a group and compacts, as the manual says: fewer keys at a time if a deletion is refused.
+func (u *tenant) remove(group string) {
+	limit := int64(1 << 16)
+	Within(u.t, 2*time.Minute, "the removal of group "+group, func() bool {
+		u.alive()
+		found, err := u.client.Get(soon(u.t), group, clientv3.WithPrefix(), clientv3.WithKeysOnly(), clientv3.WithLimit(limit))
+		if err != nil {
+			return false
+		}
+		_, err = u.client.Compact(soon(u.t), found.Header.Revision, clientv3.WithCompactPhysical())
+		if len(found.Kvs) == 0 {
+			return err == nil || errors.Is(err, rpctypes.ErrCompacted)
+		}
+		if _, err = u.client.Delete(soon(u.t), group, clientv3.WithRange(string(found.Kvs[len(found.Kvs)-1].Key)+"\x00")); err != nil {
+			limit = max(10, int64(len(found.Kvs))/2)
+		}
+		return false
+	})
+	u.forget(group, nil)
+}
+
+func (u *tenant) alive() {
+	for _, member := range u.members {
+		require.True(u.t, member.Alive(), "%s has exited", member.Name())
+	}
+}
+
+// check reads all acknowledged writes.
+func (u *tenant) check() {
+	found := map[string]uint32{}
+	Within(u.t, time.Minute, "a read", func() bool {
+		u.alive()
+		all, err := u.client.Get(soon(u.t), "", clientv3.WithPrefix())
+		if err != nil {
+			return false
+		}
+		for _, kv := range all.Kvs {
+			found[string(kv.Key)] = crc32.ChecksumIEEE(kv.Value)
+		}
+		return true
+	})
+	for key, sum := range u.sums {
+		require.Equal(u.t, sum, found[key], "%.10s", key)
+	}
+}
+
+func (u *tenant) awaitWrites() {
+	Within(u.t, 2*time.Minute, "a write", func() bool { u.alive(); return u.write("a", 0, 100, 1) == nil })
+}
+
+// takeSpace is another program, which leaves so many bytes of the volume of a member.
+func takeSpace(t *testing.T, s *Server, leave int64) (giveBack func()) {
+	file, err := os.CreateTemp(filepath.Dir(s.DataDir), "other")
+	require.NoError(t, err)
+	defer file.Close()
+	Eventually(t, "the space", func() bool {
+		var space syscall.Statfs_t
+		require.NoError(t, syscall.Statfs(s.DataDir, &space))
+		bytes := int64(space.Bavail)*space.Bsize - leave
+		return bytes <= 0 || syscall.Fallocate(int(file.Fd()), 0, 0, bytes) == nil
+	})
+	return func() { require.NoError(t, os.Remove(file.Name())) }
+}
+
+// moved is the number of bytes that a server has read and written.
+func moved(t *testing.T, s *Server) (read, written int) {
+	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", s.Pid()))
+	require.NoError(t, err)
+	_, err = fmt.Sscanf(string(text), "rchar: %d\nwchar: %d", &read, &written)
+	require.NoError(t, err)
+	return read, written
+}
+
+// awaitRest waits until a server has moved little more than its heartbeats for so long.
+func awaitRest(t *testing.T, s *Server, span time.Duration) {
+	before, since := 0, time.Now()
+	Within(t, time.Minute, "a server at rest", func() bool {
+		if read, written := moved(t, s); read+written > before+100_000 {
+			before, since = read+written, time.Now()
+		}
+		return time.Since(since) > span
+	})
+}
+
+func TestAVolumeWithScatteredFreePagesGetsFullAndFreeAgain(t *testing.T) {
+	u := onVolumes(t, []Kind{Etched}, volumeBytes, 1)
+	require.ErrorIs(t, u.write("ab", 0, 3900, volumeBytes), rpctypes.ErrNoSpace)
+	u.remove("a")
+	u.awaitWrites()
+	require.NoError(t, u.write("c", 0, 20_000, volumeBytes/8))
+	require.ErrorIs(t, u.write("c", 0, 20_000, volumeBytes), rpctypes.ErrNoSpace)
+	awaitRest(t, u.members[0], 3*time.Second)
+	u.members[0].Kill()
+	u.members[0].Restart(t)
+	u.check()
+	u.remove("b")
+	u.awaitWrites()
+}
+
+func TestAServerFreesItselfAfterAnotherProgramHasTakenTheLastBytesOfItsVolume(t *testing.T) {
+	u := onVolumes(t, []Kind{Etched}, 2*volumeBytes, 1)
+	require.NoError(t, u.write("a", 0, 100_000, volumeBytes/2))
+	awaitRest(t, u.members[0], time.Second)
+	takeSpace(t, u.members[0], 0)
+	require.ErrorIs(t, u.write("b", 0, 100_000, volumeBytes), rpctypes.ErrNoSpace)
+	u.check()
+	u.remove("a")
+	u.awaitWrites()
+	u.check()
+}
+
+func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
+	t.Parallel()
+	steps, err := strconv.Atoi(cmp.Or(os.Getenv("ETCHED_VOLUME_STEPS"), "6"))
+	require.NoError(t, err)
+	for _, kinds := range [][]Kind{{Etched}, {Etched, Etched, Etched}} {
+		t.Run(fmt.Sprint(len(kinds)), func(t *testing.T) {
+			u := onVolumes(t, kinds, volumeBytes, Seed(t))
+			random := rand.New(rand.NewPCG(Seed(t), uint64(len(kinds))))
+			for range steps {
+				u.step(random)
+				u.check()
+			}
+			for _, group := range "abcl" {
+				u.remove(string(group))
+			}
+			u.awaitWrites()
+			sameHash(t, u.members)
+			for _, member := range u.members {
+				awaitRest(t, member, time.Second)
+			}
+		})
+	}
+}
+
+// step writes values of one size, while one thing happens. If that fills a volume, it makes space again.
+func (u *tenant) step(random *rand.Rand) {
+	t, member := u.t, u.members[len(u.members)-1]
+	keyBytes, valueBytes := []int{0, 0, 300, 3000}[random.IntN(4)], int(100*math.Pow(10, 4*random.Float64()))
+	total := min(random.IntN(volumeBytes*3/4), 10_000*valueBytes)
+	groups, event := []string{"a", "ab", "abc", "aaaaaaac"}[random.IntN(4)], random.IntN(4)
+	leave, order := random.Int64N(2)*random.Int64N(4<<20), random.Perm(4)
+	t.Logf("event %d: %d bytes to %s, keys of %d, values of %d", event, total, groups, keyBytes, valueBytes)
+	var failed error
+	switch event {
+	case 0:
+		failed = u.write(groups, keyBytes, valueBytes, total)
+	case 1:
+		var lease *clientv3.LeaseGrantResponse
+		if lease, failed = u.client.Grant(soon(t), 3600); failed == nil {
+			failed = u.write("l", keyBytes, valueBytes, total, clientv3.WithLease(lease.ID))
+			_, err := u.client.Revoke(soon(t), lease.ID)
+			u.forget("l", err)
+		}
+	case 2:
+		giveBack := takeSpace(t, member, leave)
+		failed = u.write(groups, keyBytes, valueBytes, total)
+		u.check()
+		giveBack()
+	case 3:
+		if len(u.members) > 1 {
+			member.Kill()
+		}
+		failed = u.write(groups, keyBytes, valueBytes, total)
+		member.Kill()
+		member.Restart(t)
+	}
+	if failed == nil {
+		return
+	}
+	t.Log(failed)
+	u.check()
+	for _, group := range order {
+		if u.remove("abcl"[group : group+1]); inUse(t, u.members[0]) < volumeBytes/3 {
+			break
+		}
+	}
+	u.awaitWrites()
+}
