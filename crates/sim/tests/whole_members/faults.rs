@@ -78,6 +78,16 @@ fn a_follower_gets_a_snapshot_while_the_flusher_of_its_leader_is_behind() {
     survives(LOOPBACK, Fault::FollowerReturns);
 }
 
+/// `ETCHED_VOLUME_SEEDS` gives the number of seeds for a longer run.
+#[test]
+fn members_on_small_volumes_outlast_a_random_life() {
+    let seeds = std::env::var("ETCHED_VOLUME_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        eprintln!("seed {seed}");
+        run(1 + seed % 2 * 2, LOOPBACK, seed, full_volume::live);
+    }
+}
+
 #[test]
 fn the_end_of_a_lease_frees_the_volume_that_its_keys_have_filled() {
     for is_revoked in [true, false] {

@@ -1,5 +1,5 @@
 //! Checks that a store frees itself: its volume fills up with the keys of one lease, the lease ends, and the operator
-//! compacts and disarms the alarm. Then writes must work again.
+//! compacts and disarms the alarm. Then writes must work again. [`live`] does the same with random data and faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +82,118 @@ async fn fill(shared: Arc<MemberState>, seed: u64) -> Result<(), String> {
 /// Removes all history.
 async fn compact(shared: Arc<MemberState>) -> Result<(), String> {
     let revision = shared.reader.current_revision();
+    if revision == shared.reader.compact_revision() {
+        return Ok(());
+    }
     let compaction = pb::CompactionRequest { revision, physical: true };
     let compacted = propose(&shared, Field::Compaction, compaction).await;
     compacted.map_err(|error| format!("a compaction fails on a full volume: {error:?}"))
+}
+
+/// Fills the volumes with values of random sizes, and frees a part of them, some times over. The checks of the cluster
+/// see that no member fails, and that none loses an entry.
+pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
+    cluster.hosts.iter().for_each(|host| host.disk.set_store_volume(2 * VOLUME_BYTES));
+    for lease in LEASE..LEASE + 3 {
+        let (at, fault, seed) = (rng.below(cluster.hosts.len()), rng.below(3), rng.next_u64());
+        if fault == 0 {
+            cluster.hosts[at].disk.take_unseen(2 * VOLUME_BYTES);
+        } else if fault == 1 && cluster.hosts.len() > 1 {
+            cluster.hosts[at].crash(seed, &cluster.world);
+        }
+        finish(cluster, "a volume does not get full", |shared| fill_at_random(shared, lease, seed));
+        let keys = cluster.leader().expect("it has answered").member.shared.reader.keys();
+        if fault == 2 {
+            cluster.hosts[at].crash(seed, &cluster.world);
+        }
+        cluster.hosts[at].disk.take_unseen(0);
+        if cluster.hosts[at].up.is_none() {
+            cluster.hosts[at].start(&mut cluster.world);
+        }
+        finish(cluster, "a full volume cannot be freed", |shared| free(shared, keys));
+        let lease_revoke = Some(pb::LeaseRevokeRequest { id: lease });
+        cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
+        cluster.run_until(TTL, "a lease is not revoked", |cluster| {
+            cluster.leader().is_some_and(|up| !up.member.shared.lessor().exists(lease))
+        });
+        finish(cluster, "a compaction hangs", compact);
+        cluster.run_until(2 * TTL, "a full volume stays full", |cluster| {
+            let Some(leader) = cluster.leader().map(|up| &up.member) else { return false };
+            let mut members = cluster.hosts.iter().flat_map(|host| &host.up).map(|up| &up.member);
+            let alarms = leader.shared.cluster().alarms.clone();
+            let is_free = alarms.is_empty()
+                && members
+                    .all(|one| one.applied() == leader.applied() && one.shared.admit(1).is_ok());
+            alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
+            is_free
+        });
+        let mut last = (0, cluster.world.now());
+        cluster.run_until(2 * TTL, "an idle store does not come to rest", |cluster| {
+            let operations: u64 =
+                cluster.hosts.iter().map(|host| host.disk.store_operations()).sum();
+            if operations != last.0 {
+                last = (operations, cluster.world.now());
+            }
+            cluster.world.now() > last.1 + Duration::from_secs(5)
+        });
+    }
+}
+
+/// Runs a client at the leader.
+fn finish<F>(cluster: &mut Cluster<'_>, what: &str, client: impl FnOnce(Arc<MemberState>) -> F)
+where
+    F: Future<Output = Result<(), String>> + 'static,
+{
+    cluster.run_until(TTL, "there is no leader", |cluster| cluster.leader().is_some());
+    let mut client = spawn(cluster.leader().expect("it leads"), client);
+    cluster.run_until(10 * TTL, what, |_| has_ended(&mut client));
+}
+
+/// Puts keys until that is refused. Their first bytes take turns: 0 stays, 1 has the lease, and 2 is deleted.
+async fn fill_at_random(shared: Arc<MemberState>, id: i64, seed: u64) -> Result<(), String> {
+    let mut rng = Rng::new(seed);
+    let mut groups = [0, 1, 2, 1, 2].into_iter().cycle();
+    let mut result =
+        propose(&shared, Field::LeaseGrant, pb::LeaseGrantRequest { id, ttl: 3600 }).await;
+    let sizes = [rng.pick(&[100, 1400, 2100, 3900]), rng.pick(&[3900, 20_000, 100_000, 1 << 20])];
+    while result.is_ok() {
+        let (key_bytes, value_bytes) = (rng.pick(&[16, 16, KEY_BYTES]), rng.pick(&sizes));
+        let put = |group: u8| {
+            let key = [vec![group], rng.bytes(key_bytes)].concat().into();
+            let (value, lease) = (rng.bytes(value_bytes).into(), if group == 1 { id } else { 0 });
+            let put = pb::PutRequest { key, value, lease, ..Default::default() };
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        };
+        let success =
+            groups.by_ref().take((400_000 / value_bytes).clamp(1, 100)).map(put).collect();
+        result = match shared.admit(1) {
+            Ok(()) => {
+                propose(&shared, Field::Txn, pb::TxnRequest { success, ..Default::default() }).await
+            }
+            refused => refused,
+        };
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    match result {
+        Err(Error::NoSpace) => Ok(()),
+        other => Err(format!("a full volume gives another error: {other:?}")),
+    }
+}
+
+/// Deletes group 2 of a store that had so many `keys`, in parts.
+async fn free(shared: Arc<MemberState>, keys: usize) -> Result<(), String> {
+    let failed = |error| format!("a request fails on a full volume: {error:?}");
+    shared.wait_for_raft_thread().await.map_err(failed)?;
+    assert_eq!(shared.reader.keys(), keys, "acknowledged keys are lost");
+    for part in 1..=4 {
+        while shared.admit_tombstones().is_err() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        let range_end = if part < 4 { vec![2, part * 64] } else { vec![3] }.into();
+        let deletion =
+            pb::DeleteRangeRequest { key: vec![2].into(), range_end, ..Default::default() };
+        propose(&shared, Field::DeleteRange, deletion).await.map_err(failed)?;
+        compact(Arc::clone(&shared)).await?;
+    }
+    Ok(())
 }
