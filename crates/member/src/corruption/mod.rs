@@ -279,6 +279,8 @@ mod tests {
             }
         });
         let booted = member();
+        // Else the flusher would count the pages, which finds out too.
+        booted.shared.count_pages().expect("a sound file");
         let mut bytes = disk.read(DB.as_ref()).expect("the store's file");
         for key in 0..40_u64 {
             // More than the cache holds, so that some of them are read again.

@@ -78,10 +78,10 @@ fn a_follower_gets_a_snapshot_while_the_flusher_of_its_leader_is_behind() {
     survives(LOOPBACK, Fault::FollowerReturns);
 }
 
-/// `ETCHED_VOLUME_SEEDS` gives the number of seeds for a longer run.
+/// `ETCHED_VOLUME_SEEDS` gives the number of seeds for a longer run. Odd seeds have three members, and take much longer.
 #[test]
 fn members_on_small_volumes_outlast_a_random_life() {
-    let seeds = std::env::var("ETCHED_VOLUME_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("ETCHED_VOLUME_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         eprintln!("seed {seed}");
         run(1 + seed % 2 * 2, LOOPBACK, seed, full_volume::live);
