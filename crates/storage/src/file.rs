@@ -21,6 +21,7 @@ use crate::{
     guard::Guard,
     index_state::IndexState,
     medium::Medium,
+    page_count::Pages,
     pages::{CheckedPages, PageChecker, UnchangedPages, as_writer},
     parts::{self, PARTS},
     trees,
@@ -173,7 +174,7 @@ impl OpenFile {
     }
 
     /// Counts the pages of the last checkpoint.
-    pub(crate) fn count_pages(&self) -> Result<trees::Pages> {
+    pub(crate) fn count_pages(&self) -> Result<Pages> {
         let counted = self.pages.medium().and_then(|medium| trees::count(&*medium));
         counted.map_err(|error| self.guard.redb("read", redb::Error::Io(error)))
     }

@@ -3,13 +3,19 @@
 //! A count reads a fortieth of the file. It is due when a sixteenth of the store has changed. A row takes at most twice
 //! its bytes, so the measure is wrong by at most that sixteenth.
 
-use crate::trees::Pages;
-
 const CHANGED_PART: u64 = 16;
 /// Less change is not worth a count.
 const CHANGED_BYTES_MIN: u64 = 256 << 10;
 /// Well filled pages need this part of their rows in addition.
 const USUAL_PART: u64 = 24;
+
+/// The pages of our tables.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Pages {
+    pub(crate) bytes: u64,
+    /// Bytes that a copy would save by filling the leaves better. This comes from a sample.
+    pub(crate) loose: u64,
+}
 
 /// The last count. It is not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

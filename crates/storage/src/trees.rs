@@ -17,6 +17,8 @@ use std::io;
 use redb::StorageBackend;
 use twox_hash::XxHash3_128;
 
+use crate::page_count::Pages;
+
 /// Bytes of the smallest page.
 pub(crate) const BLOCK: usize = 4096;
 
@@ -79,14 +81,6 @@ pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bo
         used[0] = true;
         used
     }))
-}
-
-/// The pages of our tables.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Pages {
-    pub(crate) bytes: u64,
-    /// Bytes that a copy would save by filling the leaves better. This comes from a sample.
-    pub(crate) loose: u64,
 }
 
 /// Counts the pages of our tables at the last checkpoint.
