@@ -51,11 +51,11 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 func TestHelmKeepsTheJoinSecretAndATagOfEtcd(t *testing.T) {
 	Plain.OnEtched(t, func(c *Case) {
 		secret := func() any { return at(c.Get(c.Path("v1", "secrets", fullName+"-join")), "data") }
-		c.helmDoes("install", "image.tag=3.7.0")
+		c.helmDoes("install", "image.tag=3.7.4")
 		before := secret()
 		c.helmDoes("upgrade")
 		require.Equal(c, before, secret())
-		require.Equal(c, "example.com/etcd:3.7.0", textAt(container(c.Get(c.Path("apps/v1", "statefulsets", fullName))), "image"))
+		require.Equal(c, "example.com/etcd:3.7.4", textAt(container(c.Get(c.Path("apps/v1", "statefulsets", fullName))), "image"))
 	})
 }
 
