@@ -13,7 +13,9 @@ use etched_transport::Transport;
 use etched_wal::disk::Disk;
 use tokio::sync::oneshot;
 use tokio::sync::watch::Receiver;
+use tokio::time::{Instant, timeout_at};
 
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::network_thread;
 use crate::raft::event::{Event, Waiter};
@@ -180,5 +182,33 @@ impl MemberState {
     pub fn attach(&self, audit: Option<Audit>, tracer: Option<Tracer>) {
         audit.map(|audit| self.audit.set(audit));
         tracer.map(|tracer| self.tracer.set(tracer));
+    }
+
+    /// Waits until the id of the leader `fits`; 0 is no leader. Returns false at the deadline.
+    pub(crate) async fn wait_for_leader(
+        &self,
+        deadline: Instant,
+        fits: impl Fn(u64) -> bool,
+    ) -> bool {
+        loop {
+            let changed = self.leader_changed.notified();
+            if fits(self.leader()) {
+                return true;
+            }
+            if timeout_at(deadline, changed).await.is_err() {
+                return false;
+            }
+        }
+    }
+
+    /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an
+    /// election timeout after the loss.
+    pub async fn has_leader_soon(&self) -> bool {
+        let lost = self.raft_status.leaderless_since.load(Acquire);
+        if lost == 0 || !self.config.has(Gate::FastFailover) {
+            return self.leader() != 0;
+        }
+        let deadline = self.started + Duration::from_nanos(lost) + self.config.election_timeout;
+        self.wait_for_leader(deadline.into(), |leader| leader != 0).await
     }
 }

@@ -432,3 +432,12 @@ impl Config {
         (self.election_timeout.as_millis() / heartbeat) as u64
     }
 }
+
+pub(crate) fn wal_options(config: &Config) -> etched_wal::Options {
+    etched_wal::Options {
+        segment_bytes: config.log_segment_bytes,
+        sync: !config.unsafe_no_fsync,
+        background_threads: config.log_beside,
+        ..etched_wal::Options::default()
+    }
+}

@@ -25,6 +25,7 @@ pub mod member_changes;
 pub mod member_state;
 pub mod network_thread;
 pub mod own_alarm;
+pub mod own_version;
 pub mod peers;
 pub mod publish;
 pub mod raft;

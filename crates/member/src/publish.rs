@@ -11,9 +11,9 @@ use etched_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use prost::Message;
 use tokio::sync::watch;
 
+use crate::background::wait_unless_stopped;
 use crate::member_state::MemberState;
 use crate::root_user;
-use crate::version_monitor::wait_unless_stopped;
 
 /// The name and the client URLs of this member.
 pub fn attributes(shared: &MemberState) -> ClusterMemberAttrSetRequest {

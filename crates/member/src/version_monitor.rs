@@ -20,44 +20,18 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_authentication::{HasCredentials, NoCredentials};
 use etched_cluster::member::Member;
-use etched_cluster::version::{Decision, ETCD_VERSION, Version, decide, held};
+use etched_cluster::version::{Decision, Version, decide};
 use etched_proto::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::gate::Gate;
+use crate::background::wait_unless_stopped;
 use crate::member_state::MemberState;
+use crate::own_version::{cluster_and_target, for_peers};
 use crate::peers::versions::versions_of;
 
 /// How often the leader checks the cluster version, as in etcd.
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);
-
-/// The cluster version that a single member sets as soon as it is the leader.
-pub fn initial_version(shared: &MemberState) -> Option<ClusterVersionSetRequest> {
-    let (cluster, target) = cluster_and_target(shared);
-    match decide(cluster, Version::parse(&for_peers(shared)), target) {
-        Decision::Set(version) => Some(ClusterVersionSetRequest { ver: version.to_string() }),
-        Decision::Keep | Decision::Impossible => None,
-    }
-}
-
-/// The version of this server, as the other members are to know it.
-pub fn for_peers(shared: &MemberState) -> String {
-    let (cluster, downgrade) = cluster_and_target(shared);
-    // A downgrade holds the version by itself, and must see which members still have to be replaced.
-    let holds = shared.config.has(Gate::HoldClusterVersion) && downgrade.is_none();
-    match cluster.and_then(held).filter(|_| holds) {
-        Some(version) => format!("{version}+held"),
-        None => ETCD_VERSION.to_owned(),
-    }
-}
-
-/// The cluster's version and the target of a downgrade.
-fn cluster_and_target(shared: &MemberState) -> (Option<Version>, Option<Version>) {
-    let cluster = shared.cluster.read();
-    let target = cluster.downgrade.as_deref().and_then(Version::parse);
-    (Version::parse(&cluster.version), target)
-}
 
 /// Checks that the cluster can be downgraded to `target`. Returns the present cluster version.
 ///
@@ -231,12 +205,4 @@ async fn all_members_have(shared: &MemberState, target: Version) -> bool {
         }
     }
     all
-}
-
-/// Waits for `interval`. Returns false if the server stops before.
-pub async fn wait_unless_stopped(interval: Duration, stop: &mut watch::Receiver<bool>) -> bool {
-    tokio::select! {
-        () = tokio::time::sleep(interval) => true,
-        _ = stop.wait_for(|stop| *stop) => false,
-    }
 }

@@ -36,7 +36,7 @@ use prost::Message;
 use crate::bootstrap::initial_cluster::InitialCluster;
 use crate::bootstrap::open_storage::OpenedStorage;
 use crate::clock;
-use crate::config::Config;
+use crate::config::{Config, wal_options};
 use crate::file_sizes::{self, FileSizes};
 use crate::flush::Flusher;
 use crate::gate::Gate;
@@ -470,15 +470,6 @@ fn open_wal<D: Disk>(
         );
     }
     Ok((wal, contents))
-}
-
-pub(crate) fn wal_options(config: &Config) -> etched_wal::Options {
-    etched_wal::Options {
-        segment_bytes: config.log_segment_bytes,
-        sync: !config.unsafe_no_fsync,
-        background_threads: config.log_beside,
-        ..etched_wal::Options::default()
-    }
 }
 
 #[cfg(test)]

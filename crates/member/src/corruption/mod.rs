@@ -28,7 +28,7 @@ mod verdict;
 
 pub(crate) use peer_hashes::in_turn;
 pub use peer_hashes::{
-    CLUSTER_ID, HASH_KV, HashResponse, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
+    HASH_KV, HashResponse, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
 };
 use verdict::{Comparison, LocalHashes};
 
@@ -78,7 +78,7 @@ pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<boo
     }
     let own = format!("{:x}", shared.member_id);
     tracing::info!("local-member-id" = own, ?interval, "enabled corruption checking");
-    while crate::version_monitor::wait_unless_stopped(interval, &mut stop).await {
+    while crate::background::wait_unless_stopped(interval, &mut stop).await {
         if !shared.is_leader() {
             continue;
         }
@@ -106,11 +106,8 @@ pub async fn watch_compactions(shared: Arc<MemberState>, mut stop: watch::Receiv
         return;
     }
     let mut checked = 0;
-    while crate::version_monitor::wait_unless_stopped(
-        shared.config.compact_hash_check_time,
-        &mut stop,
-    )
-    .await
+    while crate::background::wait_unless_stopped(shared.config.compact_hash_check_time, &mut stop)
+        .await
     {
         if !shared.is_leader() {
             continue;

@@ -18,13 +18,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::member_state::MemberState;
-use crate::peers::ask::{PeerRequest, PeerResponse};
+use crate::peers::ask::{CLUSTER_ID, PeerRequest, PeerResponse};
 use crate::raft::event::Event;
 
 /// Path that returns a hash.
 pub const HASH_KV: &str = "/members/hashkv";
-/// Header with the cluster id of the sender.
-pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 /// Most hashes that are computed for other members at the same time. Further requests wait. A leader asks for one hash
 /// at a time, and a former leader may still wait for its own.
 pub const PEER_HASHES_MAX: usize = 2;

@@ -38,9 +38,3 @@ pub async fn run(shared: Arc<MemberState>, number: usize) {
         tokio::time::sleep(if has_leases { INTERVAL } else { EXPIRY_PASS_INTERVAL }).await;
     }
 }
-
-/// For how long a network thread has kept leases from expiring.
-pub(crate) fn longest_silence(shared: &MemberState) -> Duration {
-    let limit = shared.expiry_limits.lock().iter().flatten().min().copied();
-    limit.map_or(Duration::ZERO, |limit| shared.now().saturating_sub(limit))
-}

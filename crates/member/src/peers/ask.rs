@@ -18,6 +18,9 @@ use super::calls::{Calls, Pieces};
 /// cause many of them.
 const WAITING_MAX: usize = 64;
 
+/// Header with the cluster id of the sender.
+pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
+
 /// Connects to other members.
 #[derive(Clone)]
 pub struct PeerClient {

@@ -7,7 +7,6 @@
 //! If the leader cannot be reached or no longer leads, the request is repeated until its timeout. A new leader is asked
 //! at once.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +19,6 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::peers::ask::{PeerRequest, PeerResponse};
 
@@ -143,36 +141,6 @@ pub(crate) async fn ask_leader<T>(
         // A new leader refuses until it has applied its first entry, which takes little time.
         shared.wait_for_leader(Instant::now() + pause, |id| id != leader.id).await;
         pause = if shared.leader() == leader.id { AGAIN_AFTER.min(2 * pause) } else { FIRST_PAUSE };
-    }
-}
-
-impl MemberState {
-    /// Waits until the id of the leader `fits`; 0 is no leader. Returns false at the deadline.
-    pub(crate) async fn wait_for_leader(
-        &self,
-        deadline: Instant,
-        fits: impl Fn(u64) -> bool,
-    ) -> bool {
-        loop {
-            let changed = self.leader_changed.notified();
-            if fits(self.leader()) {
-                return true;
-            }
-            if timeout_at(deadline, changed).await.is_err() {
-                return false;
-            }
-        }
-    }
-
-    /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an
-    /// election timeout after the loss.
-    pub async fn has_leader_soon(&self) -> bool {
-        let lost = self.raft_status.leaderless_since.load(Ordering::Acquire);
-        if lost == 0 || !self.config.has(Gate::FastFailover) {
-            return self.leader() != 0;
-        }
-        let deadline = self.started + Duration::from_nanos(lost) + self.config.election_timeout;
-        self.wait_for_leader(deadline.into(), |leader| leader != 0).await
     }
 }
 

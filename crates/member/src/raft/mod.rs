@@ -194,7 +194,7 @@ impl<D: Disk> RaftThread<D> {
         self.advance(self.next_tick)?;
         let attributes = crate::publish::attributes(&self.shared);
         self.propose_own(Field::ClusterMemberAttrSet, &attributes);
-        if let Some(request) = crate::version_monitor::initial_version(&self.shared) {
+        if let Some(request) = crate::own_version::initial_version(&self.shared) {
             self.propose_own(Field::ClusterVersionSet, &request);
         }
         self.advance(clock::now())

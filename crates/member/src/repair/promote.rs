@@ -17,11 +17,11 @@ use tokio::sync::watch;
 use super::protocol::{self, ClusterView, PROMOTE, Status};
 use super::refusal::Refusal;
 use super::{join, sender};
+use crate::background::wait_unless_stopped;
 use crate::gate::Gate;
 use crate::member_changes;
 use crate::member_state::MemberState;
 use crate::peers::leader;
-use crate::version_monitor::wait_unless_stopped;
 
 /// The first pause between two attempts of a learner to be promoted.
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -111,8 +111,7 @@ impl OwnLog {
         if self.has(at) {
             return Ok(etched_wal::make_durable(disk, dir)?);
         }
-        let options =
-            etched_wal::Options { known: u64::MAX, ..crate::bootstrap::wal_options(config) };
+        let options = etched_wal::Options { known: u64::MAX, ..crate::config::wal_options(config) };
         let (wal, contents) = Wal::open(disk.clone(), dir, &self.mark, &options)?;
         let before = contents.hard_state;
         assert!(at.index >= before.commit, "a repair drops no committed entry");

@@ -164,7 +164,7 @@ async fn view_of_etcd(
 ) -> Result<Status, CallError> {
     let response = client.ask_any(urls, &PeerRequest::get("/members"), wait).await;
     let view = response.and_then(|response| {
-        let id = response.headers.get(crate::corruption::CLUSTER_ID)?.to_str().ok()?;
+        let id = response.headers.get(crate::peers::ask::CLUSTER_ID)?.to_str().ok()?;
         Some(ClusterView {
             cluster_id: u64::from_str_radix(id, 16).ok()?,
             members: serde_json::from_slice(&response.body).ok()?,

@@ -22,7 +22,7 @@ use crate::repair::damage::{Damage, Finding};
 use crate::repair::files::{Peers, RepairFiles};
 use crate::repair::history::History;
 use crate::repair::protocol::{Standby, Status};
-use crate::repair::state;
+use crate::repair::state::metrics;
 use crate::repair::store::OwnLog;
 use crate::repair::survey::{self, Survey};
 use crate::repair::ticket::{self, JoinSecret, Ticket};
@@ -182,7 +182,7 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
         {
             others.clone_from(asked);
         }
-        let metrics = state::metrics(&files.past_repairs(), damage.is_some());
+        let metrics = metrics(&files.past_repairs(), damage.is_some());
         let standby =
             Standby { damage, nonce: ticket::nonce(), digest: Some(Vec::new()), log: None };
         let pages =

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etched_cluster::version::ETCD_VERSION;
 use etched_member::member_state::MemberState;
+use etched_member::peers::ask::CLUSTER_ID;
 use etched_member::peers::calls::{Calls, Pending, Pieces};
+use etched_member::peers::leader::PROMOTE;
 use etched_member::peers::network::Network;
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_member::raft::event::Event;
@@ -17,7 +19,7 @@ use etched_member::repair::protocol::{MARK, STATUS};
 use etched_member::repair::refusal::Refusal;
 use etched_member::repair::serve::{self, Answer};
 use etched_member::standby::Pages;
-use etched_member::{clock, corruption, member_changes, peers};
+use etched_member::{clock, member_changes, peers};
 use etched_proto::raftpb::Message;
 use etched_sim::SimDisk;
 use etched_storage::View;
@@ -265,10 +267,9 @@ impl Wires {
 }
 
 async fn answer(shared: &Arc<MemberState>, request: Request<Bytes>) -> Option<Response<Bytes>> {
-    let response =
-        Response::builder().header(corruption::CLUSTER_ID, format!("{:x}", shared.cluster_id));
+    let response = Response::builder().header(CLUSTER_ID, format!("{:x}", shared.cluster_id));
     let path = request.uri().path();
-    if let Some(id) = path.strip_prefix(peers::leader::PROMOTE) {
+    if let Some(id) = path.strip_prefix(PROMOTE) {
         return match member_changes::promote(shared, id.parse().ok()?).await {
             Ok(members) => response.body(serde_json::to_vec(&members).ok()?.into()).ok(),
             Err(error) => response.status(412).body(error.peer_text().into()).ok(),
