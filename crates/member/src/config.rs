@@ -386,7 +386,7 @@ impl Config {
     /// gets that number.
     pub(crate) fn lacked_bytes_max(&self) -> usize {
         let is_default = self.snapshot_catch_up_entries == CATCH_UP_ENTRIES_DEFAULT;
-        if is_default && self.is_on("KeepLogForAbsentMembers") { LACKED_BYTES_MAX } else { 0 }
+        if is_default && self.has(Gate::KeepLogForAbsentMembers) { LACKED_BYTES_MAX } else { 0 }
     }
 
     /// How long a request may take: 5 s for the disk and the queue, and two elections.

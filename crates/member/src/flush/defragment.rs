@@ -17,6 +17,7 @@ use etched_storage::Retired;
 use tokio::sync::oneshot;
 
 use crate::background::Pace;
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 
 /// Bytes of records that are copied in one step. A step takes some milliseconds.
@@ -36,7 +37,7 @@ const READERS_PAUSE: Duration = Duration::from_millis(20);
 
 /// With this gate, the health service reports NOT_SERVING during the copy, so that clients use another member. etched
 /// still answers requests, because they need not wait here.
-const STOP_SERVING: &str = "StopGRPCServiceOnDefrag";
+const STOP_SERVING: Gate = Gate::StopGRPCServiceOnDefrag;
 
 /// Why the file was not defragmented. It is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +88,7 @@ async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Erro
 }
 
 fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
-    let stops_serving = is_asked && shared.config.is_on(STOP_SERVING);
+    let stops_serving = is_asked && shared.config.has(STOP_SERVING);
     let started = Instant::now();
     tracing::info!("starting to defragment");
     shared.metrics.defrag_inflight.set(1.0);

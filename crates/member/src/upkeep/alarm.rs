@@ -13,9 +13,10 @@ use etched_storage::Margin;
 
 use super::{TICK, on_thread};
 use crate::clock;
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 
-const GATE: &str = "AutoDisarm";
+const GATE: Gate = Gate::AutoDisarm;
 const NOSPACE: i32 = AlarmType::Nospace as i32;
 /// The alarm ends when there has been space for so long.
 const WAIT: Duration = Duration::from_secs(5);
@@ -65,7 +66,7 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
         shared.own_alarm.resume();
     }
     // Without the gate the file is still kept up to date, for a later start with the gate.
-    let is_on = shared.config.is_on(GATE);
+    let is_on = shared.config.has(GATE);
     let (mut countdown, mut was_own) = (Countdown::new(), false);
     loop {
         let raised = shared.alarm_raised.notified();

@@ -11,10 +11,11 @@ use etched_proto::etcdserverpb::CompactionRequest;
 
 use super::TICK;
 use crate::config::AutoCompaction;
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 use crate::{clock, compaction};
 
-const GATE: &str = "CompactNearQuota";
+const GATE: Gate = Gate::CompactNearQuota;
 /// The leader compacts while less than this part of the quota is free.
 const FREE_PART: u64 = 5;
 /// One compaction removes this part of the revisions.
@@ -62,7 +63,7 @@ impl Growth {
 
 pub(super) async fn run(shared: &Arc<MemberState>) {
     let Some(quota) = shared.config.quota_bytes else { return };
-    let compacts = shared.config.is_on(GATE);
+    let compacts = shared.config.has(GATE);
     let warns = !compacts && shared.config.auto_compaction == AutoCompaction::Off;
     let mut growth =
         Growth::new(clock::now(), shared.live_bytes(), shared.reader.compact_revision());

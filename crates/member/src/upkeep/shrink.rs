@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use super::{TICK, on_thread};
 use crate::clock;
 use crate::flush::defragment::{self, Error};
+use crate::gate::Gate;
 use crate::member_state::MemberState;
 
-const GATE: &str = "AutoDefrag";
+const GATE: Gate = Gate::AutoDefrag;
 /// Less unused space is not worth a copy.
 const UNUSED_BYTES_MIN: u64 = 4 << 20;
 /// The space must stay unused for so long. In that time it shows how fast the store grows.
@@ -73,7 +74,7 @@ impl Schedule {
 
 pub(super) async fn run(shared: &Arc<MemberState>) {
     let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), RETRY, false);
-    while shared.config.is_on(GATE) {
+    while shared.config.has(GATE) {
         tokio::time::sleep(TICK).await;
         // A copy would also get the records that a compaction is about to remove.
         let before = sample(shared);
