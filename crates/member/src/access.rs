@@ -114,12 +114,12 @@ impl MemberState {
 
     /// None unless there is an audit log.
     pub fn audit(&self) -> Option<&Audit> {
-        self.audit.get()
+        self.audit.as_ref()
     }
 
     /// None unless requests are traced.
     pub fn tracer(&self) -> Option<&Tracer> {
-        self.tracer.get()
+        self.tracer.as_ref()
     }
 
     /// The connections to other members. None in tests without sockets.
@@ -176,12 +176,6 @@ impl MemberState {
     /// The other members that have asked this one for help with their repair.
     pub fn others_under_repair(&self) -> Vec<u64> {
         self.repair.others_under_repair(|id| self.active_since(id))
-    }
-
-    /// Called once, before the threads start.
-    pub fn attach(&self, audit: Option<Audit>, tracer: Option<Tracer>) {
-        audit.map(|audit| self.audit.set(audit));
-        tracer.map(|tracer| self.tracer.set(tracer));
     }
 
     /// Waits until the id of the leader `fits`; 0 is no leader. Returns false at the deadline.

@@ -84,9 +84,9 @@ pub struct MemberState {
     pub metrics: Metrics,
     pub(crate) ids: IdGenerator,
     /// None unless there is an audit log.
-    pub(crate) audit: OnceLock<etched_audit::Audit>,
+    pub(crate) audit: Option<etched_audit::Audit>,
     /// None unless requests are traced.
-    pub(crate) tracer: OnceLock<spans::Tracer>,
+    pub(crate) tracer: Option<spans::Tracer>,
     pub(crate) timings: Arc<spans::Timings>,
     /// Threads for single jobs.
     pub(crate) threads: crate::background::Threads,

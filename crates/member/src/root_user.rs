@@ -103,7 +103,7 @@ async fn enable(shared: &MemberState, password: String) -> Result<(), Error> {
 async fn propose(shared: &MemberState, field: Field, request: &impl Message) -> Result<(), Error> {
     let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await?;
     outcome.result?;
-    if let Some(audit) = shared.audit.get() {
+    if let Some(audit) = shared.audit.as_ref() {
         let method = match field {
             Field::AuthUserAdd => "etcdserverpb.Auth/UserAdd",
             Field::AuthUserGrantRole => "etcdserverpb.Auth/UserGrantRole",

@@ -192,7 +192,7 @@ impl Apply {
         let batch = self.applier.finish_batch(self.applied)?;
         let (shared, status) = (&self.shared, &self.shared.raft_status);
         self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
-        if let Some(audit) = shared.audit.get() {
+        if let Some(audit) = shared.audit.as_ref() {
             self.unlogged
                 .drain(..)
                 .for_each(|one| deletions::log(audit, &one, &batch.commit.records));
@@ -258,7 +258,7 @@ impl Apply {
             self.shared.raise(AlarmType::Nospace);
         }
         if let Some(notice) = notice {
-            if let Some(audit) = self.shared.audit.get()
+            if let Some(audit) = self.shared.audit.as_ref()
                 && !is_replayed
             {
                 audit.applied(self.shared.member_id, id, &notice, self.applier.revision());
@@ -269,7 +269,7 @@ impl Apply {
         self.hasher.answered(&self.shared, &answer, revoked);
         self.note(entry, answer.as_ref().err());
         let revision = self.applier.revision();
-        if revision > before && !is_logged && self.shared.audit.get().is_some() {
+        if revision > before && !is_logged && self.shared.audit.as_ref().is_some() {
             self.unlogged.push(Deletion {
                 revision,
                 user: caller.username,

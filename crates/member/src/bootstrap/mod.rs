@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use etched_apply::applier::{self, Applier};
 use etched_apply::state::ReplicatedState;
 use etched_apply::users::Users;
+use etched_audit::Audit;
 use etched_authentication::{Auth, TokenProvider};
 use etched_cluster::conf_change;
 use etched_cluster::member::Member;
@@ -52,6 +53,7 @@ use crate::repair::history::{EMPTY, FIRST_TERM};
 use crate::repair::state::RepairState;
 use crate::repair::ticket::JoinSecret;
 use crate::request_id::IdGenerator;
+use crate::spans::Tracer;
 
 /// The parts of a member that is about to run. Each of them gets its own thread.
 pub struct MemberParts<D: Disk> {
@@ -71,6 +73,8 @@ pub struct Process {
     pub unix_time: Duration,
     /// For the simulation: the election timeouts follow from this number.
     pub seed: Option<u64>,
+    pub audit: Option<Audit>,
+    pub tracer: Option<Tracer>,
     pub join_secret: Option<JoinSecret>,
 }
 
@@ -78,7 +82,15 @@ impl Process {
     /// For a start at the present time.
     pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { peer_client, network_threads, unix_time, seed: None, join_secret: None }
+        Self {
+            peer_client,
+            network_threads,
+            unix_time,
+            seed: None,
+            audit: None,
+            tracer: None,
+            join_secret: None,
+        }
     }
 }
 
@@ -94,7 +106,8 @@ pub fn boot<D: Disk>(
     found: OpenedStorage,
     tokens: TokenProvider,
 ) -> Result<MemberParts<D>, StartError> {
-    let Process { peer_client, network_threads, unix_time: now, seed, join_secret } = process;
+    let Process { peer_client, network_threads, unix_time: now, seed, audit, tracer, join_secret } =
+        process;
     let paths = config.paths();
     let OpenedStorage { storage, boot: found, indexing } = found;
     let storage = Arc::new(storage);
@@ -172,8 +185,8 @@ pub fn boot<D: Disk>(
         own_alarm: crate::own_alarm::OwnAlarm::default(),
         metrics: Metrics::new(log.member_id),
         ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
-        audit: OnceLock::new(),
-        tracer: OnceLock::new(),
+        audit,
+        tracer,
         timings: Arc::default(),
         threads: crate::background::Threads::default(),
         peer_client,

@@ -107,7 +107,7 @@ impl<D: Disk> RaftThread<D> {
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
             let (id, caller) = (shared.ids.next(), shared.auth.own_caller());
             let data = raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke);
-            shared.audit.get().inspect(|audit| audit.expires(id));
+            shared.audit.as_ref().inspect(|audit| audit.expires(id));
             self.next_batch.push((id, data));
         }
         has_more

@@ -303,9 +303,15 @@ pub(crate) fn start_on<D: Disk>(
             "discovery token is ignored since cluster already initialized; valid logs are found"
         );
     }
+    let spans = config.tracing.as_ref().and_then(SpanSender::start);
+    let tracer = spans.as_ref().map(SpanSender::tracer);
     // There is one more mailbox than network threads, because other members have a thread of their own.
-    let process =
-        bootstrap::Process { join_secret, ..bootstrap::Process::new(peer_client, threads + 1) };
+    let process = bootstrap::Process {
+        audit,
+        tracer,
+        join_secret,
+        ..bootstrap::Process::new(peer_client, threads + 1)
+    };
     let mut booted =
         bootstrap::boot(config, initial_cluster.as_ref(), process, disk.clone(), storage, tokens)?;
     // The log is locked now.
@@ -313,8 +319,6 @@ pub(crate) fn start_on<D: Disk>(
     let (failed_sender, failed) = watch::channel(None);
     let shared = Arc::clone(&booted.shared);
     booted.raft_thread.check_log_reaches(&survey)?;
-    let spans = shared.config.tracing.as_ref().and_then(SpanSender::start);
-    shared.attach(audit, spans.as_ref().map(SpanSender::tracer));
     if initialized {
         first.block_on(corruption::initial_check(&shared))?;
     }

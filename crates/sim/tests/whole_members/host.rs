@@ -152,6 +152,8 @@ impl Host {
         let outbox = Outbox::default();
         let process = Process {
             peer_client: PeerClient::new(Link { id: self.id, outbox: outbox.clone() }),
+            audit: None,
+            tracer: None,
             join_secret: None,
             network_threads: 1,
             unix_time: world.now() + Duration::from_hours(self.lives),
