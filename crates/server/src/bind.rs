@@ -2,7 +2,7 @@
 
 use std::io;
 
-use etched_member::config::ListenAddress;
+use etched_member::state::config::ListenAddress;
 
 use etched_net::tcp;
 

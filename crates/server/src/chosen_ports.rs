@@ -3,7 +3,7 @@
 //! etcd tells its clients and the other members the port 0, which leads nowhere.
 
 use etched_api::http::PortKind;
-use etched_member::config::{Config, Listen, ListenAddress};
+use etched_member::state::config::{Config, Listen, ListenAddress};
 
 use crate::listen::Ports;
 use crate::service::Service;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use etched_cluster::initial::InitialMember;
 use etched_datadir::error::StartError;
-use etched_member::config::{Config, Listen, ListenAddress};
+use etched_member::state::config::{Config, Listen, ListenAddress};
 use etched_wal::disk::RealDisk;
 use tokio::net::TcpSocket;
 

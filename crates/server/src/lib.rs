@@ -58,10 +58,10 @@ pub use etched_authentication::{AuthConfig, JwtOptions, TokenKind};
 pub use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
 pub use etched_cluster::version::ETCD_VERSION;
 pub use etched_datadir::error::StartError;
-pub use etched_member::config::{
+pub use etched_member::state::config::{
     AutoCompaction, Config, Feature, Listen, ListenAddress, RootPassword, Tls, TracingConfig,
 };
-pub use etched_member::gate::Gate;
+pub use etched_member::state::gate::Gate;
 pub use etched_tls::{TlsInfo, Version as TlsVersion};
 
 // These serve the two commands. They stay public, but a program that starts a member needs none of them.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_member::config::Config;
-use etched_member::member_state::MemberState;
+use etched_member::state::config::Config;
+use etched_member::state::member::MemberState;
 use tokio::sync::watch;
 
 /// Bytes of the index for a key, in addition to the key itself.

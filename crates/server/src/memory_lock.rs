@@ -3,7 +3,7 @@
 use std::hint::black_box;
 
 use etched_datadir::error::StartError;
-use etched_member::config::Config;
+use etched_member::state::config::Config;
 use rustix::io::Errno;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};

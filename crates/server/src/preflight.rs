@@ -5,9 +5,9 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use etched_cluster::version::{OLDEST_MEMBER, Version};
 use etched_datadir::takeover;
-use etched_member::config::Config;
-use etched_member::peers::ask::PeerClient;
-use etched_member::peers::versions::versions_of;
+use etched_member::jobs::peer_versions::versions_of;
+use etched_member::state::config::Config;
+use etched_member::state::peers::ask::PeerClient;
 use tokio::task::JoinSet;
 
 use crate::tls_settings::TlsSettings;

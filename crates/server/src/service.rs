@@ -1,7 +1,7 @@
 //! The protocols and paths that an address serves.
 
 use etched_api::http::PortKind;
-use etched_member::config::Config;
+use etched_member::state::config::Config;
 
 /// What an address serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

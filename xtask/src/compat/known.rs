@@ -89,7 +89,7 @@ fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
 
 /// The gates that etcd has too, from the rows of their table.
 fn gates(files: &[TextFile]) -> BTreeSet<String> {
-    let lines = quoted(files, "crates/member/src/gate.rs", "    ", "");
+    let lines = quoted(files, "crates/member/src/state/gate.rs", "    ", "");
     let rows =
         lines.iter().filter_map(|row| row.split_once(", Alpha,").or(row.split_once(", Beta,")));
     rows.map(|(name, _)| name).chain(["AllAlpha", "AllBeta"]).map(str::to_owned).collect()

@@ -1,6 +1,7 @@
 //! Modules of a crate that import each other in a circle: a reader would have to know all of them to understand one.
 //!
-//! A module may import its parents, because it is a part of them. Tests may import everything.
+//! A module may import its parents, because it is a part of them. Tests may import everything. The folders of
+//! `crates/member` are layers too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,9 @@ const LEFT: [(&str, usize); 1] = [
     // A group of watchers and the stream that serves it refer to each other: watchers move between them.
     ("proxy", 1),
 ];
+
+/// The folders of `crates/member/src`, from the lowest one. A module imports only from its own layer and from lower ones.
+const MEMBER_LAYERS: [&str; 6] = ["state", "pipeline", "requests", "jobs", "integrity", "start"];
 
 /// The modules of a crate by their paths, such as `watch::hub`, with their sources. The root has an empty path.
 type Modules<'f> = BTreeMap<String, &'f str>;
@@ -23,7 +27,29 @@ pub(super) fn check(files: &[TextFile]) -> Vec<String> {
             crates.entry(name).or_default().insert(module, without_tests(&file.text));
         }
     }
-    crates.iter_mut().filter_map(|(name, modules)| refuse(name, modules)).collect()
+    let mut failures: Vec<String> =
+        crates.iter_mut().filter_map(|(name, modules)| refuse(name, modules)).collect();
+    failures.extend(crates.get("member").into_iter().flat_map(upward_imports));
+    failures
+}
+
+/// Sentences about modules that are in no layer, or import from a higher one.
+fn upward_imports(modules: &Modules<'_>) -> Vec<String> {
+    let layer = |module: &str| MEMBER_LAYERS.iter().position(|layer| is_within(module, layer));
+    let mut failures = Vec::new();
+    for module in modules.keys().filter(|module| !module.is_empty()) {
+        if layer(module).is_none() {
+            failures.push(format!("crates/member: {module} is in no layer"));
+        }
+        let higher =
+            imports(module, modules).into_iter().filter(|import| layer(import) > layer(module));
+        failures.extend(
+            higher.map(|import| {
+                format!("crates/member: {module} imports {import} from a higher layer")
+            }),
+        );
+    }
+    failures
 }
 
 fn refuse(name: &str, modules: &mut Modules<'_>) -> Option<String> {
@@ -201,6 +227,25 @@ mod tests {
             assert_eq!(failures.len(), 1, "{import}");
             assert!(failures[0].ends_with("each other: a, folder::c"), "{failures:?}");
         }
+    }
+
+    #[test]
+    fn a_layer_of_the_member_imports_only_downwards() {
+        let files = [
+            ("state/a.rs", "use crate::jobs::b::B;"),
+            ("jobs/b.rs", ""),
+            ("jobs/c.rs", "use crate::state::a::A;"),
+            ("d.rs", ""),
+        ];
+        let failures =
+            check(&files.map(|(path, text)| file(&format!("crates/member/src/{path}"), text)));
+        assert_eq!(
+            failures,
+            [
+                "crates/member: d is in no layer",
+                "crates/member: state::a imports jobs::b from a higher layer"
+            ]
+        );
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::state::Api;
 
 pub(super) fn render(text: &mut String, shared: &Api) {
     let repairs = shared.past_repairs();
-    text.push_str(&etched_member::repair::state::metrics(repairs, false));
+    text.push_str(&etched_member::state::repair::repair_state::metrics(repairs, false));
     let others = shared.others_under_repair().into_iter();
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";

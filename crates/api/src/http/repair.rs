@@ -1,4 +1,4 @@
-//! Answers the requests of [`etched_member::repair::protocol`] at the peer port.
+//! Answers the requests of [`etched_member::state::repair::protocol`] at the peer port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use etched_member::member_state::MemberState;
-use etched_member::repair::donor::Rows;
-use etched_member::repair::protocol::MARK;
-use etched_member::repair::refusal::Refusal;
-use etched_member::repair::serve::{Answer, answer};
+use etched_member::integrity::repair::donor::Rows;
+use etched_member::integrity::repair::serve::{Answer, answer};
+use etched_member::state::member::MemberState;
+use etched_member::state::repair::protocol::MARK;
+use etched_member::state::repair::refusal::Refusal;
 use http::{HeaderValue, Response, StatusCode};
 use tokio::sync::mpsc;
 use tonic::Status;

@@ -20,8 +20,8 @@ use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_authentication::HasCredentials;
-use etched_member::member_state::MemberState;
-use etched_member::network_thread::deadlines::{Elapsed, within};
+use etched_member::state::member::MemberState;
+use etched_member::state::network_thread::deadlines::{Elapsed, within};
 use tokio::time::Instant;
 
 use super::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};

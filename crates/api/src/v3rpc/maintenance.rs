@@ -9,9 +9,10 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
-use etched_member::corruption::hash_in_turn;
-use etched_member::flush::defragment;
-use etched_member::{peers, version_monitor};
+use etched_member::integrity::corruption::hash_in_turn;
+use etched_member::jobs::version_monitor;
+use etched_member::pipeline::flush::defragment;
+use etched_member::pipeline::peers;
 use etched_proto::etcdserverpb as pb;
 use tonic::Status;
 

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_member::member_state::MemberState;
+use etched_member::state::member::MemberState;
 use http::Response;
 use tokio::sync::watch;
 use tonic::Status;
@@ -20,8 +20,11 @@ const PATIENCE: u32 = 3;
 /// Sets [`MemberState::leaderless`] when there has been no leader for too long. Runs until the server stops.
 pub async fn watch_leader(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let mut without = 0;
-    while etched_member::background::wait_unless_stopped(shared.config.election_timeout, &mut stop)
-        .await
+    while etched_member::state::background::wait_unless_stopped(
+        shared.config.election_timeout,
+        &mut stop,
+    )
+    .await
     {
         without = if shared.leader() == 0 { without + 1 } else { 0 };
         let leaderless = without >= PATIENCE;

@@ -63,7 +63,7 @@ pub(super) async fn snapshot(
     let writer = Arc::clone(&shared);
     let work = move || {
         let _turn = turn;
-        etched_member::background::lower_priority();
+        etched_member::state::background::lower_priority();
         if let Err(status) = send(&writer, &view, &to) {
             // Nobody is there to hear it when the client has gone.
             let _ = to.blocking_send(Err(status));

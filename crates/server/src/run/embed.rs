@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
-use etched_member::config::{Config, Listen, ListenAddress};
+use etched_member::state::config::{Config, Listen, ListenAddress};
 use tokio::sync::watch;
 
 use crate::error::MemberError;

@@ -15,20 +15,23 @@ use etched_audit::Audit;
 use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
-use etched_member::bootstrap::initial_cluster::InitialCluster;
-use etched_member::bootstrap::open_storage::open_storage;
-use etched_member::bootstrap::running_cluster::refuse_running_cluster;
-use etched_member::bootstrap::{self, MemberParts};
-use etched_member::config::Config;
-use etched_member::member_state::MemberState;
-use etched_member::peers::ask::PeerClient;
-use etched_member::peers::received_snapshots::ReceivedSnapshots;
-use etched_member::raft::event::Event;
-use etched_member::repair::damage::{Damage, Finding};
-use etched_member::repair::files::RepairFiles;
-use etched_member::repair::ticket::JoinSecret;
-use etched_member::standby::{self, Briefing};
-use etched_member::{corruption, network_thread, publish, root_user, tasks};
+use etched_member::integrity::corruption;
+use etched_member::pipeline::{publish, root_user};
+use etched_member::start::bootstrap::initial_cluster::InitialCluster;
+use etched_member::start::bootstrap::open_storage::open_storage;
+use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
+use etched_member::start::bootstrap::{self, MemberParts};
+use etched_member::start::standby::{self, Briefing};
+use etched_member::start::tasks;
+use etched_member::state::config::Config;
+use etched_member::state::member::MemberState;
+use etched_member::state::network_thread;
+use etched_member::state::peers::ask::PeerClient;
+use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
+use etched_member::state::raft::event::Event;
+use etched_member::state::repair::damage::{Damage, Finding};
+use etched_member::state::repair::files::RepairFiles;
+use etched_member::state::repair::ticket::JoinSecret;
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
 use etched_watch::CatchUp;
@@ -324,7 +327,7 @@ pub(crate) fn start_on<D: Disk>(
     }
     let peers = runtime().map_err(io("start a runtime"))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
-    etched_member::peers::connect(&shared, &remotes, dialer, peers.handle().clone())?;
+    etched_member::pipeline::peers::connect(&shared, &remotes, dialer, peers.handle().clone())?;
     let flusher = spawn_flusher(&mut booted, &failed_sender);
     if let Err(failure) = booted.raft_thread.start() {
         return Err(restart::after_failed_replay(booted, flusher, failure));
@@ -428,7 +431,7 @@ impl Running {
         if !shared.is_leader() || *shared.removed().borrow() || *shared.needs_restart().borrow() {
             return;
         }
-        let Some(to) = etched_member::peers::longest_connected(shared) else { return };
+        let Some(to) = etched_member::pipeline::peers::longest_connected(shared) else { return };
         let deadline = Instant::now() + shared.config.request_timeout();
         shared.tell_raft(Event::Resign(to));
         while [0, shared.member_id].contains(&shared.leader()) {
@@ -477,7 +480,7 @@ fn spawn_flusher<D: Disk>(
 }
 
 fn spawn_raft_thread<D: Disk>(
-    raft_thread: etched_member::raft::RaftThread<D>,
+    raft_thread: etched_member::pipeline::raft::RaftThread<D>,
     failed: watch::Sender<Option<String>>,
 ) -> JoinHandle<()> {
     spawn_vital("raft", failed, move || raft_thread.run())
@@ -489,7 +492,7 @@ fn spawn_catch_up(
     failed: watch::Sender<Option<String>>,
 ) -> JoinHandle<()> {
     spawn_vital("watch-catch-up", failed, move || {
-        etched_member::watch_catch_up::run(catch_up, &shared)
+        etched_member::pipeline::watch_catch_up::run(catch_up, &shared)
     })
 }
 
@@ -513,7 +516,7 @@ fn spawn_vital<E: ToString>(
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     std::thread::Builder::new()
         .name(name.to_owned())
-        .stack_size(etched_member::background::STACK_BYTES)
+        .stack_size(etched_member::state::background::STACK_BYTES)
         .spawn(work)
         .expect("the system starts the few threads a server needs")
 }
@@ -577,7 +580,7 @@ fn spawn_peers(
     spawn("peers", move || {
         let (local, shared) = (LocalSet::new(), api.member());
         network_thread::enter::enter(&local, shared, number);
-        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
+        local.spawn_local(etched_member::requests::leases::pulse::run(Arc::clone(shared), number));
         let (sender, receiver) = mpsc::unbounded_channel();
         spawn_accept(&local, bound, &[sender], &stopped);
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
@@ -608,7 +611,10 @@ fn spawn_network<D: Disk>(
         handles.push(spawn(&format!("network-{number}"), move || {
             let (local, shared) = (LocalSet::new(), api.member());
             network_thread::enter::enter(&local, shared, number);
-            local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
+            local.spawn_local(etched_member::requests::leases::pulse::run(
+                Arc::clone(shared),
+                number,
+            ));
             if let Some((bound, senders, disk)) = accepting {
                 let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
                 local.spawn_local(async move {

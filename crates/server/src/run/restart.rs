@@ -13,12 +13,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
-use etched_member::bootstrap::MemberParts;
-use etched_member::config::Config;
-use etched_member::peers::received_snapshots::ReceivedSnapshots;
-use etched_member::repair::damage::{Damage, Finding, Kind};
-use etched_member::repair::files::RepairFiles;
-use etched_member::standby::{self, Briefing, Start};
+use etched_member::start::bootstrap::MemberParts;
+use etched_member::start::standby::{self, Briefing, Start};
+use etched_member::state::config::Config;
+use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
+use etched_member::state::repair::damage::{Damage, Finding, Kind};
+use etched_member::state::repair::files::RepairFiles;
 use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etched_member::config::{Config, Listen, Tls};
+use etched_member::state::config::{Config, Listen, Tls};
 use etched_net::tls_accept::TlsAcceptor;
 use etched_tls::{Client, Error, Expected, Report, Server, TlsInfo};
 

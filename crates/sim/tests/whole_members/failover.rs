@@ -6,7 +6,7 @@ use std::time::Duration;
 use etched_apply::raft_request::Field;
 use etched_authentication::NoCredentials;
 use etched_fuzz::Rng;
-use etched_member::member_state::MemberState;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};

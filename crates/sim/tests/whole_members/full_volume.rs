@@ -8,7 +8,7 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_authentication::NoCredentials;
 use etched_fuzz::Rng;
-use etched_member::member_state::MemberState;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::{self as pb, InternalRaftRequest};
 use prost::Message;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use etched_fuzz::Rng;
-use etched_member::member_state::MemberState;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etched_proto::etcdserverpb::request_op::Request as Op;

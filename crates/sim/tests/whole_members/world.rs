@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use etched_fuzz::Rng;
-use etched_member::clock;
-use etched_member::config::{Config, Feature};
+use etched_member::state::clock;
+use etched_member::state::config::{Config, Feature};
 use etched_sim::cluster::{FaultRates, Network};
 
 use crate::checks::Checks;

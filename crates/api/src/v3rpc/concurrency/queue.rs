@@ -17,7 +17,7 @@ use bytes::Bytes;
 use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
-use etched_member::spans;
+use etched_member::state::spans;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use prost::Message as _;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_bolt::etcd;
 use etched_datadir::buckets::{self, Sink};
-use etched_member::member_state::MemberState;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::RangeRequest;
 
 /// By name. As bytes: only what differs has to be read by somebody.

@@ -1,0 +1,4 @@
+//! Compares the data of members, and helps those whose data are damaged.
+
+pub mod corruption;
+pub mod repair;

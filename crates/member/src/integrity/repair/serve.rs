@@ -1,0 +1,115 @@
+//! Answers the requests of [`protocol`](crate::state::repair::protocol) for a running member. `SECURITY.md` says who may send each.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::donor::{self, Rows};
+use super::{compare, join, promote};
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use crate::state::repair::history::History;
+use crate::state::repair::protocol::{
+    Caller, ClusterView, JOIN, PROMOTE, ROLLING_HASH, RollingRequest, STATUS, STORE, STORE_HASH,
+    Status, StatusRequest, StoreHashRequest, StoreRequest,
+};
+use crate::state::repair::refusal::Refusal;
+use crate::state::repair::survey;
+
+/// The body of a successful response.
+pub enum Answer {
+    Json(String),
+    Store(Rows),
+}
+
+/// Answers a POST to `path` that has come from this address. A path whose gate is off does not exist.
+///
+/// # Errors
+/// [`Refusal`].
+pub async fn answer(
+    shared: &Arc<MemberState>,
+    from: Option<SocketAddr>,
+    path: &str,
+    body: &[u8],
+) -> Result<Answer, Refusal> {
+    let (repairs, admits) =
+        (shared.config.has(Gate::SelfRepair), shared.config.has(Gate::AutoJoin));
+    match path {
+        STATUS => encode(&status(shared, decode(body)?).await),
+        JOIN if admits => encode(&join::admit(shared, decode(body)?).await?),
+        PROMOTE if admits => {
+            let learner = decode(body)?;
+            check_cluster(shared, learner, None)?;
+            encode(&promote::for_learner(shared, learner.member_id).await?)
+        }
+        ROLLING_HASH if repairs => {
+            let RollingRequest { caller, history, from, to } = decode(body)?;
+            check_cluster(shared, caller, history.as_ref())?;
+            encode(&compare::rolling_hash(shared, from, to).await)
+        }
+        STORE_HASH if repairs => {
+            let StoreHashRequest { caller, history, revision } = decode(body)?;
+            check_cluster(shared, caller, history.as_ref())?;
+            encode(&compare::store_hash(shared, revision).await?)
+        }
+        STORE if repairs => {
+            let request: StoreRequest = decode(body)?;
+            check_cluster(shared, request.caller, None)?;
+            donor::send(shared, request, from).await.map(Answer::Store)
+        }
+        _ => Err(Refusal::NoSuchPath),
+    }
+}
+
+fn check_cluster(
+    shared: &MemberState,
+    caller: Caller,
+    history: Option<&History>,
+) -> Result<(), Refusal> {
+    if caller.cluster_id != shared.cluster_id {
+        Err(Refusal::OtherCluster)
+    } else if history.is_some_and(|history| shared.history().contradicts(history)) {
+        Err(Refusal::OtherHistory)
+    } else {
+        Ok(())
+    }
+}
+
+async fn status(shared: &MemberState, request: StatusRequest) -> Status {
+    let (config, repair) = (&shared.config, &shared.repair);
+    if let Some(member) = survey::at(&shared.members(), &request.waiting) {
+        repair.note_repair_of(member.id);
+    }
+    let read = tokio::time::timeout(config.election_timeout, shared.wait_for_linearizable_read());
+    let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
+    let (members, history) = (shared.members(), shared.history());
+    let removals = repair.removals.lock().clone();
+    Status::Running(ClusterView {
+        cluster_id: shared.cluster_id,
+        member_id: shared.member_id,
+        members,
+        is_leader: shared.is_leader(),
+        has_leader: shared.leader() != 0 && *shared.published.borrow(),
+        is_confirmed,
+        sends_store: config.has(Gate::SelfRepair),
+        admits: config.has(Gate::AutoJoin),
+        promotes_itself: repair.promotes_itself.load(Ordering::Relaxed),
+        history: config.has(Gate::SelfRepair).then_some(history),
+        last_index: shared.replayed.max(shared.log_position().commit),
+        removals,
+        applied: repair.applied.lock().clone(),
+    })
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+    serde_json::from_slice(body).map_err(|error| Refusal::Malformed(error.to_string()))
+}
+
+fn encode(answer: &impl Serialize) -> Result<Answer, Refusal> {
+    serde_json::to_string(answer)
+        .map(Answer::Json)
+        .map_err(|error| Refusal::Failed(error.to_string()))
+}

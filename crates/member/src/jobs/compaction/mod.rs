@@ -1,0 +1,57 @@
+//! Proposes compactions, and avoids those that would damage members of etcd.
+//!
+//! If one revision deletes a key and puts it again, etcd loses the put in a compaction at that revision, and exits when
+//! the key is read. A transaction with a deletion up to the end of all keys can do this. etched keeps the put, but
+//! other members may run etcd. So in a cluster with other members, etched proposes such a compaction at a lower
+//! revision (see [`Reader::safe_compact_revision`](etched_mvcc::Reader::safe_compact_revision)).
+
+pub mod auto;
+
+use std::sync::Arc;
+
+use etched_apply::answer::{Answer, Outcome};
+use etched_apply::error::Error;
+use etched_apply::raft_request::Field;
+use etched_authentication::HasCredentials;
+use etched_proto::etcdserverpb::CompactionRequest;
+use prost::Message as _;
+
+use crate::state::member::MemberState;
+
+/// Proposes a compaction at the requested revision, or at one just below it.
+///
+/// # Errors
+/// The errors of any proposal. An error of apply is inside the outcome.
+pub async fn propose(
+    shared: &Arc<MemberState>,
+    credentials: impl HasCredentials,
+    asked: CompactionRequest,
+) -> Result<Outcome, Error> {
+    let revision = safe(shared, asked.revision).await?;
+    let body = CompactionRequest { revision, ..asked }.encode_to_vec();
+    let mut outcome = shared.propose(credentials, Field::Compaction, &body).await?;
+    if revision < asked.revision && matches!(outcome.result, Err(Error::Compacted)) {
+        // The last compaction removed everything that this one may remove.
+        outcome.result = Ok(Answer::Done);
+    }
+    Ok(outcome)
+}
+
+async fn safe(shared: &Arc<MemberState>, revision: i64) -> Result<i64, Error> {
+    let alone = shared.cluster.read().members.len() < 2;
+    if alone || revision <= shared.reader.compact_revision() {
+        return Ok(revision);
+    }
+    if revision > shared.reader.current_revision() {
+        // Another member may be ahead.
+        shared.wait_for_linearizable_read().await?;
+    }
+    let reader = shared.reader.clone();
+    let found = tokio::task::spawn_blocking(move || match reader.safe_compact_revision(revision) {
+        // No later revision is safe, or there was another compaction in between.
+        Err(etched_mvcc::Error::Compacted) => reader.compact_revision(),
+        // Damaged records are reported by those threads that need them.
+        found => found.unwrap_or(revision),
+    });
+    found.await.map_err(|_| Error::Stopped)
+}

@@ -1,0 +1,67 @@
+//! The feature gate `SetMemberLocalAddr`: the own address from which a member connects to the others.
+//!
+//! On a machine with several addresses, a peer may only accept connections from the address that the member advertises,
+//! for example because its certificate or a firewall names that address.
+
+use std::net::IpAddr;
+
+use crate::state::config::Config;
+use crate::state::gate::Gate;
+
+/// The first address in `--initial-advertise-peer-urls` that others can reach. None when the gate is off or when there
+/// is no such address; then the system chooses.
+pub fn local_address(config: &Config) -> Option<IpAddr> {
+    if !config.has(Gate::SetMemberLocalAddr) {
+        return None;
+    }
+    let urls = &config.advertise_peer_urls;
+    let found = urls.iter().find_map(|url| reachable(url));
+    match found {
+        Some(address) => tracing::info!(LocalAddr = %address, "setting member local address"),
+        None => tracing::warn!(
+            "advertise-peer-urls" = ?urls,
+            "unable to set a member local address due to lack of suitable local addresses"
+        ),
+    }
+    found
+}
+
+/// The address that a URL has instead of a name, unless it is a loopback address or no address at all.
+fn reachable(url: &str) -> Option<IpAddr> {
+    let url: http::Uri = url.parse().ok()?;
+    let host = url.host()?.trim_start_matches('[').trim_end_matches(']');
+    let address: IpAddr = host.parse().ok()?;
+    let plain = address.to_canonical();
+    (!plain.is_loopback() && !plain.is_unspecified()).then_some(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::config::Feature;
+
+    use super::*;
+
+    #[test]
+    fn the_first_advertised_address_that_others_can_reach_is_the_local_one() {
+        let local = |enabled, urls: &[&str]| {
+            let feature = Feature { name: "SetMemberLocalAddr", beta: false, enabled };
+            local_address(&Config {
+                features: vec![feature],
+                advertise_peer_urls: urls.iter().map(|url| (*url).to_owned()).collect(),
+                ..Config::default()
+            })
+        };
+        let urls = [
+            "http://m0.test:2380",
+            "http://127.0.0.1:2380",
+            "http://0.0.0.0:2380",
+            "http://[::1]:2380",
+            "https://192.0.2.7:2380",
+            "https://[2001:db8::7]:2380",
+        ];
+        assert_eq!(local(true, &urls), Some([192, 0, 2, 7].into()));
+        assert_eq!(local(true, &urls[5..]), "2001:db8::7".parse().ok());
+        assert_eq!(local(true, &urls[..4]), None);
+        assert_eq!(local(false, &urls), None);
+    }
+}

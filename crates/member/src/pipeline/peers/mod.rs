@@ -1,0 +1,267 @@
+//! Connects the transport with the raft thread.
+//!
+//! ```text
+//! Transport ── process, report_* ──> Inbox ──> raft thread ── messages ──> Transport
+//! ```
+//! The transport only puts events into the inbox. The raft thread handles them.
+
+pub mod local_address;
+pub mod receive_snapshot;
+pub mod send_snapshot;
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use etched_cluster::member::Member;
+use etched_datadir::error::StartError;
+use etched_proto::raftpb::Message;
+use etched_storage::View;
+use etched_transport::{
+    Config as TransportConfig, Dialer, MessageRefused, Raft, SnapshotBody, SnapshotRefused,
+    Transport,
+};
+use etched_wal::disk::RealDisk;
+use tokio::runtime::Handle;
+
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use crate::state::peers::network::Network;
+use crate::state::raft::event::Event;
+
+/// Why messages are refused at the end.
+const STOPPING: &str = "the server is stopping";
+/// Why a snapshot message without data is refused.
+const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
+
+/// Puts a message of another member into the inbox.
+///
+/// # Errors
+/// [`MessageRefused::Full`].
+pub fn receive(shared: &MemberState, message: Message) -> Result<(), MessageRefused> {
+    if !shared.incoming.try_add(&message) {
+        return Err(MessageRefused::Full);
+    }
+    shared.inbox.push(Event::Message(Box::new(message)));
+    Ok(())
+}
+
+/// The header with which this member shows its history in raft's requests.
+pub fn history_header(shared: &MemberState) -> Option<String> {
+    shared.config.has(Gate::SelfRepair).then(|| serde_json::to_string(&shared.history()).ok())?
+}
+
+/// Whether this member talks to the member `from`, which has sent this history and these peer URLs.
+pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
+    let (is_member, is_removed) = {
+        let cluster = shared.cluster();
+        (cluster.members.contains_key(&from), cluster.removed.contains(&from))
+    };
+    // A removed member must hear that, also after `--force-new-cluster`.
+    if is_removed || !shared.config.has(Gate::SelfRepair) {
+        return true;
+    }
+    let other = serde_json::from_str(header).unwrap_or_default();
+    let is_apart = shared.history().contradicts(&other);
+    if is_apart && !is_member {
+        shared.repair.callers.add(peer_urls);
+    } else if !is_apart && is_member {
+        shared.repair.forks.connected(from, other, &shared.repair.history.lock());
+        if !header.is_empty() {
+            shared.repair.met.notify_one();
+        }
+    }
+    !is_apart
+}
+
+/// The transport, as the member sees it.
+struct TransportHandle {
+    /// Weak, because this state owns this handle.
+    shared: Weak<MemberState>,
+}
+
+impl Network for TransportHandle {
+    fn send(&self, messages: Vec<Message>) {
+        if let Some(shared) = self.shared.upgrade()
+            && let Some(transport) = shared.transport.get()
+        {
+            transport.send(messages);
+        }
+    }
+
+    fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
+        let Some(shared) = self.shared.upgrade() else { return false };
+        let sender = Arc::clone(&shared);
+        shared
+            .threads
+            .spawn("snapshot", move || send_snapshot::send(&sender, message, &view))
+            .is_ok()
+    }
+
+    fn active_since(&self, id: u64) -> Option<Instant> {
+        Some(self.shared.upgrade()?.transport.get()?.active_since(id)?.into_std())
+    }
+}
+
+/// The raft thread, as the transport sees it.
+struct RaftHandle {
+    /// Weak, because this state owns the transport, and the transport owns this.
+    shared: Weak<MemberState>,
+}
+
+impl RaftHandle {
+    /// Puts a message into the inbox, if there is space.
+    fn enter(&self, message: Message) -> Result<(), MessageRefused> {
+        let gone = || MessageRefused::Because(STOPPING.to_owned());
+        let shared = self.shared.upgrade().ok_or_else(gone)?;
+        receive(&shared, message)
+    }
+
+    fn tell(&self, event: Event) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.inbox.push(event);
+        }
+    }
+}
+
+impl Raft for RaftHandle {
+    fn process(&self, message: Message) -> Result<(), MessageRefused> {
+        if send_snapshot::is_snapshot(&message) {
+            // The log would get a snapshot mark without a store for it, and each later start would fail.
+            return Err(MessageRefused::Because(WITHOUT_DATABASE.to_owned()));
+        }
+        self.enter(message)
+    }
+
+    fn is_id_removed(&self, id: u64) -> bool {
+        self.shared.upgrade().is_some_and(|shared| shared.cluster.read().removed.contains(&id))
+    }
+
+    fn history(&self) -> Option<String> {
+        history_header(&*self.shared.upgrade()?)
+    }
+
+    fn accepts_history(&self, from: u64, history: &str, peer_urls: &str) -> bool {
+        self.shared
+            .upgrade()
+            .is_none_or(|shared| accepts_history(&shared, from, history, peer_urls))
+    }
+
+    fn report_unreachable(&self, id: u64) {
+        self.tell(Event::Unreachable(id));
+    }
+
+    fn report_down(&self, id: u64) {
+        self.tell(Event::Down(id));
+    }
+
+    fn report_connected(&self, id: u64) {
+        self.tell(Event::Connected(id));
+    }
+
+    fn report_snapshot(&self, id: u64, sent: bool) {
+        self.tell(Event::SnapshotSent(id, sent));
+    }
+
+    /// A learner may know of the removal before any voter does. The voters would then still need this member's vote.
+    fn removed(&self, by: u64) {
+        if let Some(shared) = self.shared.upgrade()
+            && shared.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
+        {
+            shared.leave();
+        }
+    }
+
+    fn receive_snapshot(
+        &self,
+        message: Message,
+        database: SnapshotBody,
+    ) -> Pin<Box<dyn Future<Output = Result<(), SnapshotRefused>> + Send + '_>> {
+        Box::pin(async move {
+            let shared = self.shared.upgrade();
+            let shared = shared.ok_or_else(|| SnapshotRefused::Save(STOPPING.to_owned()))?;
+            let mark = send_snapshot::announced_mark(&message).unwrap_or_default();
+            let index = mark.index;
+            receive_snapshot::receive(&shared, mark, database)
+                .await
+                .map_err(|error| SnapshotRefused::Save(error.to_string()))?;
+            tracing::info!("snapshot-index" = index, "received and saved database snapshot");
+            self.enter(message).map_err(|refused| {
+                receive_snapshot::discard(&shared, RealDisk, index);
+                SnapshotRefused::Process(refused.to_string())
+            })
+        })
+    }
+}
+
+/// Connects to the other members. `remotes` are the members of a cluster that this one is about to join. The
+/// connections run on `runtime`.
+///
+/// # Errors
+/// [`StartError::Bootstrap`]: a peer URL is not valid.
+pub fn connect(
+    shared: &Arc<MemberState>,
+    remotes: &[Member],
+    dialer: Dialer,
+    runtime: Handle,
+) -> Result<(), StartError> {
+    let config = &shared.config;
+    shared.peers_runtime.get_or_init(|| runtime.clone());
+    let transport = TransportConfig {
+        id: shared.member_id,
+        cluster_id: shared.cluster_id,
+        urls: config.advertise_peer_urls.clone(),
+        version: etched_cluster::version::ETCD_VERSION,
+        dialer,
+        read_timeout: config.raft_read_timeout,
+        write_timeout: config.raft_write_timeout,
+        runtime,
+    };
+    let bad = |error: etched_transport::Error| StartError::Bootstrap(error.to_string());
+    let raft = Arc::new(RaftHandle { shared: Arc::downgrade(shared) });
+    let transport = Transport::new(transport, raft).map_err(bad)?;
+    for remote in remotes {
+        transport.add_remote(remote.id, &remote.peer_urls).map_err(bad)?;
+    }
+    let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
+    for member in members.iter().filter(|member| member.id != shared.member_id) {
+        transport.add_peer(member.id, &member.peer_urls).map_err(bad)?;
+    }
+    let is_first = shared.transport.set(transport).is_ok();
+    debug_assert!(is_first, "a member has one transport");
+    shared.network.get_or_init(|| Box::new(TransportHandle { shared: Arc::downgrade(shared) }));
+    Ok(())
+}
+
+/// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than
+/// `wait`.
+pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) -> bool {
+    let (from, began) = (shared.leader(), tokio::time::Instant::now());
+    tracing::info!(
+        "local-member-id" = %format!("{:x}", shared.member_id),
+        "current-leader-member-id" = %format!("{from:x}"),
+        "transferee-member-id" = %format!("{to:x}"),
+        "leadership transfer starting"
+    );
+    shared.inbox.push(Event::Transfer(to));
+    if !shared.wait_for_leader(began + wait, |leader| leader == to).await {
+        return false;
+    }
+    tracing::info!(
+        "local-member-id" = %format!("{:x}", shared.member_id),
+        "old-leader-member-id" = %format!("{from:x}"),
+        "new-leader-member-id" = %format!("{to:x}"),
+        took = ?began.elapsed(),
+        "leadership transfer finished"
+    );
+    true
+}
+
+/// The voter that has been connected for longest.
+pub fn longest_connected(shared: &MemberState) -> Option<u64> {
+    let cluster = shared.cluster.read();
+    let voters = cluster.members.values().filter(|member| !member.is_learner);
+    let connected = voters.filter_map(|member| Some((shared.active_since(member.id)?, member.id)));
+    connected.min().map(|(_, id)| id)
+}

@@ -1,0 +1,65 @@
+//! Logs messages of other members that the raft thread drops. There is at most one line for each kind in ten seconds.
+
+use std::mem::{Discriminant, discriminant};
+use std::time::{Duration, Instant};
+
+use etched_consensus::InvalidMessage;
+
+use crate::state::clock;
+
+/// Time between two lines of one kind.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why a message is dropped.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Reason {
+    #[error("dropped entries of the leader: apply or the store's disk is behind")]
+    StoreIsBehind,
+    #[error("dropped proposals of another member: too many wait; their clients get a timeout")]
+    TooManyHeld,
+    #[error("dropped proposals of another member: {0}")]
+    Proposal(InvalidMessage),
+    #[error("ignored a message of another member: {0}")]
+    Invalid(InvalidMessage),
+}
+
+/// For each kind: when its last line was written, and the messages that were dropped since then.
+#[derive(Debug, Default)]
+pub(super) struct Dropped(Vec<(Discriminant<Reason>, Instant, u64)>);
+
+impl Dropped {
+    /// Counts a dropped message. Returns whether that was logged.
+    pub(super) fn count(&mut self, reason: Reason) -> bool {
+        let (kind, now) = (discriminant(&reason), clock::now());
+        let count = match self.0.iter_mut().find(|(other, ..)| *other == kind) {
+            Some((_, logged, count)) if now.duration_since(*logged) < INTERVAL => {
+                *count += 1;
+                return false;
+            }
+            Some((_, logged, count)) => {
+                *logged = now;
+                std::mem::take(count) + 1
+            }
+            None => {
+                self.0.push((kind, now, 0));
+                1
+            }
+        };
+        tracing::warn!(messages = count, "{reason}");
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_kind_is_logged_at_once_and_then_once_in_an_interval() {
+        let mut dropped = Dropped::default();
+        assert!(dropped.count(Reason::StoreIsBehind) && dropped.count(Reason::TooManyHeld));
+        assert!(!dropped.count(Reason::StoreIsBehind));
+        tokio::time::advance(INTERVAL).await;
+        assert!(dropped.count(Reason::StoreIsBehind));
+    }
+}

@@ -1,0 +1,59 @@
+//! Proposes requests again that were lost with a leader or with a connection.
+//!
+//! ```text
+//! proposed in term T ──> applied: the client is answered
+//!                   ├──> an entry of a later term is applied first: it is lost, and proposed again
+//!                   └──> the connection to the leader is new: it is sent again, and the leader takes it once
+//! ```
+//! This holds only for [bound](etched_consensus::Binding) proposals whose clients still wait. Membership changes and the
+//! leader's revocations of expired leases are never repeated. After a snapshot the member restarts without its waiting
+//! clients, because the snapshot does not show which requests it has.
+
+use etched_consensus::Proposed;
+use etched_wal::disk::Disk;
+
+use super::{Fatal, RaftThread};
+
+impl<D: Disk> RaftThread<D> {
+    /// Proposes the next batch in a cluster. Returns false, and leaves the batch, if no leader takes it.
+    pub(super) fn propose_batch(&mut self) -> Result<bool, Fatal> {
+        match self.node.propose_bound(self.next_batch.iter().map(|(_, data)| data.clone()))? {
+            Proposed::Refused => return Ok(false),
+            Proposed::Unbound => self.next_batch.clear(),
+            Proposed::Bound(binding) => self.waiters.bind(binding, self.next_batch.drain(..)),
+        }
+        Ok(true)
+    }
+
+    /// Called before a batch is made. Lost proposals go first, because they have waited longest.
+    pub(super) fn repeat_lost_proposals(&mut self) {
+        let Some(term) = self.node.term_of(self.applied).filter(|term| *term > self.applied_term)
+        else {
+            return;
+        };
+        self.applied_term = term;
+        // Apply takes the client of an entry before it raises its index.
+        let lost = self.waiters.unbind_before(term);
+        if !lost.is_empty() {
+            tracing::info!(requests = lost.len(), "proposing again what a former leader has lost");
+            self.next_batch.splice(..0, lost);
+        }
+    }
+
+    /// Whether apply is about to show that proposals are lost.
+    pub(super) fn awaits_later_term(&self) -> bool {
+        self.applied_term < self.node.term()
+            && self.node.term_of(self.last_committed) > Some(self.applied_term)
+    }
+
+    /// Called when `peer` has opened a stream. Messages in its previous stream may be lost.
+    pub(super) fn on_connected(&mut self, peer: u64) {
+        if peer != self.node.leader() {
+            return;
+        }
+        self.reads.leader_changed(crate::state::clock::now());
+        for batch in self.waiters.bound().chunk_by(|one, other| one.0 == other.0) {
+            self.node.forward(batch[0].0, batch.iter().map(|(.., data)| data.clone()));
+        }
+    }
+}

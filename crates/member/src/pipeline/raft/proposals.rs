@@ -1,0 +1,259 @@
+//! Decides which proposals get into the next batch.
+//!
+//! ```text
+//! own clients ──> waiting (new data) ──memory and log have space──> next batch ──> raft
+//!             └──> deletions, alarms ... ───────────────────────────^
+//! other members ──> raft, or held until this member can take them
+//! ```
+//! A proposal waits for a leader, for the log, for apply and for the flusher. It is dropped when its client has given
+//! up.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_apply::quota;
+use etched_apply::raft_request::{self, Field};
+use etched_proto::raftpb::{self, EntryType};
+use etched_wal::disk::Disk;
+
+use super::dropped::Reason;
+use super::{Fatal, RaftThread};
+use crate::state::clock;
+use crate::state::member::MemberState;
+
+/// Most bytes of proposals in one batch. The others wait for the next one. Otherwise a few hundred large values would
+/// be in memory twice, and the first of them would wait for the last.
+const BATCH_BYTES_MAX: usize = 16 << 20;
+
+/// While so many committed entries wait for apply, no further ones are proposed. etcd refuses requests at this number.
+const UNAPPLIED_MAX: u64 = 5_000;
+
+/// Entries of other members are not taken when so many times
+/// [`MemberState::unstored_bytes_max`] wait for apply and the flusher.
+const FOREIGN_MEMORY_TIMES: usize = 4;
+
+impl MemberState {
+    /// Bytes of the committed changes that are not in the store's file yet.
+    fn unstored_bytes(&self) -> usize {
+        self.raft_status.unapplied_bytes.load(Ordering::Acquire) + self.reader.memory_bytes()
+    }
+
+    /// Above so many of these bytes, proposals with new data wait for the flusher.
+    fn unstored_bytes_max(&self) -> usize {
+        self.flush.waiting_bytes_max().min(etched_budgets::get().unstored)
+    }
+
+    /// Whether proposals with new data will soon have to wait for the flusher. Callers that write much should wait
+    /// now, so that the others need not. On a full disk nobody waits, because these proposals are refused.
+    pub fn flusher_is_behind(&self) -> bool {
+        self.unstored_bytes() >= self.unstored_bytes_max() / 4 * 3 && !self.disk_is_full()
+    }
+}
+
+impl<D: Disk> RaftThread<D> {
+    pub(super) fn propose_own(&mut self, field: Field, message: &impl prost::Message) {
+        let id = self.shared.ids.next();
+        self.next_batch.push((id, raft_request::encode_message(id, field, message)));
+    }
+
+    /// Whether this member knows the leader.
+    pub(super) fn has_leader(&self) -> bool {
+        self.node.leader() != 0 && self.leadership_check.is_none()
+    }
+
+    /// Whether so much waits for the log or for apply that this member proposes nothing.
+    pub(super) fn is_behind(&self) -> bool {
+        self.log.has_too_many_waiting_bytes() || self.apply_is_behind()
+    }
+
+    const fn apply_is_behind(&self) -> bool {
+        self.last_committed - self.applied >= UNAPPLIED_MAX
+    }
+
+    /// Whether any proposal waits.
+    pub(super) fn has_proposals(&self) -> bool {
+        !self.next_batch.is_empty()
+            || !self.waiting.is_empty()
+            || !self.forwarded.is_empty()
+            || self.has_changes()
+    }
+
+    fn has_changes(&self) -> bool {
+        !self.changes.is_empty() || !self.forwarded_changes.is_empty()
+    }
+
+    /// Whether [`Self::propose`] would take a waiting proposal.
+    pub(super) fn can_propose(&self) -> bool {
+        let has_own = !self.waiting.is_empty() && self.has_space_for_data()
+            || self.has_changes() && self.node.takes_changes();
+        has_own && self.has_leader() && !self.is_behind()
+            || !self.forwarded.is_empty() && self.takes_forwarded()
+    }
+
+    pub(super) fn propose(&mut self) -> Result<(), Fatal> {
+        self.propose_forwarded();
+        if !self.has_leader() || self.is_behind() {
+            self.drop_abandoned();
+            self.drop_abandoned_changes();
+            return Ok(());
+        }
+        if self.shared.disk_is_full() {
+            self.refuse_new_data();
+        }
+        if self.has_space_for_data() {
+            let most = self.memory_left().min(self.log.batch_bytes_max());
+            self.take_waiting(most.min(BATCH_BYTES_MAX));
+        } else {
+            self.drop_abandoned();
+        }
+        self.propose_changes()?;
+        if self.next_batch.is_empty() {
+            return Ok(());
+        }
+        self.shared.timings.taken(&self.next_batch);
+        if self.node.syncs_inline() {
+            self.node.propose(self.next_batch.drain(..).map(|(_, data)| data))?;
+        } else if !self.propose_batch()? {
+            // The leadership is being transferred. The next leader gets these proposals, except revocations of leases
+            // that have expired here: the next leader gives all leases their full time again.
+            self.drop_abandoned();
+            let waiters = &self.waiters;
+            self.next_batch.retain(|(id, data)| waiters.has(*id) || !raft_request::revokes(data));
+        }
+        Ok(())
+    }
+
+    /// Moves proposals with new data to the next batch, up to `most` bytes of them. The first one is always moved,
+    /// because there is reserved space for it.
+    fn take_waiting(&mut self, most: usize) {
+        let mut bytes = 0;
+        let fits = |(_, data): &&(u64, Bytes)| {
+            let is_first = bytes == 0;
+            bytes += data.len();
+            is_first || bytes <= most
+        };
+        let count = self.waiting.iter().take_while(fits).count();
+        self.next_batch.extend(self.waiting.drain(..count));
+    }
+
+    /// Whether there is space for another proposal with new data. If not, apply or the log thread sends an event when
+    /// there is.
+    fn has_space_for_data(&self) -> bool {
+        self.memory_left() > 0 && self.log.has_space()
+    }
+
+    /// Bytes of the committed changes that are not in the store's file yet.
+    pub(super) fn unstored_bytes(&self) -> usize {
+        self.shared.unstored_bytes()
+    }
+
+    /// Bytes of records that may still be added to those that wait for the flusher.
+    pub(super) fn memory_left(&self) -> usize {
+        self.shared.unstored_bytes_max().saturating_sub(self.unstored_bytes())
+    }
+
+    /// Whether so much waits for apply and the flusher that this member takes no entries of other members.
+    pub(super) fn store_is_behind(&self) -> bool {
+        self.unstored_bytes() >= FOREIGN_MEMORY_TIMES * self.shared.unstored_bytes_max()
+    }
+
+    /// Called while the disk is full. Proposals without new data go on. Clients of the others get the error of
+    /// [`MemberState::admit`]: alarm NOSPACE is about to be raised, so apply
+    /// would refuse these proposals, and in the log they would take the space that deletions need.
+    fn refuse_new_data(&mut self) {
+        let grows = |data: &Bytes| {
+            let decoded = raft_request::decode(data.clone());
+            decoded.is_ok_and(|decoded| decoded.request.as_ref().is_some_and(quota::adds_data))
+        };
+        for (id, data) in std::mem::take(&mut self.waiting) {
+            if !grows(&data) {
+                self.next_batch.push((id, data));
+                continue;
+            }
+            match self.waiters.take(id) {
+                Some(waiter) => self.answer(waiter, Err(Error::NoSpace)),
+                None => self.waiting.push((id, data)),
+            }
+        }
+    }
+
+    /// Takes a proposal of another member, or holds it until that is possible.
+    pub(super) fn on_forwarded(&mut self, message: raftpb::Message) {
+        // A proposal that is bound to another term is dropped at once.
+        let is_stale = ![0, self.node.term()].contains(&message.term());
+        if self.takes_forwarded() || is_stale {
+            return self.step_proposal(message);
+        }
+        // After a pause, the message may have waited since the pause began.
+        let since = self.leadership_check.map_or_else(clock::now, |check| check.since);
+        if !self.forwarded.hold(message, since) {
+            self.dropped.count(Reason::TooManyHeld);
+        }
+    }
+
+    /// A follower only passes these proposals on, so its disks do not matter.
+    fn takes_forwarded(&self) -> bool {
+        let is_behind = || {
+            self.log.holds_forwarded_proposals() || self.apply_is_behind() || self.store_is_behind()
+        };
+        self.has_leader() && self.node.takes_proposals() && !(self.node.is_leader() && is_behind())
+    }
+
+    fn propose_forwarded(&mut self) {
+        if self.forwarded.is_empty() || !self.takes_forwarded() {
+            return;
+        }
+        let timeout = self.shared.config.request_timeout();
+        for message in self.forwarded.take(clock::now(), timeout) {
+            self.step_proposal(message);
+        }
+    }
+
+    fn step_proposal(&mut self, message: raftpb::Message) {
+        let changes = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
+        if !self.node.takes_changes() && message.entries.iter().any(changes) {
+            if !self.forwarded_changes.hold(message, clock::now()) {
+                self.dropped.count(Reason::TooManyHeld);
+            }
+        } else if let Err(refused) = self.node.step(message) {
+            self.dropped.count(Reason::Proposal(refused));
+        }
+    }
+
+    fn propose_changes(&mut self) -> Result<(), Fatal> {
+        // A change must not be made long after its client has seen a timeout.
+        self.drop_abandoned_changes();
+        let timeout = self.shared.config.request_timeout();
+        while self.node.takes_changes()
+            && !self.forwarded_changes.is_empty()
+            && let Some(message) = self.forwarded_changes.next(clock::now(), timeout)
+        {
+            self.step_proposal(message);
+        }
+        // There is one change at a time. The others wait until it is applied.
+        while self.node.takes_changes() && !self.changes.is_empty() {
+            let change = self.changes.remove(0);
+            if self.node.leaves_no_voter(&change) {
+                if let Some(waiter) = self.waiters.take(change.id) {
+                    self.answer(waiter, Err(Error::NotEnoughStarted));
+                }
+            } else if !self.node.propose_conf_change(&change)? {
+                tracing::warn!("dropped a change of the members: nobody takes it");
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn drop_abandoned_changes(&mut self) {
+        let waiters = &self.waiters;
+        self.changes.retain(|change| !waiters.forget_if_gone(change.id) && waiters.has(change.id));
+    }
+
+    /// Drops waiting proposals whose clients have seen a timeout. These clients do not expect a write long after that.
+    pub(super) fn drop_abandoned(&mut self) {
+        let waiters = &self.waiters;
+        self.waiting.retain(|(id, _)| !waiters.forget_if_gone(*id));
+        self.next_batch.retain(|(id, _)| !waiters.forget_if_gone(*id));
+    }
+}

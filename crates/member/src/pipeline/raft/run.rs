@@ -1,0 +1,82 @@
+//! The loop of the raft thread.
+//!
+//! A single member waits for its disk, so it needs a thread of its own. A member of a cluster waits for nothing but
+//! events. Its loop runs as a task on the thread of the transport, and the raft thread sleeps. So a message is read,
+//! stepped and answered without a switch between threads.
+
+use std::future::{Future as _, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use etched_wal::disk::Disk;
+use tokio::time::{Instant, sleep_until};
+
+use super::{Fatal, RaftThread};
+use crate::state::clock;
+
+impl<D: Disk> RaftThread<D> {
+    /// Serves until [`Event::Stop`](super::Event::Stop).
+    ///
+    /// # Errors
+    /// [`Fatal`]: the process must stop.
+    pub fn run(self) -> Result<(), Fatal> {
+        let shared = Arc::clone(&self.shared);
+        let served = self.serve();
+        shared.inbox.close();
+        let Some(Self { apply, log, .. }) = served? else { return Ok(()) };
+        apply.close();
+        Ok(log.close()?)
+    }
+
+    /// Returns None if the thread of the transport has ended first, as it does after a failure of the member.
+    fn serve(mut self) -> Result<Option<Self>, Fatal> {
+        let mut events = Vec::new();
+        while !self.stopping {
+            if !self.node.syncs_inline() {
+                self.log.start_thread();
+                self.apply.start();
+                if let Some(runtime) = self.shared.peers_runtime.get().cloned() {
+                    match runtime.block_on(runtime.spawn(self.serve_with_others())) {
+                        Ok(served) => self = served?,
+                        Err(error) if error.is_panic() => return Err(Fatal::Panic("raft")),
+                        Err(_) => return Ok(None),
+                    }
+                    continue;
+                }
+            }
+            self.shared.inbox.wait(self.next_deadline());
+            self.shared.inbox.take(&mut events);
+            self.handle_events(&mut events)?;
+        }
+        Ok(Some(self))
+    }
+
+    /// Serves until this member stops or is alone.
+    async fn serve_with_others(mut self) -> Result<Self, Fatal> {
+        let mut events = Vec::new();
+        let mut timer = pin!(sleep_until(Instant::now()));
+        // One turn in each poll. Between two turns, the transport sends the messages of the first one.
+        poll_fn(|context| {
+            self.shared.inbox.take(&mut events);
+            if let Err(error) = self.handle_events(&mut events) {
+                return Poll::Ready(Err(error));
+            }
+            if self.stopping || self.node.syncs_inline() {
+                return Poll::Ready(Ok(()));
+            }
+            self.shared.inbox.wake_on_event(context.waker());
+            let Some(deadline) = self.next_deadline() else { return Poll::Pending };
+            // A timer that goes off too early only costs an idle turn. So it is not moved for each later deadline.
+            if timer.is_elapsed() || deadline < timer.deadline().into_std() {
+                timer.as_mut().reset(deadline.into());
+            }
+            if deadline <= clock::now() || timer.as_mut().poll(context).is_ready() {
+                context.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await?;
+        Ok(self)
+    }
+}

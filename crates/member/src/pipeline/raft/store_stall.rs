@@ -1,0 +1,77 @@
+//! Transfers the leadership when the leader's store hangs.
+//!
+//! The log of such a leader still works, so nobody starts an election. But it holds writes back when its memory is
+//! nearly full, and answers none while apply waits. It goes on leading until another member takes over, because the
+//! stores of all members may hang.
+
+use std::time::{Duration, Instant};
+
+use etched_consensus::DISK_STALL_MAX;
+use etched_wal::disk::Disk;
+
+use super::RaftThread;
+use crate::state::member::MemberState;
+
+/// When apply and the flusher of this leader were last seen to work.
+#[derive(Debug)]
+pub(super) struct StoreStall {
+    apply: Progress,
+    flusher: Progress,
+    /// Transfers that no member has accepted. Each one goes to the next member.
+    attempts: usize,
+}
+
+/// An index, and the last time at which it had changed or had no reason to change.
+#[derive(Debug)]
+struct Progress(u64, Instant);
+
+impl Progress {
+    /// Returns for how long `index` has stayed below `goal` without a change.
+    fn stalled(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
+        if index != self.0 || index == goal {
+            *self = Self(index, now);
+        }
+        now.saturating_duration_since(self.1)
+    }
+}
+
+impl StoreStall {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self { apply: Progress(0, now), flusher: Progress(0, now), attempts: 0 }
+    }
+}
+
+impl<D: Disk> RaftThread<D> {
+    /// Called at each tick of a leader.
+    pub(super) fn hand_over_if_store_hangs(&mut self, now: Instant) {
+        let apply = self.store_stall.apply.stalled(self.applied, self.last_committed, now);
+        let flusher = self.store_stall.flusher.stalled(self.stored, self.applied, now);
+        let network = longest_silence(&self.shared);
+        // One entry may take seconds on every member. So apply gets as much time as a client waits.
+        let timeout = self.shared.config.request_timeout();
+        let what = if apply >= timeout {
+            "apply"
+        } else if network >= timeout {
+            // It waits for the store's file, and no lease expires until it runs again.
+            "a network thread"
+        } else if flusher >= DISK_STALL_MAX && self.shared.flusher_is_behind() {
+            "the store's disk"
+        } else {
+            return;
+        };
+        let attempts = self.store_stall.attempts;
+        if !self.node.is_handing_over() && self.node.hand_over(attempts) {
+            let waited = apply.max(flusher).max(network);
+            tracing::error!(
+                "{what} has made no progress for {waited:?}: another member is to lead"
+            );
+            self.store_stall = StoreStall { attempts: attempts + 1, ..StoreStall::new(now) };
+        }
+    }
+}
+
+/// For how long a network thread has kept leases from expiring.
+fn longest_silence(shared: &MemberState) -> Duration {
+    let limit = shared.expiry_limits.lock().iter().flatten().min().copied();
+    limit.map_or(Duration::ZERO, |limit| shared.now().saturating_sub(limit))
+}

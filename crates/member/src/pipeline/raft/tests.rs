@@ -1,0 +1,396 @@
+//! Tests of [`RaftThread`] without any thread. Each test chooses the time, and when the disk answers.
+
+use std::time::Duration;
+
+use etched_cluster::initial::InitialMember;
+use etched_cluster::member::Member;
+use etched_consensus::ConfChangeKind;
+use etched_proto::authpb::UserAddOptions;
+use etched_proto::{etcdserverpb as pb, raftpb};
+use etched_sim::SimDisk;
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use super::*;
+use crate::start::bootstrap::MemberParts;
+use crate::state::config::{Config, Feature};
+use crate::testing;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// A single member.
+fn member() -> RaftThread<SimDisk> {
+    let MemberParts { raft_thread, .. } =
+        testing::start_as(&SimDisk::new(), testing::config()).expect("an empty disk");
+    raft_thread
+}
+
+fn propose(raft_thread: &mut RaftThread<SimDisk>, field: Field, message: &impl prost::Message) {
+    let id = raft_thread.shared.ids.next();
+    let data = raft_request::encode_message(id, field, message);
+    raft_thread.on_event(Event::Propose { id, data, waiter: None }).expect("a working disk");
+}
+
+fn put(raft_thread: &mut RaftThread<SimDisk>) {
+    propose(raft_thread, Field::Put, &pb::PutRequest { key: "k".into(), ..Default::default() });
+}
+
+fn change(raft_thread: &mut RaftThread<SimDisk>, kind: ConfChangeKind, node_id: u64) {
+    // A change without a waiting client is not proposed.
+    std::mem::forget(call(raft_thread, kind, node_id));
+}
+
+/// A client asks for a change of the members.
+fn call(
+    raft_thread: &mut RaftThread<SimDisk>,
+    kind: ConfChangeKind,
+    node_id: u64,
+) -> oneshot::Receiver<Outcome> {
+    let is_learner = kind == ConfChangeKind::AddLearnerNode;
+    let context = Member { id: node_id, is_learner, ..Member::default() }.json();
+    let change = ConfChange { id: raft_thread.shared.ids.next(), kind, node_id, context };
+    let (sender, answer) = oneshot::channel();
+    let waiter = Waiter { thread: 0, sender };
+    raft_thread.on_event(Event::Reconfigure { change, waiter }).expect("a working disk");
+    answer
+}
+
+/// Writes what waits for the log, and returns the event for that. The raft thread does not have it yet.
+fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
+    let mut events = Vec::new();
+    raft_thread.log.turn().expect("a working disk");
+    raft_thread.shared.inbox.take(&mut events);
+    events
+        .into_iter()
+        .rfind(|event| matches!(event, Event::Persisted(_)))
+        .expect("an append waited")
+}
+
+/// Runs the raft thread at `now` until `done`. When a write to the disk is done, there is always another one on its way.
+fn write_until(
+    raft_thread: &mut RaftThread<SimDisk>,
+    now: Instant,
+    done: impl Fn(&RaftThread<SimDisk>) -> bool,
+) {
+    while !done(raft_thread) {
+        let written = persisted(raft_thread);
+        put(raft_thread);
+        raft_thread.advance(now).expect("a working disk");
+        raft_thread.on_event(written).expect("a working disk");
+        raft_thread.advance(now).expect("a working disk");
+        // A membership change follows when the entries before it are applied.
+        for _ in 0..2 {
+            drop(raft_thread.apply.drain().expect("a working disk"));
+            raft_thread.advance(now).expect("a working disk");
+        }
+    }
+}
+
+#[test]
+fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led() {
+    let mut raft_thread = member();
+    let mut now = clock::now();
+    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
+    change(&mut raft_thread, ConfChangeKind::AddNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    drop(raft_thread.apply.drain().expect("a working disk"));
+    put(&mut raft_thread);
+    let until = now + MINUTE;
+    while now < until {
+        raft_thread.advance(now).expect("a working disk");
+        now += raft_thread.shared.config.heartbeat_interval;
+    }
+    assert!(!raft_thread.node.is_leader(), "nobody answers it");
+    assert!(raft_thread.node.disk_waits() > MINUTE / 2);
+    let mut lessor = raft_thread.shared.lessor.lock();
+    let now = now.duration_since(raft_thread.shared.started);
+    lessor.promote(now, Duration::ZERO);
+    assert_eq!(lessor.expired(now + Duration::from_secs(4), 10), [0; 0]);
+    assert_eq!(lessor.expired(now + Duration::from_secs(6), 10), [7]);
+}
+
+/// Leases 7 and 8 expire while a client without a name revokes lease 7 and asks for it again. Returns the leases that
+/// are left. `prepare` proposes entries before that.
+fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
+    let mut raft_thread = member();
+    let now = clock::now();
+    for id in [7, 8] {
+        propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id, ttl: 2 });
+    }
+    raft_thread.advance(now).expect("a working disk");
+    prepare(&mut raft_thread);
+    raft_thread.advance(now).expect("a working disk");
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    assert!(!raft_thread.node.is_sole_leader(), "the log has a thread from now on");
+    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
+    raft_thread.advance(now).expect("a working disk");
+    // Both leases expire before these requests are on disk.
+    let later = raft_thread.shared.now() + Duration::from_millis(2500);
+    assert_eq!(raft_thread.shared.lessor.lock().expired(later, 0), [0; 0]);
+    raft_thread.propose_due_leases(now);
+    raft_thread.advance(now).expect("a working disk");
+    let last = raft_thread.node.last_index();
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
+    raft_thread.shared.lessor.lock().leases()
+}
+
+#[test]
+fn the_end_of_an_expired_lease_does_not_hit_a_new_one_with_its_id() {
+    assert_eq!(leases_after_expiry(|_| {}), [7]);
+}
+
+#[test]
+fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
+    let config = Config {
+        lease_checkpoint_interval: Duration::from_nanos(1),
+        features: vec![Feature { name: "LeaseCheckpoint", beta: false, enabled: true }],
+        ..testing::config()
+    };
+    let parts = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
+    let (mut raft_thread, now) = (parts.raft_thread, clock::now());
+    let shared = Arc::clone(&raft_thread.shared);
+    let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
+    propose(&mut raft_thread, Field::LeaseGrant, &grant);
+    raft_thread.advance(now).expect("a working disk");
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    propose(&mut raft_thread, Field::LeaseGrant, &grant);
+    raft_thread.advance(now).expect("a working disk");
+    // The old lease has 100 seconds left, and is due for a checkpoint before these requests are on disk.
+    shared.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
+    shared.lessor.lock().promote(Duration::ZERO, Duration::ZERO);
+    raft_thread.propose_due_leases(now);
+    raft_thread.advance(now).expect("a working disk");
+    let last = raft_thread.node.last_index();
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
+    let mut lessor = shared.lessor.lock();
+    lessor.promote(Duration::ZERO, Duration::ZERO);
+    let lease = lessor.time_to_live(7, Duration::ZERO, false).expect("the new lease");
+    assert!(lease.remaining > Some(500), "{:?}", lease.remaining);
+}
+
+#[test]
+fn a_user_who_may_not_revoke_an_expired_lease_cannot_keep_it_alive() {
+    let left = leases_after_expiry(|raft_thread| {
+        let (name, options) = ("root".to_owned(), Some(UserAddOptions { no_password: true }));
+        let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
+        let user = pb::AuthUserAddRequest { name, options, ..Default::default() };
+        let put = pb::PutRequest { key: "k".into(), lease: 7, ..Default::default() };
+        propose(raft_thread, Field::Put, &put);
+        raft_thread.advance(raft_thread.next_tick).expect("a working disk");
+        propose(raft_thread, Field::AuthUserAdd, &user);
+        propose(raft_thread, Field::AuthUserGrantRole, &role);
+        propose(raft_thread, Field::AuthEnable, &pb::AuthEnableRequest {});
+    });
+    assert_eq!(left, [0; 0]);
+}
+
+#[test]
+fn the_time_that_a_member_was_alone_under_load_does_not_count_as_a_stall_of_its_disk() {
+    let mut raft_thread = member();
+    let began = clock::now();
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(began).expect("a working disk");
+    change(&mut raft_thread, ConfChangeKind::RemoveNode, 9);
+    raft_thread.advance(began).expect("a working disk");
+    write_until(&mut raft_thread, began, |raft_thread| raft_thread.node.is_sole_leader());
+    assert!(!raft_thread.node.syncs_inline());
+    let later = began + MINUTE;
+    change(&mut raft_thread, ConfChangeKind::AddNode, 8);
+    raft_thread.advance(later).expect("a working disk");
+    write_until(&mut raft_thread, later, |raft_thread| !raft_thread.node.is_sole_leader());
+    raft_thread.advance(later + Duration::from_millis(200)).expect("a working disk");
+    assert_eq!(raft_thread.node.disk_waits(), Duration::from_millis(200));
+}
+
+#[test]
+fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
+    let mut raft_thread = member();
+    let now = clock::now();
+    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
+    change(&mut raft_thread, ConfChangeKind::AddNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    raft_thread.on_event(Event::Transfer(9)).expect("a working disk");
+    assert!(raft_thread.node.is_handing_over());
+    propose(&mut raft_thread, Field::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    put(&mut raft_thread);
+    raft_thread.advance(now).expect("a working disk");
+    assert_eq!(raft_thread.next_batch.len(), 1, "the next leader gets the write alone");
+}
+
+/// A new leader may have renewed the lease, and would get a proposal to revoke it.
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
+    let mut raft_thread = member();
+    propose(&mut raft_thread, Field::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 5 });
+    let checkpoints = vec![pb::LeaseCheckpoint { id: 7, remaining_ttl: 1 }];
+    propose(&mut raft_thread, Field::LeaseCheckpoint, &pb::LeaseCheckpointRequest { checkpoints });
+    change(&mut raft_thread, ConfChangeKind::AddNode, 9);
+    raft_thread.advance(clock::now()).expect("a working disk");
+    drop(raft_thread.apply.drain().expect("a working disk"));
+    let shared = Arc::clone(&raft_thread.shared);
+    shared.lessor.lock().promote(shared.now(), Duration::ZERO);
+    let runs_out = shared.lessor.lock().next_due().expect("it has a second");
+    tokio::time::advance(runs_out + shared.config.election_timeout).await;
+    raft_thread.handle_events(&mut Vec::new()).expect("a working disk");
+    assert!(raft_thread.node.is_leader() && raft_thread.leadership_check.is_some());
+    assert!(raft_thread.next_batch.is_empty(), "the next leader would get its end");
+    raft_thread.leadership_check = None;
+    raft_thread.expiry.next_pass = clock::now();
+    raft_thread.on_time(clock::now());
+    assert_eq!(raft_thread.next_batch.len(), 1, "it had run out");
+}
+
+/// The member of these clients may have a higher quota.
+#[test]
+fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
+    let config = Config { quota_bytes: Some(2 << 20), ..testing::config() };
+    let MemberParts { mut raft_thread, .. } =
+        testing::start_as(&SimDisk::new(), config).expect("an empty disk");
+    let mut raises_with = |field, message: &dyn Fn() -> Vec<u8>| {
+        let (id, body) = (raft_thread.shared.ids.next(), message());
+        let data = raft_request::encode(id, field, &body);
+        let mut events = vec![Event::Propose { id, data, waiter: None }];
+        raft_thread.handle_events(&mut events).expect("a working disk");
+        // Its alarm comes back through its own inbox.
+        raft_thread.shared.inbox.take(&mut events);
+        raft_thread.handle_events(&mut events).expect("a working disk");
+        raft_thread.shared.cluster.read().has_alarm(pb::AlarmType::Nospace)
+    };
+    let value = Bytes::from(vec![b'v'; 1 << 20]);
+    let put = || pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
+    let delete = || pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
+    assert!(!raises_with(Field::Put, &|| put().encode_to_vec()));
+    assert!(!raises_with(Field::Put, &|| put().encode_to_vec()), "there was room before");
+    assert!(!raises_with(Field::DeleteRange, &|| delete().encode_to_vec()), "it has to work");
+    assert!(raises_with(Field::Put, &|| put().encode_to_vec()));
+}
+
+/// So the stores of members with the same log are the same.
+#[test]
+fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
+    let member = |number| InitialMember {
+        name: format!("member{number}"),
+        peer_urls: vec![format!("http://127.0.1.{number}:2380")],
+    };
+    let initial_cluster = (0..5).map(member).collect();
+    let config = Config { name: member(0).name, initial_cluster, ..testing::config() };
+    let MemberParts { raft_thread, .. } =
+        testing::start_as(&SimDisk::new(), config).expect("an empty disk");
+    let voters = raft_thread.node.conf_state().voters;
+    assert!(voters.len() == 5 && voters.is_sorted(), "{voters:?}");
+}
+
+/// raft puts an empty entry in the place of a change that comes before the last one is applied.
+#[test]
+fn changes_that_another_member_proposes_at_once_are_all_made() {
+    let config = Config { max_learners: 3, ..testing::config() };
+    let booted = testing::start_as(&SimDisk::new(), config).expect("an empty disk");
+    let (mut raft_thread, now) = (booted.raft_thread, clock::now());
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    for node_id in [10, 11] {
+        let to = Some(raft_thread.shared.member_id);
+        let proposal = raftpb::Message { to, ..proposed_addition(9, node_id) };
+        raft_thread.on_event(Event::Message(Box::new(proposal))).expect("a working disk");
+    }
+    raft_thread.advance(now).expect("a working disk");
+    let end = raft_thread.applied + 10;
+    write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= end);
+    let members = raft_thread.shared.cluster.read().members.keys().copied().collect::<Vec<_>>();
+    assert!([9, 10, 11].iter().all(|id| members.contains(id)), "{members:?}");
+}
+
+/// A leader closes its streams to a removed member, so the message with the commit index can be lost.
+#[tokio::test]
+async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_removed() {
+    let (mut raft_thread, now) = (member(), clock::now());
+    let shared = Arc::clone(&raft_thread.shared);
+    tokio::spawn(Arc::clone(&shared.mailboxes[0]).complete_requests());
+    change(&mut raft_thread, ConfChangeKind::AddNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    let _other = call(&mut raft_thread, ConfChangeKind::AddNode, 10);
+    let answer = call(&mut raft_thread, ConfChangeKind::RemoveNode, shared.member_id);
+    raft_thread.advance(raft_thread.next_tick).expect("a working disk");
+    assert_eq!(
+        raft_thread.waiters.proposals.lock().len(),
+        2,
+        "nothing is committed without member 9"
+    );
+    shared.leave();
+    raft_thread.advance(raft_thread.next_tick).expect("a working disk");
+    assert_eq!(
+        raft_thread.waiters.proposals.lock().len(),
+        1,
+        "the result of the other change is not known"
+    );
+    let Ok(Answer::Members(members)) = answer.await.expect("an answer").result else {
+        panic!("the removal has succeeded");
+    };
+    assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [9]);
+}
+
+/// What member `from` sends to the leader when one of its clients adds a learner.
+fn proposed_addition(from: u64, node_id: u64) -> raftpb::Message {
+    let member = Member { id: node_id, is_learner: true, ..Member::default() };
+    let change = raftpb::ConfChange {
+        id: Some(node_id),
+        r#type: Some(raftpb::ConfChangeType::ConfChangeAddLearnerNode as i32),
+        node_id: Some(node_id),
+        context: Some(member.json()),
+    };
+    let entry = raftpb::Entry {
+        r#type: Some(raftpb::EntryType::EntryConfChange as i32),
+        data: Some(change.encode_to_vec().into()),
+        ..raftpb::Entry::default()
+    };
+    raftpb::Message {
+        r#type: Some(raftpb::MessageType::MsgProp as i32),
+        from: Some(from),
+        entries: vec![entry],
+        ..raftpb::Message::default()
+    }
+}
+
+#[test]
+fn held_proposals_wait_until_the_last_file_of_the_log_has_space() {
+    let (mut raft_thread, now) = (member(), clock::now());
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    raft_thread.log.turn().expect("a working disk");
+    raft_thread.log.set_space(0, 1);
+    put(&mut raft_thread);
+    put(&mut raft_thread);
+    raft_thread.advance(now).expect("a working disk");
+    assert_eq!(raft_thread.waiting.len(), 2);
+    let deadline = raft_thread.next_deadline();
+    assert!(deadline.is_none_or(|at| at > now), "it waits for the log's thread");
+    raft_thread.log.set_space(0, 0);
+    raft_thread.advance(now).expect("a working disk");
+    assert_eq!(raft_thread.waiting.len(), 1, "the largest one fits alone");
+}
+
+#[test]
+fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries() {
+    let disk = SimDisk::new();
+    let config = Config { log_segment_bytes: 16 << 20, log_beside: false, ..testing::config() };
+    let parts = testing::start_as(&disk, config).expect("an empty disk");
+    let (mut raft_thread, now) = (parts.raft_thread, clock::now());
+    change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
+    raft_thread.advance(now).expect("a working disk");
+    disk.set_capacity(Some(disk.reserved_bytes()));
+    let value = Bytes::from(vec![b'v'; 1 << 20]);
+    for megabytes in 1.. {
+        let put = pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
+        propose(&mut raft_thread, Field::Put, &put);
+        raft_thread.advance(now).expect("a working disk");
+        raft_thread.log.turn().expect("a working disk");
+        if raft_thread.shared.disk.log_is_full() {
+            break;
+        }
+        assert!(megabytes < 20, "the second file has less than 16 MiB left");
+    }
+}

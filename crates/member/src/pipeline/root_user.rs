@@ -1,0 +1,116 @@
+//! Creates the user root and enables authentication, before the member serves its first client.
+//!
+//! ```text
+//! name and URLs published ──> user root ──> its role root ──> authentication ──> clients
+//! ```
+//! Each member does this at each start, as long as authentication is off and no key was ever written. A store with data
+//! keeps its state, because its clients may not know the password. Another member or an earlier start may have done some
+//! of the steps, so a step that was already done is no error. An existing root keeps its password.
+
+use etched_apply::error::Error;
+use etched_apply::raft_request::Field;
+use etched_audit::{Origin, Outcome};
+use etched_authentication::{NoCredentials, Passwords};
+use etched_proto::etcdserverpb as pb;
+use prost::Message;
+
+use crate::state::config::{Config, RootPassword};
+use crate::state::member::MemberState;
+
+/// The name of the user and of its role; etcd's.
+const ROOT: &str = "root";
+
+/// Checks the password of root, if there is one. Only a new store needs it.
+///
+/// # Errors
+/// Why it cannot be a password.
+pub fn check(config: &Config) -> Result<(), String> {
+    if config.root_password.is_some() { password(config).map(drop) } else { Ok(()) }
+}
+
+/// The password of root.
+fn password(config: &Config) -> Result<String, String> {
+    let reason = match config.root_password.as_ref().map_or(Ok(""), RootPassword::read) {
+        Err(reason) => reason,
+        Ok("") => "it is empty",
+        Ok(password) => match Passwords::check_length(password) {
+            Ok(()) => return Ok(password.to_owned()),
+            Err(error) => error.status().1,
+        },
+    };
+    Err(format!("cannot use the password for the user root: {reason}"))
+}
+
+/// The revision of a store without any change.
+const FIRST_REVISION: i64 = 1;
+
+/// Whether [`create`] still has something to do.
+pub(crate) fn is_missing(shared: &MemberState) -> bool {
+    is_open(shared) && shared.reader.current_revision() <= FIRST_REVISION
+}
+
+/// Whether clients need no password, although there is one for root.
+fn is_open(shared: &MemberState) -> bool {
+    shared.config.root_password.is_some() && !shared.auth.is_enabled()
+}
+
+/// Warns if the password has no effect.
+pub fn report(shared: &MemberState) {
+    if is_open(shared) {
+        tracing::warn!(
+            "authentication stays disabled: the password of root only has an effect on a store without data"
+        );
+    }
+}
+
+/// Returns when authentication is enabled, when the store has data, or when the server stops.
+pub(crate) async fn create(shared: &MemberState) {
+    while is_missing(shared) {
+        let error = match password(&shared.config) {
+            // An earlier start with a password was interrupted. The member waits, because the store must not be open.
+            Err(reason) => reason,
+            Ok(password) => match enable(shared, password).await {
+                Ok(()) => {
+                    tracing::info!("created the user root and enabled authentication");
+                    continue;
+                }
+                Err(Error::Stopped) => return,
+                // Another member was faster.
+                Err(_) if shared.auth.is_enabled() => continue,
+                Err(error) => error.status().1.to_owned(),
+            },
+        };
+        tracing::warn!(error, "failed to create the user root; trying again");
+        tokio::time::sleep(shared.config.election_timeout).await;
+    }
+}
+
+async fn enable(shared: &MemberState, password: String) -> Result<(), Error> {
+    let user = pb::AuthUserAddRequest {
+        name: ROOT.to_owned(),
+        hashed_password: shared.auth.passwords.hash_for_request(password).await?,
+        ..pb::AuthUserAddRequest::default()
+    };
+    match propose(shared, Field::AuthUserAdd, &user).await {
+        Ok(()) | Err(Error::UserAlreadyExists) => {}
+        Err(error) => return Err(error),
+    }
+    let role = pb::AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
+    propose(shared, Field::AuthUserGrantRole, &role).await?;
+    propose(shared, Field::AuthEnable, &pb::AuthEnableRequest {}).await
+}
+
+async fn propose(shared: &MemberState, field: Field, request: &impl Message) -> Result<(), Error> {
+    let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await?;
+    outcome.result?;
+    if let Some(audit) = shared.audit.as_ref() {
+        let method = match field {
+            Field::AuthUserAdd => "etcdserverpb.Auth/UserAdd",
+            Field::AuthUserGrantRole => "etcdserverpb.Auth/UserGrantRole",
+            _ => "etcdserverpb.Auth/AuthEnable",
+        };
+        let (request, answer) = (request.encode_to_vec().into(), bytes::Bytes::new());
+        audit.end(&Origin::default(), method, Some(&request), Outcome::Done(&answer));
+    }
+    Ok(())
+}

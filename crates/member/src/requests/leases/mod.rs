@@ -1,0 +1,23 @@
+//! Renews leases. Only the leader can do that.
+//!
+//! ```text
+//! stream: order of one client's answers ──> queue, rounds: many leases together ──> do I lead? yes: here
+//!                                                                                        └── no: forward
+//! ```
+//! A renewal that arrives in time keeps its lease, whatever it waits for:
+//! 1. The leader extends a lease as soon as its renewal arrives. A former leader harms nobody with that.
+//! 2. It answers after a quorum has confirmed it. That needs no disk, and does not wait for apply.
+//! 3. No lease expires while its renewal may still be unread ([`pulse`]).
+//!
+//! A new leader cannot expire a renewed lease too early. It gives each lease its full time from the moment when it
+//! begins to lead, and that moment cannot be before the confirmation of this leader.
+
+pub mod forward;
+pub mod here;
+pub mod pulse;
+mod rounds;
+pub mod stream;
+
+/// The TTL of a renewed lease in seconds, or 0 if there is no such lease. None if that is not certain yet, because the
+/// lease has expired or an entry in the log changes it. Then the leader has to be asked again.
+pub type RenewedTtl = Option<i64>;

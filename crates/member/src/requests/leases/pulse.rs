@@ -1,0 +1,40 @@
+//! Keeps leases from expiring while a network thread does not read its connections.
+//!
+//! A network thread can wait for the store's file, and a whole process can be paused. Renewals that arrive in that time
+//! are unread. So each network thread of a leader shows regularly that it runs. Leases expire only up to a time at
+//! which all of these threads ran. If none of them ran for a while, the lessor gives that time back to the leases.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_lease::EXPIRY_PASS_INTERVAL;
+
+use super::here;
+use crate::state::member::MemberState;
+
+/// Time between two pulses of a thread.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs the pulse of network thread `number`, and never returns.
+pub async fn run(shared: Arc<MemberState>, number: usize) {
+    let mut last = None;
+    loop {
+        let now = shared.now();
+        let has_leases = {
+            let mut lessor = here::lessor(&shared).await;
+            lessor.note_running(shared.now());
+            let has_leases = lessor.is_primary() && lessor.lease_count() > 0;
+            // The thread has read what arrived before its last pulse. That is two intervals old at the next pulse. With
+            // a third one, a timer that is a little late delays no lease.
+            let mut limits = shared.expiry_limits.lock();
+            limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
+            // Without leases there is a limit too, because a grant and a pause may come before the next pulse.
+            let idle = now + EXPIRY_PASS_INTERVAL + 3 * INTERVAL;
+            lessor.set_expiry_limit(limits.iter().flatten().min().copied().or(Some(idle)));
+            has_leases
+        };
+        last = has_leases.then_some(now);
+        // A new lease lasts longer than this pause.
+        tokio::time::sleep(if has_leases { INTERVAL } else { EXPIRY_PASS_INTERVAL }).await;
+    }
+}

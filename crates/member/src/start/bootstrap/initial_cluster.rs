@@ -1,0 +1,252 @@
+//! The first start of a member without data: it makes a new cluster with others, or joins an existing one.
+//!
+//! ```text
+//! new:      --initial-cluster ──> ids from URLs and token ──> one log entry a member, the same on each of them
+//! existing: --initial-cluster ──> members of the cluster, asked for at their peer URLs ──> ids from there, no entry
+//! ```
+//! A member with data finds its cluster there. It uses this module only if its first start was interrupted.
+
+use etched_cluster::initial::ClusterState;
+use etched_cluster::member::Member;
+use etched_cluster::{id, same_urls};
+use etched_datadir::error::StartError;
+
+use crate::state::config::Config;
+
+/// The cluster of a member at its first start.
+#[derive(Debug, Clone, PartialEq)]
+pub struct InitialCluster {
+    pub member_id: u64,
+    pub cluster_id: u64,
+    /// The members that the first entries of the log add, by their ids. Empty if this member joins a cluster, because
+    /// then it gets these entries from the leader.
+    pub first: Vec<Member>,
+    /// If this member joins a cluster: the members of that cluster. They are used until the log has arrived.
+    pub remotes: Vec<Member>,
+}
+
+/// An existing cluster, as one of its members describes it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ExistingCluster {
+    pub cluster_id: u64,
+    pub members: Vec<Member>,
+}
+
+impl InitialCluster {
+    /// A new cluster with the configured members.
+    ///
+    /// # Errors
+    /// [`StartError::Bootstrap`].
+    pub fn of_new(config: &Config) -> Result<Self, StartError> {
+        let first = configured_members(config)?;
+        let member_id = own(config, &first)?.id;
+        let ids: Vec<u64> = first.iter().map(|member| member.id).collect();
+        Ok(Self { member_id, cluster_id: id::cluster_id(&ids), first, remotes: Vec::new() })
+    }
+
+    /// An existing cluster. This member finds its id there by its URLs.
+    ///
+    /// # Errors
+    /// [`StartError::Bootstrap`] with etcd's text.
+    pub fn of_existing(config: &Config, there: ExistingCluster) -> Result<Self, StartError> {
+        let mut here = configured_members(config)?;
+        match_by_urls(&mut here, &there.members).map_err(|reason| {
+            let there = shown(&there);
+            StartError::Bootstrap(format!("error validating peerURLs {there}: {reason}"))
+        })?;
+        let learners = there.members.iter().filter(|member| member.is_learner).count();
+        if learners > config.max_learners {
+            let text = "membership: too many learner members in cluster";
+            return Err(StartError::Bootstrap(text.to_owned()));
+        }
+        Ok(Self {
+            member_id: own(config, &here)?.id,
+            cluster_id: there.cluster_id,
+            first: Vec::new(),
+            remotes: there.members,
+        })
+    }
+
+    /// For a restart: the cluster of the first start, which may have been interrupted before the log had its first
+    /// entries.
+    pub fn for_restart(config: &Config) -> Option<Self> {
+        match config.initial_cluster_state {
+            ClusterState::New => Self::of_new(config).ok(),
+            ClusterState::Existing => None,
+        }
+    }
+}
+
+/// Sorted peer URLs of all other configured members. A member that joins a cluster asks them about it.
+pub fn urls_of_others(config: &Config) -> Vec<String> {
+    let others = config.first_members().into_iter().filter(|member| member.name != config.name);
+    let mut urls: Vec<String> = others.flat_map(|member| member.peer_urls).collect();
+    urls.sort();
+    urls
+}
+
+fn configured_members(config: &Config) -> Result<Vec<Member>, StartError> {
+    let mut members = Vec::new();
+    for initial in config.first_members() {
+        let id = id::member_id(&initial.peer_urls, &config.initial_cluster_token);
+        if members.iter().any(|member: &Member| member.id == id) {
+            let text = format!("member exists with identical ID {id:x}");
+            return Err(StartError::Bootstrap(text));
+        }
+        let (name, peer_urls) = (initial.name, initial.peer_urls);
+        members.push(Member { id, name, peer_urls, ..Member::default() });
+    }
+    members.sort_by_key(|member| member.id);
+    Ok(members)
+}
+
+fn own<'m>(config: &Config, members: &'m [Member]) -> Result<&'m Member, StartError> {
+    let name = &config.name;
+    members.iter().find(|member| member.name == *name).ok_or_else(|| {
+        let text =
+            format!("couldn't find local name {name:?} in the initial cluster configuration");
+        StartError::Bootstrap(text)
+    })
+}
+
+/// Gives each configured member (`here`) the id of the existing member (`there`) that has the same URLs.
+fn match_by_urls(here: &mut [Member], there: &[Member]) -> Result<(), String> {
+    if here.len() != there.len() {
+        return Err("member count is unequal".to_owned());
+    }
+    let mut matched = vec![false; here.len()];
+    for member in there {
+        let urls: Vec<&[String]> = here.iter().map(|own| &own.peer_urls[..]).collect();
+        let place = same_urls::position(&urls, &member.peer_urls).ok_or_else(|| {
+            let (id, urls) = (member.id, member.peer_urls.join(" "));
+            format!("PeerURLs: no match found for existing member ({id:x}, [{urls}])")
+        })?;
+        here[place].id = member.id;
+        matched[place] = true;
+    }
+    if matched.contains(&false) {
+        return Err("two members have the same peer URLs".to_owned());
+    }
+    Ok(())
+}
+
+fn shown(there: &ExistingCluster) -> String {
+    let members: Vec<String> = there
+        .members
+        .iter()
+        .map(|member| format!("{:x}:{}", member.id, member.peer_urls.join(",")))
+        .collect();
+    format!("{{ClusterID:{:x} Members:[{}]}}", there.cluster_id, members.join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use etched_cluster::initial::InitialMember;
+    use etched_sim::SimDisk;
+
+    use super::*;
+    use crate::testing;
+
+    fn config(name: &str) -> Config {
+        let member = |name: &str, url: &str| InitialMember {
+            name: name.to_owned(),
+            peer_urls: vec![url.to_owned()],
+        };
+        Config {
+            name: name.to_owned(),
+            initial_cluster: vec![
+                member("a", "http://127.0.0.1:12380"),
+                member("b", "http://127.0.0.1:22380"),
+                member("c", "http://127.0.0.1:32380"),
+            ],
+            ..Config::default()
+        }
+    }
+
+    fn there(urls: &[(u64, &str)]) -> ExistingCluster {
+        let member = |&(id, url): &(u64, &str)| Member {
+            id,
+            peer_urls: vec![url.to_owned()],
+            ..Member::default()
+        };
+        ExistingCluster { cluster_id: 9, members: urls.iter().map(member).collect() }
+    }
+
+    #[test]
+    fn all_members_of_a_new_cluster_begin_with_the_same_entries() {
+        let (a, b) = (InitialCluster::of_new(&config("a")), InitialCluster::of_new(&config("b")));
+        let (a, b) = (a.expect("a cluster"), b.expect("a cluster"));
+        assert_eq!((&a.first, a.cluster_id), (&b.first, b.cluster_id));
+        assert_ne!(a.member_id, b.member_id);
+        assert!(a.first.is_sorted_by_key(|member| member.id));
+        // As etcd 3.7.1 computes them for these URLs and the default token.
+        assert_eq!(format!("{:x}", a.cluster_id), CLUSTER);
+        let ids: Vec<String> = a.first.iter().map(|member| format!("{:x}", member.id)).collect();
+        assert_eq!(ids, MEMBERS);
+    }
+
+    const CLUSTER: &str = "73841b4a9097c907";
+    const MEMBERS: [&str; 3] = ["628170c800dbcee", "9e737febb6b99eee", "ddd67b312462fd7b"];
+
+    #[test]
+    fn a_member_that_joins_has_the_id_that_it_was_added_with() {
+        let here = config("b");
+        let known = [
+            (7, "http://localhost:22380"),
+            (3, "http://127.0.0.1:12380"),
+            (5, "http://127.0.0.1:32380"),
+        ];
+        let begins = InitialCluster::of_existing(&here, there(&known)).expect("all are there");
+        assert_eq!((begins.member_id, begins.cluster_id), (7, 9));
+        assert!(begins.first.is_empty());
+        assert_eq!(begins.remotes.len(), 3);
+    }
+
+    #[test]
+    fn who_is_not_in_the_cluster_does_not_join_it() {
+        let refused = |known: &[(u64, &str)]| {
+            InitialCluster::of_existing(&config("b"), there(known))
+                .expect_err("not there")
+                .to_string()
+        };
+        let two = [(3, "http://127.0.0.1:12380"), (5, "http://127.0.0.1:32380")];
+        assert!(refused(&two).ends_with("member count is unequal"));
+        let other = [two[0], two[1], (7, "http://127.0.0.1:9")];
+        let text = refused(&other);
+        assert!(text.starts_with("error validating peerURLs {ClusterID:9 Members:["), "{text}");
+        assert!(
+            text.contains("no match found for existing member (7, [http://127.0.0.1:9])"),
+            "{text}"
+        );
+        assert!(refused(&[two[0], two[1], two[1]]).contains("same peer URLs"));
+    }
+
+    #[test]
+    fn a_name_that_is_in_no_cluster_is_refused() {
+        let refused = InitialCluster::of_new(&config("d")).expect_err("no d").to_string();
+        assert_eq!(refused, "couldn't find local name \"d\" in the initial cluster configuration");
+    }
+
+    #[test]
+    fn a_forced_new_cluster_has_this_member_alone_and_all_that_was_committed() {
+        let disk = SimDisk::new();
+        let with_others = Config { data_dir: "/data".into(), ..config("b") };
+        let booted = testing::start_as(&disk, with_others.clone()).expect("a first start");
+        assert_eq!(booted.shared.cluster.read().members.len(), 3);
+        assert!(!*booted.shared.published.borrow(), "without the others there is no leader");
+        let own = booted.shared.member_id;
+        drop(booted);
+        // What --force-new-cluster says.
+        let forced = Config { force_new_cluster: true, ..with_others };
+        let booted = testing::start_as(&disk, forced.clone()).expect("a forced start");
+        let shared = Arc::clone(&booted.shared);
+        let members: Vec<u64> = shared.cluster.read().members.keys().copied().collect();
+        assert_eq!((members, shared.cluster.read().removed.len()), (vec![own], 2));
+        assert!(*shared.published.borrow() && shared.is_leader());
+        drop((booted, shared));
+        let again = testing::start_as(&disk, forced).expect("it may be asked for again");
+        assert_eq!(again.shared.cluster.read().members.len(), 1);
+    }
+}

@@ -1,0 +1,620 @@
+//! Starts a member on its data directory: first start, restart, replay of the log.
+
+pub mod initial_cluster;
+pub mod open_storage;
+mod passed_versions;
+pub mod running_cluster;
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use etched_apply::applier::{self, Applier};
+use etched_apply::state::ReplicatedState;
+use etched_apply::users::Users;
+use etched_audit::Audit;
+use etched_authentication::{Auth, TokenProvider};
+use etched_cluster::conf_change;
+use etched_cluster::member::Member;
+use etched_cluster::state::Cluster;
+use etched_consensus::{
+    ConfChange, ConfChangeKind, Config as RaftConfig, FlowLimits, InitialState, Node, Writer,
+    force_new_cluster, keep_committed, mark_to_open_at,
+};
+use etched_datadir::error::StartError;
+use etched_datadir::load::LoadedStore;
+use etched_datadir::paths::Paths;
+use etched_metrics::Metrics;
+use etched_proto::etcdserverpb::Metadata;
+use etched_proto::raftpb::ConfState;
+use etched_storage::{Applied, OpenedState};
+use etched_wal::disk::Disk;
+use etched_wal::{Contents, Entry, EntryKind, HardState, SnapshotMark, Wal};
+use etched_watch::{CatchUp, Hub};
+use parking_lot::{Mutex, RwLock};
+use prost::Message;
+
+use crate::pipeline::flush::Flusher;
+use crate::pipeline::raft::RaftThread;
+use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::start::bootstrap::open_storage::OpenedStorage;
+use crate::state::clock;
+use crate::state::config::{Config, wal_options};
+use crate::state::file_sizes::{self, FileSizes};
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use crate::state::network_thread::wakes::StreamWakers;
+use crate::state::peers::ask::PeerClient;
+use crate::state::peers::message_budget::MessageBudget;
+use crate::state::raft::inbox::Inbox;
+use crate::state::raft::lost_entries;
+use crate::state::raft::status::RaftStatus;
+use crate::state::repair::files::{Peers, RepairFiles};
+use crate::state::repair::history::{EMPTY, FIRST_TERM};
+use crate::state::repair::repair_state::RepairState;
+use crate::state::repair::ticket::JoinSecret;
+use crate::state::request_id::IdGenerator;
+use crate::state::spans::Tracer;
+
+/// The parts of a member that is about to run. Each of them gets its own thread.
+pub struct MemberParts<D: Disk> {
+    pub shared: Arc<MemberState>,
+    pub raft_thread: RaftThread<D>,
+    /// None once its thread runs.
+    pub flusher: Option<Flusher>,
+    pub catch_up: CatchUp,
+}
+
+/// What a member gets from the process in which it runs.
+pub struct Process {
+    pub peer_client: PeerClient,
+    /// The network threads, with the one for other members.
+    pub network_threads: usize,
+    /// The time of this start since 1970. The ids of requests and reads begin with it.
+    pub unix_time: Duration,
+    /// For the simulation: the election timeouts follow from this number.
+    pub seed: Option<u64>,
+    pub audit: Option<Audit>,
+    pub tracer: Option<Tracer>,
+    pub join_secret: Option<JoinSecret>,
+}
+
+impl Process {
+    /// For a start at the present time.
+    pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Self {
+            peer_client,
+            network_threads,
+            unix_time,
+            seed: None,
+            audit: None,
+            tracer: None,
+            join_secret: None,
+        }
+    }
+}
+
+/// Opens or creates the data, and makes a member of it. `begins` is the cluster for a first start.
+///
+/// # Errors
+/// [`StartError`]: why the member cannot start.
+pub fn boot<D: Disk>(
+    config: Config,
+    begins: Option<&InitialCluster>,
+    process: Process,
+    disk: D,
+    found: OpenedStorage,
+    tokens: TokenProvider,
+) -> Result<MemberParts<D>, StartError> {
+    let Process { peer_client, network_threads, unix_time: now, seed, audit, tracer, join_secret } =
+        process;
+    let paths = config.paths();
+    let OpenedStorage { storage, boot: found, indexing } = found;
+    let storage = Arc::new(storage);
+    let leases = etched_lease::Options {
+        min_ttl: etched_lease::min_ttl(config.heartbeat_interval, config.election_timeout),
+        checkpoints: config.has(Gate::LeaseCheckpoint).then_some(config.lease_checkpoint_interval),
+    };
+    // A server that has ended for damage must not serve again until it meets that page.
+    let was_damaged =
+        disk.open(&paths.read_all_records(), etched_wal::disk::OpenMode::Read).is_ok();
+    let read = if was_damaged { LoadedStore::read } else { LoadedStore::read_for_member };
+    // Reads the log and the store at the same time, because neither needs the other.
+    let (log, opened) = std::thread::scope(|scope| {
+        let opened = scope.spawn(|| read(leases, &storage, indexing));
+        let log = open_log(&config, begins, disk.clone(), &paths, &found);
+        (log, opened.join().expect("a damaged file is an error, not a panic"))
+    });
+    // The error of the log comes first, because it explains better what is wrong with the folder.
+    let mut log = log?;
+    let LoadedStore { store, attachments, unswept, cluster, version, mut lessor, mut users } =
+        opened?;
+    if was_damaged {
+        // After an error, the next start is slow too.
+        let _ = disk.remove(&paths.read_all_records());
+    }
+    lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
+    let files = RepairFiles::new(disk.clone(), &config);
+    let saved = log.check_saved(files.peers(), found.applied, store.reader().current_revision());
+    if config.force_new_cluster {
+        log.force_new(&config, cluster.clone())?;
+    }
+    refuse_removed(&log, &cluster)?;
+    let first_rows = users.begin();
+    for attachment in attachments {
+        // If the lease of a record does not exist any more, its key has no lease.
+        let _ = lessor.attach(&attachment.key, attachment.lease);
+    }
+    let reader = store.reader();
+    let (hub, catch_up) = Hub::new(reader.current_revision(), reader.compact_revision());
+    let replayed = match log.begins {
+        true => 0,
+        false => log.start.entries.last().map_or(log.start.mark.0, |entry| entry.index),
+    };
+    let state = ReplicatedState {
+        reader,
+        hub: Arc::new(hub),
+        lessor: Arc::new(Mutex::new(lessor)),
+        users: Arc::new(Users::new(users)),
+        cluster: Arc::new(RwLock::new(cluster)),
+    };
+    let founds = log.begins && !log.start.entries.is_empty();
+    let counts_rows = file_sizes::counts_rows(&disk, &paths, found.format, founds);
+    let file_sizes = FileSizes::new(storage.sizes()?, counts_rows);
+    let shared = Arc::new(MemberState {
+        member_id: log.member_id,
+        cluster_id: log.cluster_id,
+        reader: state.reader.clone(),
+        hub: Arc::clone(&state.hub),
+        lessor: Arc::clone(&state.lessor),
+        auth: Auth::new(tokens, &config.auth, Arc::clone(&state.users)),
+        cluster: Arc::clone(&state.cluster),
+        storage,
+        flush: crate::state::flush_queue::FlushQueue::new(config.commit_bytes),
+        serving: tokio::sync::watch::Sender::new(true),
+        peer_hash_turns: Arc::new(tokio::sync::Semaphore::new(
+            crate::integrity::corruption::PEER_HASHES_MAX,
+        )),
+        inbox: Inbox::new(),
+        mailboxes: (0..network_threads).map(|_| Arc::default()).collect(),
+        log: OnceLock::new(),
+        renewals: Mutex::default(),
+        expiry_limits: Mutex::new(vec![None; network_threads]),
+        wakes: StreamWakers::new(network_threads),
+        raft_status: RaftStatus::default(),
+        disk: crate::state::disk_state::DiskState::default(),
+        file_sizes,
+        own_alarm: crate::state::own_alarm::OwnAlarm::default(),
+        metrics: Metrics::new(log.member_id),
+        ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
+        audit,
+        tracer,
+        timings: Arc::default(),
+        threads: crate::state::background::Threads::default(),
+        peer_client,
+        transport: OnceLock::new(),
+        peers_runtime: OnceLock::new(),
+        network: OnceLock::new(),
+        incoming: MessageBudget::default(),
+        repair: RepairState::new(saved, files.past_repairs(), join_secret, now),
+        received: crate::state::peers::received_snapshots::ReceivedSnapshots::default(),
+        published: tokio::sync::watch::Sender::new(false),
+        serves_early: false.into(),
+        removed: tokio::sync::watch::Sender::new(false),
+        restart_on_snapshot: tokio::sync::watch::Sender::new(false),
+        leaderless: tokio::sync::watch::Sender::new(false),
+        became_leader: tokio::sync::Notify::new(),
+        revoked: tokio::sync::Notify::new(),
+        alarm_raised: tokio::sync::Notify::new(),
+        leader_changed: tokio::sync::Notify::new(),
+        started: clock::now(),
+        replayed,
+        config,
+    });
+    shared.update_is_learner();
+    for feature in &shared.config.features {
+        shared.metrics.feature_gate(feature.name, feature.beta, feature.enabled);
+    }
+    if let Some(version) = version {
+        shared.metrics.cluster_version(None, &version.short());
+    }
+    let raft_config = RaftConfig {
+        id: shared.member_id,
+        election_ticks: shared.config.election_ticks() as usize,
+        pre_vote: shared.config.pre_vote,
+        fast_failover: shared.config.has(Gate::FastFailover),
+        avoids_leadership: shared.config.has(Gate::AvoidLeadership),
+        boot: now.as_nanos() as u64,
+        catch_up_entries: shared.config.snapshot_catch_up_entries,
+        flow: FlowLimits::default(),
+        seed,
+    };
+    let conf_state = log.start.conf_state.clone();
+    let writer = Writer::new(log.wal, log.start.hard_state);
+    let mut node = Node::new(&raft_config, log.start)?;
+    node.keep_lacked_entries(shared.config.lacked_bytes_max());
+    let options = applier::Options {
+        persists_checkpoints: shared.config.has(Gate::LeaseCheckpointPersist),
+        max_learners: shared.config.max_learners,
+    };
+    let applier = Applier::new(store, state, options, unswept, first_rows);
+    let raft_thread =
+        RaftThread::new(node, disk, writer, applier, Arc::clone(&shared), found.applied);
+    let flusher = Flusher::new(Arc::clone(&shared), found.applied, Some(conf_state));
+    Ok(MemberParts { shared, raft_thread, flusher: Some(flusher), catch_up })
+}
+
+struct OpenLog<D: Disk> {
+    wal: Wal<D>,
+    start: InitialState,
+    /// Whether this start created the log, or its first entries.
+    begins: bool,
+    member_id: u64,
+    cluster_id: u64,
+}
+
+impl<D: Disk> OpenLog<D> {
+    /// Returns what is true of this log in the file `peers`. The store is at `applied` and `revision`.
+    fn check_saved(&self, saved: Option<Peers>, applied: Applied, revision: i64) -> Peers {
+        let InitialState { hard_state, entries, .. } = &self.start;
+        let mut saved = saved.filter(|saved| saved.member_id == self.member_id).unwrap_or_default();
+        let committed = entries
+            .iter()
+            .rfind(|entry| (applied.index..=hard_state.commit).contains(&entry.index));
+        let (index, term) =
+            committed.map_or((applied.index, applied.term), |entry| (entry.index, entry.term));
+        // A member that has joined gets the first entries too, but they do not show with which store the log began.
+        let is_founder =
+            if self.begins { !entries.is_empty() } else { saved.history.origin == Some(EMPTY) };
+        saved.history.cut(index, term);
+        saved.removals.cut(index);
+        if applied.term == FIRST_TERM && revision > EMPTY {
+            let is_unused = entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
+            (saved.history.origin, saved.history.restored) =
+                (Some(revision), is_unused.then_some(self.member_id));
+        } else if is_founder && term <= FIRST_TERM {
+            saved.history.origin = Some(EMPTY);
+        }
+        saved
+    }
+
+    /// Makes this member the only one of its cluster. Drops entries that may not be committed, and adds entries that
+    /// remove all other members, as if the cluster had agreed. `cluster` is the one in the store.
+    ///
+    /// The operator does this when the other members are lost for good. If one of them still runs, there are two
+    /// clusters.
+    fn force_new(&mut self, config: &Config, mut cluster: Cluster) -> Result<(), StartError> {
+        let (id, peer_urls) = (self.member_id, config.advertise_peer_urls.clone());
+        let wal_commit = self.start.hard_state.commit;
+        let is_sole_voter = cluster.has_sole_voter(id);
+        keep_committed(&mut self.start, is_sole_voter, |entry| {
+            cluster.follow([entry], config.max_learners)?;
+            Ok::<_, StartError>(cluster.has_sole_voter(id))
+        })?;
+        if cluster.removed.contains(&id) {
+            // The id of a removed member is never used again. So the entries below would leave no voter, and each later
+            // start would fail.
+            return Err(StartError::Removed);
+        }
+        let InitialState { hard_state, entries, .. } = &mut self.start;
+        // A learner cannot lead, so it becomes a voter before the others are removed.
+        let learns = cluster.members.get(&id).is_some_and(|own| own.is_learner);
+        let context = match learns {
+            true => conf_change::promotion(id),
+            false => Member { id, peer_urls, ..Member::default() }.json(),
+        };
+        let members = cluster.members.into_keys().filter(|member| !learns || *member != id);
+        let members: Vec<u64> = members.collect();
+        let (forced, state) = force_new_cluster(id, &members, context, *hard_state);
+        *hard_state = state;
+        self.wal.save(Some(hard_state), &forced, true)?;
+        entries.extend(forced);
+        tracing::info!(
+            "cluster-id" = %format!("{:x}", self.cluster_id),
+            "local-member-id" = %format!("{:x}", self.member_id),
+            "wal-commit-index" = wal_commit,
+            "commit-index" = hard_state.commit,
+            "forcing restart member"
+        );
+        Ok(())
+    }
+}
+
+fn open_log<D: Disk>(
+    config: &Config,
+    begins: Option<&InitialCluster>,
+    disk: D,
+    paths: &Paths,
+    found: &OpenedState,
+) -> Result<OpenLog<D>, StartError> {
+    if etched_wal::exists(&disk, &paths.wal)? {
+        return reopen_log(config, begins, disk, &paths.wal, found);
+    }
+    if !found.created && found.applied != Applied::default() {
+        return Err(StartError::LogMissing { dir: paths.wal.clone() });
+    }
+    let begins = begins.ok_or_else(|| StartError::LogMissing { dir: paths.wal.clone() })?;
+    bootstrap_log(config, begins, disk, &paths.wal)
+}
+
+/// First start: the log begins with an entry for each member of a new cluster.
+fn bootstrap_log<D: Disk>(
+    config: &Config,
+    begins: &InitialCluster,
+    disk: D,
+    dir: &Path,
+) -> Result<OpenLog<D>, StartError> {
+    let InitialCluster { member_id, cluster_id, .. } = *begins;
+    tracing::info!(
+        name = config.name,
+        "data-dir" = %config.data_dir.display(),
+        "local-member-id" = %format!("{member_id:x}"),
+        "cluster-id" = %format!("{cluster_id:x}"),
+        "starting local member"
+    );
+    let metadata = Metadata { node_id: Some(member_id), cluster_id: Some(cluster_id) };
+    let mut wal = Wal::create(disk, dir, &metadata.encode_to_vec(), &wal_options(config))?;
+    let (hard_state, entries) = save_first_entries(begins, &mut wal)?;
+    let start = InitialState {
+        hard_state,
+        mark: (0, 0),
+        entries,
+        conf_state: ConfState::default(),
+        applied: 0,
+    };
+    Ok(OpenLog { wal, start, begins: true, member_id, cluster_id })
+}
+
+/// Writes the entries that add the first members. There are none if this member joins a cluster.
+fn save_first_entries<D: Disk>(
+    begins: &InitialCluster,
+    wal: &mut Wal<D>,
+) -> Result<(HardState, Vec<Entry>), StartError> {
+    if begins.first.is_empty() {
+        return Ok(Default::default());
+    }
+    let changes = begins.first.iter().map(|member| ConfChange {
+        id: 0,
+        kind: ConfChangeKind::AddNode,
+        node_id: member.id,
+        context: member.json(),
+    });
+    let entries: Vec<Entry> = changes
+        .zip(1..)
+        .map(|(change, index)| {
+            let data = change.encode();
+            Entry { term: 1, index, kind: EntryKind::ConfChange, data }
+        })
+        .collect();
+    let hard_state = HardState { term: 1, vote: 0, commit: entries.len() as u64 };
+    wal.save(Some(&hard_state), &entries, true)?;
+    Ok((hard_state, entries))
+}
+
+/// Restart: opens the log at the newest snapshot mark that the store's checkpoint covers. In a cluster it opens the log
+/// at an earlier mark, so that there are entries for members that are behind. Without them, each of these members would
+/// need a snapshot of the whole store.
+fn reopen_log<D: Disk>(
+    config: &Config,
+    begins: Option<&InitialCluster>,
+    disk: D,
+    dir: &Path,
+    found: &OpenedState,
+) -> Result<OpenLog<D>, StartError> {
+    let mut marks = etched_wal::valid_snapshots(&disk, dir)?;
+    // The first entries of a restored log do not have the data of the snapshot. So a new member must get the store.
+    if marks
+        .iter()
+        .any(|mark| mark.term == FIRST_TERM && (1..=found.applied.index).contains(&mark.index))
+    {
+        marks.retain(|mark| mark.index > 0);
+    }
+    let alone = found.conf_state.as_ref().is_none_or(|of| of.voters.len() + of.learners.len() < 2);
+    let mark = mark_to_open_at(marks, found.applied.index, config.kept_entries(alone)).ok_or_else(
+        || StartError::StoreBehindLog { dir: dir.to_path_buf(), applied: found.applied.index },
+    )?;
+    let (mut wal, mut contents) = open_wal(config, disk, dir, &mark, found.applied)?;
+    let metadata = Metadata::decode(contents.metadata.clone())
+        .map_err(|error| StartError::BadMetadata { dir: dir.to_path_buf(), reason: error })?;
+    let (member_id, cluster_id) =
+        (metadata.node_id.unwrap_or_default(), metadata.cluster_id.unwrap_or_default());
+    tracing::info!(
+        "cluster-id" = %format!("{cluster_id:x}"),
+        "local-member-id" = %format!("{member_id:x}"),
+        "commit-index" = contents.hard_state.commit,
+        "restarting local member"
+    );
+    // Without a hard state, no other member has got a message of this one yet.
+    let nothing_yet = contents.hard_state == HardState::default()
+        && mark.index == 0
+        && found.applied == Applied::default();
+    let begins = begins.filter(|begins| {
+        (begins.member_id, begins.cluster_id) == (member_id, cluster_id) && nothing_yet
+    });
+    if let Some(begins) = begins {
+        // The first start was interrupted after it had created the log, and before the first entries.
+        (contents.hard_state, contents.entries) = save_first_entries(begins, &mut wal)?;
+    }
+    passed_versions::leave_out(&mut contents.entries, &mut contents.follows, found.applied.index);
+    // If the store has no `ConfState`, the log has all membership changes.
+    let conf_state = found.conf_state.clone().unwrap_or_default();
+    let start = InitialState {
+        hard_state: contents.hard_state,
+        mark: contents.follows,
+        entries: contents.entries,
+        conf_state,
+        applied: found.applied.index,
+    };
+    Ok(OpenLog { wal, start, begins: begins.is_some(), member_id, cluster_id })
+}
+
+/// Refuses to start a member that was removed from its cluster.
+fn refuse_removed<D: Disk>(log: &OpenLog<D>, cluster: &Cluster) -> Result<(), StartError> {
+    if cluster.removed.contains(&log.member_id) {
+        return Err(StartError::Removed);
+    }
+    Ok(())
+}
+
+/// Opens the log. If another server uses it, this logs a warning and waits, as etcd does.
+fn open_wal<D: Disk>(
+    config: &Config,
+    disk: D,
+    dir: &Path,
+    mark: &SnapshotMark,
+    applied: Applied,
+) -> Result<(Wal<D>, Contents), StartError> {
+    let options = etched_wal::Options { known: applied.index, ..wal_options(config) };
+    let opened = match Wal::open(disk.clone(), dir, mark, &options) {
+        Err(etched_wal::Error::Locked { path }) => {
+            tracing::warn!(
+                path = %path.display(),
+                "the data directory is in use by another server; waiting for it to end"
+            );
+            Wal::open(disk, dir, mark, &etched_wal::Options { wait_for_lock: true, ..options })
+        }
+        other => other,
+    };
+    let (wal, contents) = opened?;
+    if let Some(repair) = &contents.repair {
+        tracing::warn!(
+            path = %repair.path.display(),
+            "kept-as" = %repair.broken.display(),
+            offset = repair.offset,
+            "the last write to the log was cut short by a crash; repaired"
+        );
+    }
+    Ok((wal, contents))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use etched_apply::raft_request::Field;
+    use etched_proto::etcdserverpb as pb;
+    use etched_sim::{Loss, SimDisk};
+
+    use super::*;
+    use crate::testing::{config, propose, start_as, with_member};
+
+    #[test]
+    fn the_size_of_the_file_is_known_before_its_first_commit() {
+        let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
+        assert!(booted.shared.file_sizes.in_use(0) > 0);
+    }
+
+    /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries
+    /// instead.
+    #[test]
+    fn a_mark_whose_snapshot_is_gone_is_no_place_to_start_from_when_the_log_has_passed_it() {
+        let disk = SimDisk::new();
+        let member = || {
+            // Only a defragmentation moves the store's checkpoint, and it writes no mark.
+            let config = Config { checkpoint_log_bytes: u64::MAX, ..config() };
+            start_as(&disk, config).unwrap_or_else(|error| panic!("{error}"))
+        };
+        with_member(member(), async |_, _| ());
+        disk.restart(Loss::Process);
+        let dir = Path::new("/data/member/wal");
+        let marks = etched_wal::valid_snapshots(&disk, dir).expect("a log");
+        let newest = marks.last().expect("a clean end leaves one").clone();
+        let options = etched_wal::Options::default();
+        let (mut wal, _) = Wal::open(disk.clone(), dir, &newest, &options).expect("a log");
+        let orphan = SnapshotMark { index: newest.index + 20, ..newest };
+        wal.save_snapshot(&orphan).expect("a working disk");
+        drop(wal);
+        disk.restart(Loss::Process);
+        with_member(member(), async |shared, _| {
+            for _ in 0..60 {
+                let value = vec![b'v'; 1000].into();
+                let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
+                propose(&shared, Field::Put, &put).await.expect("a working disk");
+            }
+            shared.flush.commit_now().await.expect("the flusher writes all");
+            crate::pipeline::flush::defragment::run(Arc::clone(&shared))
+                .await
+                .expect("there is room");
+            disk.crash_after(0);
+        });
+        disk.restart(Loss::Unsynced);
+        assert_eq!(member().shared.reader.current_revision(), 61);
+    }
+
+    /// In the log on disk, only the entry before the last one is committed.
+    #[test]
+    fn the_last_write_of_a_lone_member_that_was_killed_stays_when_it_is_forced() {
+        let disk = SimDisk::new();
+        let unflushed = Config { commit_bytes: usize::MAX, ..config() };
+        with_member(start_as(&disk, unflushed).expect("an empty disk"), async |shared, _| {
+            for key in ["first", "last"] {
+                let put = pb::PutRequest { key: key.into(), ..Default::default() };
+                propose(&shared, Field::Put, &put).await.expect("a working disk");
+            }
+            disk.crash_after(0);
+        });
+        disk.restart(Loss::Unsynced);
+        let forced = Config { force_new_cluster: true, ..config() };
+        assert_eq!(start_as(&disk, forced).expect("a member").shared.reader.current_revision(), 3);
+    }
+
+    #[test]
+    fn a_removed_member_cannot_be_forced_to_go_on_and_loses_nothing_by_the_attempt() {
+        let disk = SimDisk::new();
+        let dir = Path::new("/data/member/wal");
+        disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
+        let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
+        let wal = Wal::create(disk.clone(), dir, &metadata, &etched_wal::Options::default());
+        let member = |id| Member { id, ..Member::default() }.json();
+        let changes = [
+            (ConfChangeKind::AddNode, 1, member(1)),
+            (ConfChangeKind::AddNode, 9, member(9)),
+            (ConfChangeKind::RemoveNode, 1, Bytes::new()),
+        ];
+        let mut wal = wal.expect("a fresh log");
+        let hard_state = HardState { term: 1, vote: 9, commit: 3 };
+        wal.save(Some(&hard_state), &entries(changes), true).expect("a working disk");
+        wal.close().expect("a working disk");
+        for _ in 0..2 {
+            let forced = Config { force_new_cluster: true, ..config() };
+            let refused = start_as(&disk, forced).err().expect("it has left");
+            assert!(refused.contains("permanently removed"), "{refused}");
+        }
+    }
+
+    /// Entries of term 1 that change members.
+    fn entries<const N: usize>(changes: [(ConfChangeKind, u64, Bytes); N]) -> Vec<Entry> {
+        let entry = |((kind, node_id, context), index)| {
+            let data = ConfChange { id: 0, kind, node_id, context }.encode();
+            Entry { term: 1, index, kind: EntryKind::ConfChange, data }
+        };
+        changes.into_iter().zip(1..).map(entry).collect()
+    }
+
+    #[test]
+    fn a_learner_that_is_forced_to_go_on_alone_is_a_voter_first() {
+        let disk = SimDisk::new();
+        let dir = Path::new("/data/member/wal");
+        disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
+        let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
+        let wal = Wal::create(disk.clone(), dir, &metadata, &etched_wal::Options::default());
+        let member = |id, is_learner| Member { id, is_learner, ..Member::default() }.json();
+        let added = [
+            (ConfChangeKind::AddNode, 9, member(9, false)),
+            (ConfChangeKind::AddLearnerNode, 1, member(1, true)),
+        ];
+        let mut wal = wal.expect("a fresh log");
+        let hard_state = HardState { term: 1, vote: 9, commit: 2 };
+        wal.save(Some(&hard_state), &entries(added), true).expect("a working disk");
+        wal.close().expect("a working disk");
+        let forced = Config { force_new_cluster: true, ..config() };
+        for (config, what) in [(forced, "forced"), (config(), "the start after it")] {
+            let booted = start_as(&disk, config).expect("a member");
+            let cluster = booted.shared.cluster.read().clone();
+            assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&1], "{what}");
+            assert!(!cluster.members[&1].is_learner, "{what}");
+            assert!(cluster.removed.contains(&9), "{what}");
+            assert!(booted.shared.is_leader(), "{what}");
+        }
+    }
+}

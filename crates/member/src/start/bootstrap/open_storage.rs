@@ -1,0 +1,132 @@
+//! Opens the store's file at a start. The file exists, is new, comes from a leader's snapshot, or is converted from
+//! etcd.
+
+use std::time::Duration;
+
+use etched_cluster::initial::ClusterState;
+use etched_datadir::data_below;
+use etched_datadir::error::StartError;
+use etched_datadir::load::{OpenStore, OpenedFile};
+use etched_datadir::paths::Paths;
+use etched_datadir::prepared::PreparedIndex;
+use etched_datadir::takeover::{self, LockedDatabase, two_logs};
+use etched_mvcc::IndexLoader;
+use etched_storage::{OpenedState, Storage};
+use etched_wal::disk::Disk;
+
+use crate::pipeline::peers::receive_snapshot;
+use crate::state::config::Config;
+use crate::state::peers::received_snapshots::ReceivedSnapshots;
+
+/// The store's file, opened.
+pub struct OpenedStorage {
+    pub storage: Storage,
+    pub boot: OpenedState,
+    /// The index of all its records, if this process has just made the file.
+    pub indexing: Option<IndexLoader>,
+}
+
+/// The opened store, and etcd's database if the store was just converted from it.
+type StorageAndDatabase<F> = (OpenedStorage, Option<LockedDatabase<F>>);
+
+/// Opens or creates the store. `open` is [`Storage::open`] on `disk`.
+///
+/// # Errors
+/// [`StartError`]. Missing data is never replaced by an empty store.
+pub fn open_storage<D: Disk>(
+    config: &Config,
+    disk: &D,
+    open: &OpenStore<'_>,
+    received: &ReceivedSnapshots,
+) -> Result<StorageAndDatabase<D::File>, StartError> {
+    let paths = config.paths();
+    etched_datadir::restore::refuse_unfinished(disk, &config.data_dir)?;
+    // A member that joins a cluster gets the data from there.
+    if config.initial_cluster_state == ClusterState::New {
+        data_below::refuse(disk, &config.data_dir)?;
+    }
+    let folder = paths.store.parent().unwrap_or(&paths.member);
+    let io_error = |action: &str| {
+        let action = format!("access data directory: {action} {}", folder.display());
+        |source| StartError::Io { action, source }
+    };
+    disk.create_dir(folder).map_err(io_error("mkdir"))?;
+    let cache_bytes = config.cache_bytes;
+    let (etcds, converted) = takeover::take_over(disk, &paths, config.max_learners, open)?.unzip();
+    let names = disk.list(folder).map_err(io_error("open"))?;
+    let is_there = names.iter().any(|name| paths.store.ends_with(name));
+    // A snapshot mark above 0 means that there was a store, and that the log may not have all of its data. Then a
+    // missing store is an error. This reads the whole log, so it is done only if the store is missing.
+    let create = !is_there
+        && (!etched_wal::exists(disk, &paths.wal)? || {
+            let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;
+            !marks.is_empty() && marks.iter().all(|mark| mark.index == 0)
+        });
+    let options = etched_storage::Options {
+        cache_bytes,
+        create,
+        outlasts_full_disk: true,
+        ..Default::default()
+    };
+    let open_with = |prepared: Option<PreparedIndex>| match prepared
+        .and_then(|prepared| prepared.open(&paths.store, &options, open))
+    {
+        Some((opened, indexing)) => Ok((opened, Some(indexing))),
+        None => wait_for_storage(&paths, &options, open).map(|opened| (opened, None)),
+    };
+    let (mut opened, mut indexing) = open_with(converted.flatten())?;
+    two_logs::refuse(disk, &paths, opened.1.applied.index)?;
+    if let Some(index) = receive_snapshot::install(disk, &paths, opened.1.applied)? {
+        (opened, indexing) = open_with(received.take_prepared(index))?;
+    }
+    if let Err(damage) = opened.0.check_index() {
+        drop(opened);
+        opened = drop_saved_index(&damage, &|| wait_for_storage(&paths, &options, open))?;
+    }
+    let (storage, boot) = opened;
+    Ok((OpenedStorage { storage, boot, indexing }, etcds))
+}
+
+/// Replaces a file whose saved index has this `damage` by a copy without it. The copy verifies all other rows.
+fn drop_saved_index(
+    damage: &etched_storage::Error,
+    open: &dyn Fn() -> Result<OpenedFile, etched_storage::Error>,
+) -> Result<OpenedFile, StartError> {
+    tracing::warn!(error = %damage, "cannot read the saved key index; defragmenting to remove it");
+    let (storage, _) = open()?;
+    // The file is at its last checkpoint, and the log has the commit index for it already.
+    match storage.defragment() {
+        Err(error) if error.is_no_space() => {
+            let megabytes = storage.bytes_for_copy()?.div_ceil(1_000_000);
+            return Err(StartError::Bootstrap(format!(
+                "{damage}. That is in its saved key index, which the server can make again. To remove it, the server needs \
+                 {megabytes} MB of free space for a copy of the file. Make space, and start again"
+            )));
+        }
+        copied => copied?,
+    }
+    drop(storage);
+    Ok(open()?)
+}
+
+/// Opens the store. If another server uses it, this logs a warning and waits, as etcd does.
+fn wait_for_storage(
+    paths: &Paths,
+    options: &etched_storage::Options,
+    open: &OpenStore<'_>,
+) -> Result<OpenedFile, etched_storage::Error> {
+    let mut said = false;
+    loop {
+        match open(&paths.store, options.clone()) {
+            Err(error @ etched_storage::Error::InUse { .. }) => {
+                if !std::mem::replace(&mut said, true) {
+                    tracing::warn!(
+                        "{error}; waiting for it to end (db file is flocked by another process, or taking too long)"
+                    );
+                }
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            opened => return opened,
+        }
+    }
+}

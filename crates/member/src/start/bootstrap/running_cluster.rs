@@ -1,0 +1,174 @@
+//! Asks the other members, before the first start, whether this member may join and whether it has lost its data.
+//!
+//! ```text
+//! new:      GET /members of the others ──> am I there with client URLs? then my data is lost: refuse
+//!                                          do they serve another cluster? then this one would be a second one: refuse
+//! existing: GET /members ──> ids; GET /version, /downgrade/enabled ──> does my version fit? is my data lost, as above?
+//! ```
+
+use std::time::Duration;
+
+use etched_cluster::member::Member;
+use etched_cluster::version::{self, Version};
+use etched_datadir::error::StartError;
+use tokio::task::JoinSet;
+
+use crate::jobs::peer_versions::{downgrade_enabled, versions_of};
+use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
+use crate::state::config::Config;
+use crate::state::peers::ask::{PeerClient, PeerRequest, PeerResponse};
+
+/// Timeout for a member's answer with the members of its cluster, as in etcd.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Refuses to make a new cluster if the other members show that this one has lost its data, or that they have a cluster
+/// already. All are asked, because one of them may have been started with the same mistake. Usually none runs yet.
+///
+/// # Errors
+/// [`StartError::Bootstrap`].
+pub async fn refuse_running_cluster(
+    config: &Config,
+    peer_client: &PeerClient,
+) -> Result<(), StartError> {
+    let begins = InitialCluster::of_new(config)?;
+    // Connecting, TLS and the request take up to four round trips.
+    let wait = Duration::from_secs(1) + 2 * config.election_timeout;
+    let mut answers = JoinSet::new();
+    for url in urls_of_others(config) {
+        let peer_client = peer_client.clone();
+        answers.spawn(async move { cluster_of(&peer_client, &[url], wait, false).await });
+    }
+    while let Some(answer) = answers.join_next().await {
+        if let Ok(Ok(there)) = answer {
+            refuse_bootstrapped(begins.member_id, &there.members)?;
+            refuse_second_cluster(config, &begins, &there)?;
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to start a member that has lost its data: the other members know that it has served before. As a new member
+/// it would forget its votes.
+fn refuse_bootstrapped(own: u64, there: &[Member]) -> Result<(), StartError> {
+    let known = there.iter().find(|member| member.id == own);
+    if known.is_some_and(|member| !member.client_urls.is_empty()) {
+        let text = format!(
+            "member {own:x} has already been bootstrapped: its cluster knows it, but its data are not here. Either give \
+             this member its data again (check --data-dir, --wal-dir and the mounts), or remove it from the cluster (etcdctl member remove {own:x}), add it \
+             anew (etcdctl member add), move what is left of its directory away, and start it with \
+             --initial-cluster-state=existing. With \
+             --feature-gates=AutoJoin=true on all members, that needs no command"
+        );
+        return Err(StartError::Bootstrap(text));
+    }
+    Ok(())
+}
+
+/// Refuses to make a cluster of members that already have another one. Several new members could elect a leader without
+/// the old ones, and clients would then write into two stores.
+///
+/// The start goes on if the other cluster is being replaced member by member: it has all these members, this one has
+/// served in it, and the token is another one, so that no id is the same.
+fn refuse_second_cluster(
+    config: &Config,
+    begins: &InitialCluster,
+    there: &ExistingCluster,
+) -> Result<(), StartError> {
+    let has_served = |member: &Member| !member.client_urls.is_empty();
+    let is_replaced = |new: &Member| {
+        let old = |url| there.members.iter().find(|old| old.peer_urls.contains(url));
+        let fits = |old: &Member| old.id != new.id && (new.name != config.name || has_served(old));
+        new.peer_urls.iter().all(|url| old(url).is_some_and(fits))
+    };
+    let serves = there.members.iter().any(has_served);
+    if there.cluster_id == begins.cluster_id || !serves || begins.first.iter().all(is_replaced) {
+        return Ok(());
+    }
+    let text = "another cluster already runs at the URLs in --initial-cluster. To join it, add this member \
+                (etcdctl member add) and start it with --initial-cluster-state=existing";
+    Err(StartError::Bootstrap(text.to_owned()))
+}
+
+/// Finds the id of this member in the existing cluster.
+///
+/// # Errors
+/// [`StartError::Bootstrap`] with etcd's text.
+pub async fn join(config: &Config, peer_client: &PeerClient) -> Result<InitialCluster, StartError> {
+    let refused = |text: String| StartError::Bootstrap(text);
+    let there = cluster_of(peer_client, &urls_of_others(config), MEMBERS_TIMEOUT, true)
+        .await
+        .map_err(|reason| refused(format!("cannot fetch cluster info from peer urls: {reason}")))?;
+    let begins = InitialCluster::of_existing(config, there)?;
+    if !is_compatible(config, peer_client, &begins).await {
+        return Err(refused("incompatible with current running cluster".to_owned()));
+    }
+    refuse_bootstrapped(begins.member_id, &begins.remotes)?;
+    Ok(begins)
+}
+
+/// Asks `urls` in turn for the members of the cluster, until one answers.
+async fn cluster_of(
+    peer_client: &PeerClient,
+    urls: &[String],
+    wait: Duration,
+    says_why: bool,
+) -> Result<ExistingCluster, &'static str> {
+    for url in urls {
+        let answer = peer_client.ask(url, PeerRequest::get("/members"), wait).await;
+        let joined = answer.map_err(|error| error.to_string());
+        let joined = joined.and_then(|told| read_members(&told));
+        match joined {
+            Ok(joined) if joined.members.is_empty() => {
+                return Err("failed to get raft cluster member(s) from the given URLs");
+            }
+            Ok(joined) => return Ok(joined),
+            Err(error) if says_why => {
+                let address = format!("{url}/members");
+                tracing::warn!(address, error, "failed to get cluster response");
+            }
+            Err(_) => {}
+        }
+    }
+    Err("could not retrieve cluster information from the given URLs")
+}
+
+fn read_members(told: &PeerResponse) -> Result<ExistingCluster, String> {
+    let members: Vec<Member> =
+        serde_json::from_slice(&told.body).map_err(|error| error.to_string())?;
+    let id = told.headers.get("x-etcd-cluster-id").and_then(|value| value.to_str().ok());
+    let cluster_id = u64::from_str_radix(id.unwrap_or_default(), 16)
+        .map_err(|error| format!("failed to parse cluster ID: {error}"))?;
+    Ok(ExistingCluster { cluster_id, members })
+}
+
+/// Whether this server can have the cluster version of the members. At least one member must answer.
+async fn is_compatible(config: &Config, peer_client: &PeerClient, begins: &InitialCluster) -> bool {
+    let wait = config.request_timeout();
+    let others = || begins.remotes.iter().filter(|member| member.id != begins.member_id);
+    let mut found = Vec::new();
+    for member in others() {
+        if let Some(versions) = versions_of(peer_client, member, wait).await {
+            found.push(versions);
+        }
+    }
+    let mut downgrade = false;
+    for member in others() {
+        if let Some(enabled) = downgrade_enabled(peer_client, member, wait).await {
+            downgrade = enabled;
+            break;
+        }
+    }
+    let allowed = version::joinable(downgrade);
+    let clusters: Vec<Version> =
+        found.iter().filter_map(|versions| Version::parse(&versions.cluster)).collect();
+    if let Some(version) = clusters.iter().find(|version| !allowed.contains(version)) {
+        tracing::warn!(
+            "remote-member-cluster-version" = %version,
+            "minimum-cluster-version-supported" = %allowed.start(),
+            "maximum-cluster-version-supported" = %allowed.end(),
+            "cluster version of remote member is not compatible"
+        );
+        return false;
+    }
+    !clusters.is_empty()
+}

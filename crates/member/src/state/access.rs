@@ -1,0 +1,208 @@
+//! What the services and the server may know of a member's threads, and may tell them. The channels stay in this crate.
+
+use std::sync::atomic::Ordering::Acquire;
+use std::time::Duration;
+
+use etched_apply::answer::Outcome;
+use etched_apply::error::Error;
+use etched_apply::fatal::Fatal;
+use etched_apply::raft_request::{self, Field};
+use etched_audit::Audit;
+use etched_cluster::member::Member;
+use etched_transport::Transport;
+use etched_wal::disk::Disk;
+use tokio::sync::oneshot;
+use tokio::sync::watch::Receiver;
+use tokio::time::{Instant, timeout_at};
+
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use crate::state::network_thread;
+use crate::state::raft::event::{Event, Waiter};
+use crate::state::raft::lost_entries;
+use crate::state::repair::damage::{Damage, Finding, Kind};
+use crate::state::repair::files::{PastRepair, RepairFiles};
+use crate::state::repair::history::History;
+use crate::state::repair::protocol::Caller;
+use crate::state::spans::Tracer;
+
+/// How far the log of a member is.
+#[derive(Debug, Clone, Copy)]
+pub struct LogPosition {
+    pub term: u64,
+    pub commit: u64,
+    pub applied: u64,
+}
+
+impl MemberState {
+    pub fn log_position(&self) -> LogPosition {
+        let status = &self.raft_status;
+        let [commit, term, applied] =
+            [&status.commit, &status.term, &status.applied].map(|at| at.load(Acquire));
+        LogPosition { term, commit, applied }
+    }
+
+    /// An id for a request, which no other member gives.
+    pub fn next_id(&self) -> u64 {
+        self.ids.next()
+    }
+
+    /// An id for a lease whose client has chosen none.
+    pub fn next_lease_id(&self) -> i64 {
+        self.ids.next_lease()
+    }
+
+    /// Proposes a request in the name of the server, at once and without a timeout.
+    pub fn propose_as_server(&self, field: Field, body: &[u8]) -> oneshot::Receiver<Outcome> {
+        let id = self.next_id();
+        let data = raft_request::encode_for(id, &self.auth.own_caller(), field, body);
+        let (sender, outcome) = oneshot::channel();
+        let waiter = Some(Waiter { thread: network_thread::current(), sender });
+        self.inbox.push(Event::Propose { id, data, waiter });
+        outcome
+    }
+
+    /// Waits until the store's file has all changes that a client may have seen.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn commit_now(&self) -> Result<(), Error> {
+        // Reads and watches show a change before its batch ends. The flusher gets it only then, usually within a millisecond.
+        let visible = self.raft_status.visible.load(Acquire);
+        while self.raft_status.handed_to_flusher.load(Acquire) < visible {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        self.flush.commit_now().await.map_err(|_| Error::Stopped)
+    }
+
+    /// Whether the gRPC health service reports that this server serves.
+    pub fn serving(&self) -> Receiver<bool> {
+        self.serving.subscribe()
+    }
+
+    /// Whether the cluster knows this member's name and URLs.
+    pub fn published(&self) -> Receiver<bool> {
+        self.published.subscribe()
+    }
+
+    /// Whether this member was removed from its cluster, for good.
+    pub fn removed(&self) -> Receiver<bool> {
+        self.removed.subscribe()
+    }
+
+    /// Whether raft has installed a snapshot of the leader, on which the member has to restart.
+    pub fn needs_restart(&self) -> Receiver<bool> {
+        self.restart_on_snapshot.subscribe()
+    }
+
+    /// Acts as if raft had installed a snapshot.
+    #[cfg(feature = "testing")]
+    pub fn request_restart(&self) {
+        self.restart_on_snapshot.send_replace(true);
+    }
+
+    /// Whether there has been no leader for several election timeouts.
+    pub fn leaderless(&self) -> Receiver<bool> {
+        self.leaderless.subscribe()
+    }
+
+    /// Wakes the receivers of [`Self::leaderless`] only for a change.
+    pub fn set_leaderless(&self, leaderless: bool) {
+        self.leaderless
+            .send_if_modified(|before| std::mem::replace(before, leaderless) != leaderless);
+    }
+
+    /// None unless there is an audit log.
+    pub fn audit(&self) -> Option<&Audit> {
+        self.audit.as_ref()
+    }
+
+    /// None unless requests are traced.
+    pub fn tracer(&self) -> Option<&Tracer> {
+        self.tracer.as_ref()
+    }
+
+    /// The connections to other members. None in tests without sockets.
+    pub fn transport(&self) -> Option<&Transport> {
+        self.transport.get()
+    }
+
+    /// All members, by their ids.
+    pub fn members(&self) -> Vec<Member> {
+        self.cluster().members.values().cloned().collect()
+    }
+
+    pub(crate) const fn as_caller(&self) -> Caller {
+        Caller { cluster_id: self.cluster_id, member_id: self.member_id }
+    }
+
+    /// The time since 1970, by the member's clock.
+    pub(crate) fn unix_time(&self) -> Duration {
+        self.repair.unix_start + self.now()
+    }
+
+    pub(crate) fn history(&self) -> History {
+        let mut history = self.repair.history.lock().clone();
+        let cluster = self.cluster();
+        let served = cluster.members.values().filter(|member| !member.client_urls.is_empty());
+        history.served = served.map(|member| member.id).collect();
+        history
+    }
+
+    /// Stops this member, because its data do not fit those of the others.
+    pub(crate) fn stop_for(&self, finding: Finding) {
+        self.fail(Fatal::Unfit(self.repair.finding.get_or_init(|| finding).to_string()));
+    }
+
+    /// What is wrong with the data of this member, if that has caused its `failure`.
+    pub fn finding<D: Disk>(&self, files: &RepairFiles<D>, failure: &str) -> Option<Finding> {
+        if let Some(reason) = self.store_damage() {
+            files.verify_at_next_start();
+            return Some(Finding::Damage(Damage { kind: Kind::Store, reason }));
+        }
+        let is_older = lost_entries::is_recorded(&files.disk, &files.paths.wal);
+        self.repair
+            .finding
+            .get()
+            .cloned()
+            .or_else(|| is_older.then(|| Finding::OlderCopy(failure.to_owned())))
+    }
+
+    /// The repairs in the history of the data directory.
+    pub fn past_repairs(&self) -> &[PastRepair] {
+        &self.repair.past_repairs
+    }
+
+    /// The other members that have asked this one for help with their repair.
+    pub fn others_under_repair(&self) -> Vec<u64> {
+        self.repair.others_under_repair(|id| self.active_since(id))
+    }
+
+    /// Waits until the id of the leader `fits`; 0 is no leader. Returns false at the deadline.
+    pub(crate) async fn wait_for_leader(
+        &self,
+        deadline: Instant,
+        fits: impl Fn(u64) -> bool,
+    ) -> bool {
+        loop {
+            let changed = self.leader_changed.notified();
+            if fits(self.leader()) {
+                return true;
+            }
+            if timeout_at(deadline, changed).await.is_err() {
+                return false;
+            }
+        }
+    }
+
+    /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an
+    /// election timeout after the loss.
+    pub async fn has_leader_soon(&self) -> bool {
+        let lost = self.raft_status.leaderless_since.load(Acquire);
+        if lost == 0 || !self.config.has(Gate::FastFailover) {
+            return self.leader() != 0;
+        }
+        let deadline = self.started + Duration::from_nanos(lost) + self.config.election_timeout;
+        self.wait_for_leader(deadline.into(), |leader| leader != 0).await
+    }
+}

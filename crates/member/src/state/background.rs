@@ -1,0 +1,156 @@
+//! Runs work on background threads. The work pauses between its steps while requests change the store.
+
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use etched_apply::fatal::Fatal;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::state::clock;
+use crate::state::raft::status::RaftStatus;
+
+/// Stack size that is enough for the deepest nested transaction. Only the used part takes memory.
+pub const STACK_BYTES: usize = 8 << 20;
+/// Nice value of background threads. Such a thread gets a tenth of the processor time of a normal one.
+const NICE: i32 = 10;
+/// While requests come in, the pause after a slice of work is so many times as long as the slice.
+const REST_PARTS: u32 = 3;
+/// Longest pause. Without this limit, a slice that waited for the disk would delay all the work.
+const REST_MAX: Duration = Duration::from_millis(100);
+
+/// Gives the current thread a lower priority, for the rest of its life. A thread that writes files must not call this:
+/// while it waits for the processor, it could hold up the file system, and with it the sync of the log.
+pub fn lower_priority() {
+    // Only on Linux does each thread have its own nice value; elsewhere the call would slow down the whole process. If a
+    // sandbox refuses the call, background work only disturbs requests more.
+    if cfg!(target_os = "linux") {
+        let _ = rustix::process::nice(NICE);
+    }
+}
+
+/// Starts a thread that runs as long as the member. An error or a panic of `work` goes to `failed`.
+pub(crate) fn spawn_permanent(
+    name: &'static str,
+    work: impl FnOnce() -> Result<(), Fatal> + Send + 'static,
+    failed: impl FnOnce(Fatal) + Send + 'static,
+) -> JoinHandle<()> {
+    let run = move || match std::panic::catch_unwind(AssertUnwindSafe(work)) {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => failed(error),
+        Err(_) => failed(Fatal::Panic(name)),
+    };
+    let builder = std::thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
+    builder.spawn(run).expect("the system starts the few threads a server needs")
+}
+
+/// Threads for single jobs. Each of them regularly checks whether the member is stopping, and the stop waits for all of
+/// them. So when `Handle::stop` returns, none of them uses the store any more.
+#[derive(Default)]
+pub struct Threads {
+    running: Mutex<Vec<JoinHandle<()>>>,
+    /// Set if a test chooses when each job runs: the jobs that wait, oldest first.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) deferred: Mutex<Option<Vec<Job>>>,
+}
+
+#[cfg(any(test, feature = "testing"))]
+type Job = Box<dyn FnOnce() + Send>;
+
+impl Threads {
+    /// Starts a thread.
+    ///
+    /// # Errors
+    /// The system cannot start a thread.
+    pub fn spawn(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(deferred) = &mut *self.deferred.lock() {
+            deferred.push(Box::new(work));
+            return Ok(());
+        }
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work)?;
+        let mut threads = self.running.lock();
+        threads.retain(|thread| !thread.is_finished());
+        threads.push(thread);
+        Ok(())
+    }
+
+    /// Waits until all threads have ended, and logs panics. To be called after the member was told to stop.
+    pub fn join(&self) {
+        let threads = std::mem::take(&mut *self.running.lock());
+        for thread in threads {
+            if thread.join().is_err() {
+                tracing::error!("a thread of the server panicked");
+            }
+        }
+    }
+}
+
+/// The rate of some background work, slowed down while requests change the store.
+#[derive(Debug)]
+pub(crate) struct Pace {
+    applied: u64,
+    begun: Instant,
+}
+
+impl Pace {
+    /// The first slice of work begins now.
+    pub(crate) fn new(status: &RaftStatus) -> Self {
+        Self { applied: status.applied.load(Ordering::Relaxed), begun: clock::now() }
+    }
+
+    /// Called after a slice of work. Returns how long to pause before the next one.
+    pub(crate) fn rest(&mut self, status: &RaftStatus) -> Duration {
+        let applied = status.applied.load(Ordering::Relaxed);
+        let busy = std::mem::replace(&mut self.applied, applied) != applied;
+        let took = clock::since(self.begun);
+        if busy { (took * REST_PARTS).min(REST_MAX) } else { Duration::ZERO }
+    }
+
+    /// Called between two slices of work, by a thread that may sleep.
+    pub(crate) fn pause(&mut self, status: &RaftStatus) {
+        std::thread::sleep(self.rest(status));
+        self.begin_slice();
+    }
+
+    /// Called when the next slice begins.
+    pub(crate) fn begin_slice(&mut self) {
+        self.begun = clock::now();
+    }
+}
+
+/// Waits for `interval`. Returns false if the server stops before.
+pub async fn wait_unless_stopped(interval: Duration, stop: &mut watch::Receiver<bool>) -> bool {
+    tokio::select! {
+        () = tokio::time::sleep(interval) => true,
+        _ = stop.wait_for(|stop| *stop) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+    use std::sync::{Arc, mpsc};
+
+    use super::*;
+
+    #[test]
+    fn the_end_waits_for_each_thread_that_still_runs() {
+        let threads = Threads::default();
+        let ended = Arc::new(AtomicBool::new(false));
+        let (stop, stopped) = mpsc::channel::<()>();
+        let end = Arc::clone(&ended);
+        let work = move || {
+            let _ = stopped.recv();
+            end.store(true, Ordering::Release);
+        };
+        threads.spawn("busy", work).expect("a thread");
+        threads.spawn("short", || {}).expect("a thread");
+        drop(stop);
+        threads.join();
+        assert!(ended.load(Ordering::Acquire));
+    }
+}

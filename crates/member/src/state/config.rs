@@ -1,0 +1,443 @@
+//! The settings of a member, with their defaults.
+//!
+//! The command checks etcd's flags and makes a [`Config`] from them. A program that contains a member makes its own
+//! [`Config`]. Nothing in this file checks the values.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use etched_authentication::AuthConfig;
+use etched_cluster::initial::{ClusterState, Discovery, InitialMember};
+use etched_tls::TlsInfo;
+
+use etched_datadir::paths::Paths;
+
+use crate::state::gate::Gate;
+
+/// The default quota: most bytes of the store, as in etcd.
+pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
+
+/// The default of `--snapshot-catchup-entries`, as in etcd.
+const CATCH_UP_ENTRIES_DEFAULT: usize = 5000;
+/// A leader keeps so many bytes of entries for a member that is away: ten minutes of 1,000 small writes a second.
+const LACKED_BYTES_MAX: usize = 256 << 20;
+
+/// An address to listen on. The same address may be listed twice, with TLS and without.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listen {
+    /// The address.
+    pub place: ListenAddress,
+    /// Whether connections use TLS. Addresses for clients and for peers have different certificates.
+    pub secure: bool,
+}
+
+/// A TCP address or a unix socket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ListenAddress {
+    /// `host:port`.
+    Tcp(String),
+    /// Path of a unix socket.
+    Unix(PathBuf),
+}
+
+impl Listen {
+    /// `host:port` without TLS.
+    pub fn plain(address: &str) -> Self {
+        Self { place: ListenAddress::Tcp(address.to_owned()), secure: false }
+    }
+
+    /// The host, for a generated certificate.
+    pub fn host(&self) -> Option<String> {
+        let ListenAddress::Tcp(address) = &self.place else { return None };
+        let (host, _) = address.rsplit_once(':')?;
+        Some(host.trim_start_matches('[').trim_end_matches(']').to_owned())
+    }
+}
+
+impl fmt::Display for ListenAddress {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(address) => out.write_str(address),
+            Self::Unix(path) => write!(out, "{}", path.display()),
+        }
+    }
+}
+
+/// TLS settings for clients or for peers.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Tls {
+    /// Certificates and rules.
+    pub info: TlsInfo,
+    /// If `info` has no certificate, generate one that is valid for so many years.
+    pub auto_years: Option<u64>,
+}
+
+/// How much history automatic compaction keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum AutoCompaction {
+    /// All history: there is no automatic compaction.
+    #[default]
+    Off,
+    /// The history of so much time.
+    Periodic(Duration),
+    /// So many revisions.
+    Revision(i64),
+}
+
+/// A feature gate, as the metrics show it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Feature {
+    /// Its name.
+    pub name: &'static str,
+    /// Its stage: beta, else alpha.
+    pub beta: bool,
+    /// Whether it is on.
+    pub enabled: bool,
+}
+
+impl Feature {
+    /// The entry of [`Config::features`] that switches a gate.
+    pub const fn of(gate: Gate, enabled: bool) -> Self {
+        Self { name: gate.name(), beta: gate.is_beta(), enabled }
+    }
+
+    /// The two switches for etcd's stages, and then all gates.
+    fn defaults() -> Vec<Self> {
+        let stages = [("AllAlpha", false), ("AllBeta", true)];
+        let stages = stages.map(|(name, beta)| Self { name, beta, enabled: false });
+        let gates = Gate::ALL.iter().map(|gate| Self::of(*gate, gate.is_on_by_default()));
+        stages.into_iter().chain(gates).collect()
+    }
+}
+
+/// Distributed tracing: where spans go, and what they say about this member.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TracingConfig {
+    /// `host:port` of the collector. It gets OTLP over gRPC, without TLS.
+    pub address: String,
+    /// `service.name` in spans.
+    pub service_name: String,
+    /// `service.instance.id` in spans; empty is none.
+    pub instance_id: String,
+    /// How many of a million requests are traced. If the client has decided about its request, that decision is used.
+    pub samples_per_million: u32,
+}
+
+/// The password of the user root, or why it cannot be read. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RootPassword(Result<String, String>);
+
+impl RootPassword {
+    /// A password that cannot be read. A new store then refuses to start; one with data does not need the password.
+    pub fn unreadable(reason: String) -> Self {
+        Self(Err(reason))
+    }
+
+    pub(crate) fn read(&self) -> Result<&str, &str> {
+        self.0.as_deref().map_err(String::as_str)
+    }
+}
+
+impl From<String> for RootPassword {
+    fn from(password: String) -> Self {
+        Self(Ok(password))
+    }
+}
+
+impl fmt::Debug for RootPassword {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("RootPassword(***)")
+    }
+}
+
+/// All settings of `etched_server::run`. [`Config::default`] has etcd's defaults, and listens on loopback only.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Name of this member.
+    pub name: String,
+    /// Folder of all stored data. It is created if it does not exist.
+    pub data_dir: PathBuf,
+    /// Folder of the write-ahead log; None is `<data_dir>/member/wal`.
+    pub wal_dir: Option<PathBuf>,
+    /// Addresses for clients: gRPC, and HTTP unless `client_http` has one.
+    pub client: Vec<Listen>,
+    /// Addresses for HTTP only.
+    pub client_http: Vec<Listen>,
+    /// Addresses that serve `/metrics`, `/health`, `/livez` and `/readyz` only.
+    pub metrics: Vec<Listen>,
+    /// Addresses for other members.
+    pub peer: Vec<Listen>,
+    /// Certificates for `client`, `client_http` and `metrics`.
+    pub client_tls: Tls,
+    /// Certificates for `peer`.
+    pub peer_tls: Tls,
+    /// Client URLs of this member, as MemberList shows them.
+    pub advertise_client_urls: Vec<String>,
+    /// Peer URLs of this member for the other members. The member's id is computed from them and from the token.
+    pub advertise_peer_urls: Vec<String>,
+    /// The first members of a new cluster, or all members of the cluster that this member joins. Only the first start
+    /// uses this. Empty: this member alone, with its name and its `advertise_peer_urls`.
+    pub initial_cluster: Vec<InitialMember>,
+    /// How the members of a new cluster find each other, instead of by `initial_cluster`. The cluster then has the
+    /// token of the discovery.
+    pub discovery: Option<Discovery>,
+    /// The name that the certificates of other members must have. None: the host in the URL of each member.
+    pub peer_server_name: Option<String>,
+    /// Whether a member without data makes a new cluster or joins an existing one.
+    pub initial_cluster_state: ClusterState,
+    /// Salt of the ids, used at the first start only.
+    pub initial_cluster_token: String,
+    /// Refuse membership changes that would lose the quorum.
+    pub strict_reconfig_check: bool,
+    /// Most learners that the cluster may have.
+    pub max_learners: usize,
+    /// Make a new cluster that has only this member and its data.
+    pub force_new_cluster: bool,
+    /// In a cluster, wait less for the first election after a start.
+    pub initial_election_tick_advance: bool,
+    /// Time between two heartbeats, one raft tick.
+    pub heartbeat_interval: Duration,
+    /// Time without a leader before an election; at least five heartbeats.
+    pub election_timeout: Duration,
+    /// A connection to another member is closed after so much time without data from it.
+    pub raft_read_timeout: Duration,
+    /// A connection to another member is closed if a message makes no progress for so long.
+    pub raft_write_timeout: Duration,
+    /// Log entries that are kept for members that are behind, up to a limit of bytes.
+    pub snapshot_catch_up_entries: usize,
+    /// Ask for pre-votes before an election.
+    pub pre_vote: bool,
+    /// Largest proposal in bytes; a message may be 512 KiB larger.
+    pub max_request_bytes: usize,
+    /// Most operations in one part of a transaction.
+    pub max_txn_ops: usize,
+    /// HTTP/2 streams per connection.
+    pub max_concurrent_streams: u32,
+    /// Time after which an idle connection is pinged. None: never.
+    pub keepalive_interval: Option<Duration>,
+    /// How long the answer to a ping may take.
+    pub keepalive_timeout: Duration,
+    /// Most bytes of the store. None: no limit.
+    pub quota_bytes: Option<u64>,
+    /// Number of keys and revisions that a compaction checks in one step.
+    pub compaction_batch: usize,
+    /// Pause between these steps.
+    pub compaction_pause: Duration,
+    /// Automatic compaction.
+    pub auto_compaction: AutoCompaction,
+    /// Time between progress notifications for idle watchers that asked for them.
+    pub watch_progress_interval: Duration,
+    /// Keep the memory of the process from being swapped out.
+    pub memory_lock: bool,
+    /// If the store's file has at least so many free bytes at the start, it is defragmented. 0: never.
+    pub defragment_at_start_bytes: u64,
+    /// With the gate LeaseCheckpoint: time between two checkpoints of the remaining time of a lease.
+    pub lease_checkpoint_interval: Duration,
+    /// Time between two checks whether a downgrade is complete. Zero: no checks.
+    pub downgrade_check_time: Duration,
+    /// Time between two corruption checks. Zero: no checks.
+    pub corrupt_check_time: Duration,
+    /// With the gate CompactHashCheck: time between two checks of the hashes of compactions.
+    pub compact_hash_check_time: Duration,
+    /// An entry that takes longer to apply is logged.
+    pub warning_apply: Duration,
+    /// A unary request that takes longer is logged.
+    pub warning_request: Duration,
+    /// Feature gates; the metrics show them. The last entry of a name counts, and a gate without one has its default.
+    pub features: Vec<Feature>,
+    /// Also measure how long calls take.
+    pub extensive_metrics: bool,
+    /// Send spans to a collector. None: never.
+    pub tracing: Option<TracingConfig>,
+    /// Never wait for the disk. Loses data; for experiments only.
+    pub unsafe_no_fsync: bool,
+    /// Number of threads that serve connections. None: half of the cores.
+    pub network_threads: Option<usize>,
+    /// Bytes of the store that are cached in memory.
+    pub cache_bytes: usize,
+    /// Size of one file of the log.
+    pub log_segment_bytes: u64,
+    /// Create and remove log files on other threads. Tests set this to false, so that the disk operations always have
+    /// the same order.
+    pub log_beside: bool,
+    /// Bytes of log after which the store's file is synced and old log files are removed.
+    pub checkpoint_log_bytes: u64,
+    /// Bytes of new records after which they are written to the store's file.
+    pub commit_bytes: usize,
+    /// `SO_REUSEPORT` on listeners.
+    pub reuse_port: bool,
+    /// Serve JSON under `/v3/`.
+    pub grpc_gateway: bool,
+    /// Serve `/debug/pprof/`.
+    pub pprof: bool,
+    /// Origins that CORS allows. None: any.
+    pub cors: Option<Vec<String>>,
+    /// Host names that are accepted without TLS. None: any.
+    pub host_whitelist: Option<Vec<String>>,
+    /// Users, passwords and tokens.
+    pub auth: AuthConfig,
+    /// The password of the user root: 1 to 72 bytes. With it, the member of a new store creates this user and enables
+    /// authentication before it serves clients.
+    pub root_password: Option<RootPassword>,
+    /// Raise the limit of open files of this process to the maximum that the system allows, as etcd does.
+    pub raise_open_files: bool,
+    /// After a termination signal, end with the same signal, as etcd does.
+    pub exit_by_signal: bool,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            name: "default".to_owned(),
+            data_dir: PathBuf::from("default.etcd"),
+            wal_dir: None,
+            client: vec![Listen::plain("localhost:2379")],
+            client_http: Vec::new(),
+            metrics: Vec::new(),
+            peer: vec![Listen::plain("localhost:2380")],
+            client_tls: Tls::default(),
+            peer_tls: Tls::default(),
+            advertise_client_urls: vec!["http://localhost:2379".to_owned()],
+            advertise_peer_urls: vec!["http://localhost:2380".to_owned()],
+            initial_cluster: Vec::new(),
+            discovery: None,
+            peer_server_name: None,
+            initial_cluster_state: ClusterState::New,
+            initial_cluster_token: "etcd-cluster".to_owned(),
+            strict_reconfig_check: true,
+            max_learners: 1,
+            force_new_cluster: false,
+            initial_election_tick_advance: true,
+            heartbeat_interval: Duration::from_millis(100),
+            election_timeout: Duration::from_millis(1000),
+            raft_read_timeout: etched_transport::IO_TIMEOUT,
+            raft_write_timeout: etched_transport::IO_TIMEOUT,
+            snapshot_catch_up_entries: CATCH_UP_ENTRIES_DEFAULT,
+            pre_vote: true,
+            max_request_bytes: 1_572_864,
+            max_txn_ops: 128,
+            max_concurrent_streams: u32::MAX,
+            keepalive_interval: Some(Duration::from_secs(7200)),
+            keepalive_timeout: Duration::from_secs(20),
+            quota_bytes: Some(QUOTA_BYTES_DEFAULT),
+            compaction_batch: 1000,
+            compaction_pause: Duration::from_millis(10),
+            auto_compaction: AutoCompaction::Off,
+            watch_progress_interval: Duration::from_secs(600),
+            memory_lock: false,
+            defragment_at_start_bytes: 0,
+            lease_checkpoint_interval: etched_lease::CHECKPOINT_INTERVAL,
+            downgrade_check_time: Duration::from_secs(5),
+            corrupt_check_time: Duration::ZERO,
+            compact_hash_check_time: Duration::from_secs(60),
+            warning_apply: Duration::from_millis(100),
+            warning_request: Duration::from_millis(300),
+            features: Feature::defaults(),
+            extensive_metrics: false,
+            tracing: None,
+            unsafe_no_fsync: false,
+            network_threads: None,
+            cache_bytes: 32 << 20,
+            log_segment_bytes: etched_wal::SEGMENT_BYTES,
+            log_beside: true,
+            checkpoint_log_bytes: 64 << 20,
+            commit_bytes: 1 << 20,
+            reuse_port: false,
+            grpc_gateway: true,
+            pprof: false,
+            cors: None,
+            host_whitelist: None,
+            auth: AuthConfig::default(),
+            root_password: None,
+            raise_open_files: true,
+            exit_by_signal: true,
+        }
+    }
+}
+
+impl Config {
+    /// A member for a test or for a program: it keeps its data in this folder, listens on free ports of the loopback, and
+    /// does not change the limits of the process.
+    pub fn in_directory(data_dir: impl Into<PathBuf>) -> Self {
+        let urls = || vec!["http://127.0.0.1:0".to_owned()];
+        Self {
+            data_dir: data_dir.into(),
+            client: vec![Listen::plain("127.0.0.1:0")],
+            peer: vec![Listen::plain("127.0.0.1:0")],
+            advertise_client_urls: urls(),
+            advertise_peer_urls: urls(),
+            raise_open_files: false,
+            ..Self::default()
+        }
+    }
+
+    /// The paths of the data directory.
+    pub fn paths(&self) -> Paths {
+        Paths::below(&self.data_dir, self.wal_dir.clone())
+    }
+
+    /// Number of log entries that are kept for members that are behind.
+    pub(crate) fn kept_entries(&self, alone: bool) -> u64 {
+        if alone { 0 } else { self.snapshot_catch_up_entries as u64 }
+    }
+
+    /// Bytes of entries that a leader keeps for a member that is away. An operator who has chosen a number of entries
+    /// gets that number.
+    pub(crate) fn lacked_bytes_max(&self) -> usize {
+        let is_default = self.snapshot_catch_up_entries == CATCH_UP_ENTRIES_DEFAULT;
+        if is_default && self.has(Gate::KeepLogForAbsentMembers) { LACKED_BYTES_MAX } else { 0 }
+    }
+
+    /// How long a request may take: 5 s for the disk and the queue, and two elections.
+    pub fn request_timeout(&self) -> Duration {
+        Duration::from_secs(5) + 2 * self.election_timeout
+    }
+
+    /// The shorter one of the two times after which a slow request is logged.
+    pub fn slow_request_time(&self) -> Duration {
+        self.warning_apply.min(self.warning_request)
+    }
+
+    /// The first members of the cluster. There is at least one.
+    pub(crate) fn first_members(&self) -> Vec<InitialMember> {
+        if !self.initial_cluster.is_empty() {
+            return self.initial_cluster.clone();
+        }
+        vec![InitialMember { name: self.name.clone(), peer_urls: self.advertise_peer_urls.clone() }]
+    }
+
+    /// Whether a feature gate is on.
+    pub fn has(&self, gate: Gate) -> bool {
+        self.is_on(gate.name())
+    }
+
+    /// Whether the feature gate with this name is on.
+    pub fn is_on(&self, gate: &str) -> bool {
+        let last = self.features.iter().rfind(|feature| feature.name == gate);
+        last.map_or_else(
+            || Gate::named(gate).is_some_and(Gate::is_on_by_default),
+            |feature| feature.enabled,
+        )
+    }
+
+    /// Largest gRPC message.
+    pub fn message_limit(&self) -> usize {
+        self.max_request_bytes + 512 * 1024
+    }
+
+    /// Election timeout in raft ticks.
+    pub fn election_ticks(&self) -> u64 {
+        let heartbeat = self.heartbeat_interval.as_millis().max(1);
+        (self.election_timeout.as_millis() / heartbeat) as u64
+    }
+}
+
+pub(crate) fn wal_options(config: &Config) -> etched_wal::Options {
+    etched_wal::Options {
+        segment_bytes: config.log_segment_bytes,
+        sync: !config.unsafe_no_fsync,
+        background_threads: config.log_beside,
+        ..etched_wal::Options::default()
+    }
+}

@@ -1,0 +1,19 @@
+//! Starts the tasks that each network thread runs in addition to its connections.
+
+use std::sync::Arc;
+
+use tokio::task::LocalSet;
+
+use super::{NUMBER, deadlines};
+use crate::state::member::MemberState;
+
+/// Makes this thread the network thread with this number. The tasks that requests need run on `local` from now on.
+pub fn enter(local: &LocalSet, shared: &Arc<MemberState>, number: usize) {
+    NUMBER.set(number);
+    local.spawn_local(deadlines::run());
+    local.spawn_local(Arc::clone(&shared.mailboxes[number]).complete_requests());
+    let woken = Arc::clone(shared);
+    local.spawn_local(async move { woken.wakes.run(number).await });
+    let shared = Arc::clone(shared);
+    local.spawn_local(async move { shared.mailboxes[number].send_events(&shared.inbox).await });
+}

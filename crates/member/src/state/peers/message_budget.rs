@@ -1,0 +1,39 @@
+//! Limits the messages of other members that wait for the raft thread.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use etched_proto::raftpb::Message;
+use prost::Message as _;
+
+/// Most messages of other members that may wait for the raft thread. Further ones are dropped, and the members send
+/// them again. So are messages beyond the budget of bytes, unless no other message waits.
+pub const WAITING_MAX: usize = 16 << 10;
+
+/// Counts the messages of other members that wait for the raft thread.
+#[derive(Debug, Default)]
+pub struct MessageBudget {
+    messages: AtomicUsize,
+    bytes: AtomicUsize,
+}
+
+impl MessageBudget {
+    /// Counts a message that is about to wait. Returns false if too many wait already.
+    pub(crate) fn try_add(&self, message: &Message) -> bool {
+        let bytes = message.encoded_len();
+        let (messages, waiting) =
+            (self.messages.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed));
+        let is_full = messages >= WAITING_MAX
+            || messages > 0 && waiting.saturating_add(bytes) > etched_budgets::get().peer_messages;
+        if !is_full {
+            self.messages.fetch_add(1, Ordering::Relaxed);
+            self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        !is_full
+    }
+
+    /// Called when the raft thread takes a message.
+    pub fn remove(&self, message: &Message) {
+        self.messages.fetch_sub(1, Ordering::Relaxed);
+        self.bytes.fetch_sub(message.encoded_len(), Ordering::Relaxed);
+    }
+}

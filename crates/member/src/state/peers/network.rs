@@ -1,0 +1,20 @@
+//! The way of raft's messages to the other members. A server uses the transport, and the simulation has a network of its own.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use etched_proto::raftpb::Message;
+use etched_storage::View;
+
+/// Sends to other members. No call blocks.
+pub trait Network: Send + Sync {
+    /// Sends raft messages. They may get lost.
+    fn send(&self, messages: Vec<Message>);
+
+    /// Begins to send a snapshot of `view` with its message. Returns false if it cannot. Otherwise the raft thread gets
+    /// [`Event::SnapshotSent`](crate::state::raft::event::Event::SnapshotSent) later.
+    fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool;
+
+    /// The time since which a member is connected without a break.
+    fn active_since(&self, id: u64) -> Option<Instant>;
+}

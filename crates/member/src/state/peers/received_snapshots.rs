@@ -1,0 +1,82 @@
+//! The stores that were made from received snapshots, until `receive_snapshot` installs one of them at a restart.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use etched_datadir::prepared::PreparedIndex;
+use etched_wal::disk::Disk;
+use parking_lot::Mutex;
+
+/// The names of stores that were made from received snapshots end with this.
+pub(crate) const SUFFIX: &str = ".snap.db";
+
+/// The stores that were made from received snapshots, by raft index. A start fails if the log has a snapshot mark but
+/// its store is missing. So files get their names and are removed under this lock.
+#[derive(Debug, Default)]
+pub struct ReceivedSnapshots(Mutex<BTreeMap<u64, Announcement>>);
+
+#[derive(Debug, Default)]
+pub(crate) struct Announcement {
+    /// Number of snapshot messages for this store that raft has not refused. The store is removed when it is 0.
+    messages: usize,
+    /// For the file that has the name now.
+    prepared: Option<PreparedIndex>,
+}
+
+impl ReceivedSnapshots {
+    /// Gives a complete store its name, and counts one more message for it.
+    pub(crate) fn add<D: Disk>(
+        &self,
+        disk: &D,
+        index: u64,
+        unfinished: &Path,
+        folder: &Path,
+        prepared: Option<PreparedIndex>,
+    ) -> io::Result<()> {
+        let mut announced = self.0.lock();
+        let renamed = disk.rename(unfinished, &file_of(folder, index));
+        // An older store with this name may be replaced even if the rename returned an error. And to save memory, only
+        // the newest index is kept.
+        announced.values_mut().for_each(|other| other.prepared = None);
+        renamed?;
+        let announcement = announced.entry(index).or_default();
+        announcement.messages += 1;
+        announcement.prepared = prepared;
+        Ok(())
+    }
+
+    /// Takes all of them out for the next start. Called when no more snapshots arrive.
+    pub fn take(&self) -> Self {
+        Self(Mutex::new(std::mem::take(&mut *self.0.lock())))
+    }
+
+    /// Takes out the index and the checksums of the store at `index`.
+    pub fn take_prepared(&self, index: u64) -> Option<PreparedIndex> {
+        self.0.lock().remove(&index)?.prepared
+    }
+
+    /// Called when raft has refused a snapshot message. Removes the store if there is no other message for it.
+    pub fn discard<D: Disk>(&self, disk: &D, index: u64, folder: &Path) {
+        let mut announced = self.0.lock();
+        let Some(announcement) = announced.get_mut(&index) else { return };
+        announcement.messages -= 1;
+        if announcement.messages == 0 {
+            announced.remove(&index);
+            match disk.remove(&file_of(folder, index)) {
+                Ok(()) => tracing::info!(
+                    "snapshot-index" = index,
+                    "removed a snapshot that is not needed"
+                ),
+                // The next start tries again.
+                Err(error) => {
+                    tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays")
+                }
+            }
+        }
+    }
+}
+
+pub(crate) fn file_of(folder: &Path, index: u64) -> PathBuf {
+    folder.join(format!("{index:016x}{SUFFIX}"))
+}

@@ -1,0 +1,6 @@
+//! What other threads send to the raft thread, and what they may know of it.
+
+pub mod event;
+pub mod inbox;
+pub(crate) mod lost_entries;
+pub mod status;

@@ -1,0 +1,46 @@
+//! The renewals of all streams of a member that wait for a round.
+
+use std::collections::VecDeque;
+
+use etched_apply::error::Error;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::time::Instant;
+
+use crate::requests::leases::RenewedTtl;
+
+/// The number of a renewal in its stream, and its result.
+pub(crate) type RenewalResult = (u64, Result<RenewedTtl, Error>);
+
+/// A renewal that waits.
+#[derive(Debug)]
+pub(crate) struct Renewal {
+    pub(crate) id: i64,
+    /// Its number in its stream.
+    pub(crate) number: u64,
+    /// A round that fails after this time ends it with the error.
+    pub(crate) deadline: Instant,
+    /// Bounded, because each stream limits its waiting renewals.
+    pub(crate) results: UnboundedSender<RenewalResult>,
+}
+
+/// The waiting renewals, and the tasks that make rounds for them.
+#[derive(Debug, Default)]
+pub(crate) struct RenewalQueue {
+    pub(crate) waiting: VecDeque<Renewal>,
+    /// Tasks that make rounds.
+    pub(crate) tasks: usize,
+    /// A leader that renews only one lease in each request, as etcd does.
+    pub(crate) single_leader: Option<u64>,
+}
+
+impl RenewalQueue {
+    /// Takes the waiting renewals that `is_wanted` chooses.
+    pub(crate) fn take(&mut self, is_wanted: impl Fn(&Renewal) -> bool) -> VecDeque<Renewal> {
+        if !self.waiting.iter().any(&is_wanted) {
+            return VecDeque::new();
+        }
+        let (taken, others) = self.waiting.drain(..).partition(is_wanted);
+        self.waiting = others;
+        taken
+    }
+}

@@ -1,0 +1,142 @@
+//! Tells damage from other failures, and says what an operator can do about it.
+
+use std::path::Path;
+
+use etched_datadir::error::StartError;
+use etched_datadir::paths::Paths;
+use etched_datadir::takeover::error::TakeOverError;
+use etched_storage::Error as StorageError;
+use etched_wal::disk::Disk;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use super::history::History;
+use crate::state::config::Config;
+use crate::state::gate::Gate;
+
+/// What has to be repaired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// The store's file is damaged, missing or too old.
+    Store,
+    /// The store has departed from those of a quorum, with which it has agreed before.
+    Divergence,
+    /// The log is damaged or missing. The member must not vote under its id again.
+    Member,
+}
+
+impl Kind {
+    pub const ALL: [Self; 3] = [Self::Store, Self::Divergence, Self::Member];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Store => "store",
+            Self::Divergence => "divergence",
+            Self::Member => "member",
+        }
+    }
+
+    /// The gate that allows this repair.
+    pub fn gate(self) -> Gate {
+        if self == Self::Member { Gate::AutoJoin } else { Gate::SelfRepair }
+    }
+}
+
+/// Why a member cannot run with its data. Only damaged data are replaced.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Finding {
+    #[error("{}", .0.reason)]
+    Damage(Damage),
+    /// The log lacks entries that the member has acknowledged.
+    #[error("{0}")]
+    OlderCopy(String),
+    #[error(
+        "the other members have another history: one side was restored, rolled back, or has begun with empty directories"
+    )]
+    OtherHistory {
+        /// That of this member.
+        history: History,
+        /// The peer URLs of the members that it has asked.
+        others: Vec<Vec<String>>,
+    },
+    /// A quorum has other data, and nothing shows which are right.
+    #[error("{0}")]
+    Outvoted(String),
+}
+
+impl Finding {
+    /// Whether the settings let a member of a cluster wait in standby with this finding. Otherwise it exits.
+    pub fn is_handled(&self, config: &Config) -> bool {
+        let gate =
+            if let Self::Damage(damage) = self { damage.kind.gate() } else { Gate::SelfRepair };
+        config.has(gate) && !config.force_new_cluster
+    }
+}
+
+/// Damage, and how it was found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    pub kind: Kind,
+    pub reason: String,
+}
+
+impl Damage {
+    /// The damage that has stopped a start. None for other errors, such as a full disk or a newer format.
+    pub fn of_start(error: &StartError, disk: &impl Disk, paths: &Paths) -> Option<Self> {
+        use etched_consensus::Error::{StoreAheadOfLog, Wal};
+        let kind = match error {
+            StartError::Wal(error) | StartError::Consensus(Wal(error)) if error.is_damage() => {
+                Kind::Member
+            }
+            StartError::Consensus(StoreAheadOfLog { .. })
+            | StartError::BadMetadata { .. }
+            | StartError::LogMissing { .. } => Kind::Member,
+            // The start reads the first sector to find out whether the file is etcd's.
+            StartError::TakeOver { reason, .. } if is_bad_sector(reason, &paths.store) => {
+                Kind::Store
+            }
+            StartError::Storage(error) if error.is_damage() => Kind::Store,
+            StartError::Storage(StorageError::Missing { .. } | StorageError::Foreign { .. })
+            | StartError::Store(_)
+            | StartError::Lease(_)
+            | StartError::Auth(_)
+            | StartError::BadRow(_)
+            | StartError::BadMetaRow { .. }
+            | StartError::NoHash { .. }
+            | StartError::StoreBehindLog { .. } => Kind::Store,
+            _ => return None,
+        };
+        // A store that is lost together with its log leaves nothing to keep.
+        let kind = if etched_wal::exists(disk, &paths.wal).ok()? { kind } else { Kind::Member };
+        Some(Self { kind, reason: error.to_string() })
+    }
+
+    /// The line with which a member exits that is not repaired. `member` is its id, if that is known.
+    pub fn with_advice(&self, config: &Config, has_others: bool, member: Option<u64>) -> String {
+        let (reason, dir) = (&self.reason, config.data_dir.display());
+        if !has_others {
+            return format!(
+                "{reason}. First check that the right volumes are mounted. A single server cannot repair itself. If the data are lost, move {dir} away, and restore a snapshot or a backup: \
+                 etchedutl snapshot restore FILE --data-dir {dir}, or etchedutl backup restore --from PLACE --data-dir {dir}"
+            );
+        }
+        let gate = match self.kind {
+            Kind::Member if !config.has(Gate::AutoJoin) => {
+                ". With --feature-gates=AutoJoin=true on all members, that needs no command"
+            }
+            _ => "",
+        };
+        let id = member.map_or_else(|| "ID".to_owned(), |id| format!("{id:x}"));
+        let (name, urls) = (&config.name, config.advertise_peer_urls.join(","));
+        format!(
+            "{reason}. Replace this member: etcdctl member remove {id}, etcdctl member add {name} --peer-urls {urls}, move {dir} \
+             away, and start it with --initial-cluster-state existing{gate}"
+        )
+    }
+}
+
+fn is_bad_sector(error: &TakeOverError, store: &Path) -> bool {
+    let TakeOverError::Io { action: "read", path, source } = error else { return false };
+    path == store && Errno::from_io_error(source) == Some(Errno::IO)
+}

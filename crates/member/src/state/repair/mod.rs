@@ -1,0 +1,14 @@
+//! What a member knows about damage, histories and removals, and how members tell it to each other.
+
+pub mod callers;
+pub mod damage;
+pub mod files;
+pub(crate) mod forks;
+pub mod history;
+pub mod protocol;
+pub mod refusal;
+pub mod removals;
+pub mod repair_state;
+pub(crate) mod rolling;
+pub mod survey;
+pub mod ticket;

@@ -1,0 +1,70 @@
+//! Keeps a hash of what each entry has changed, so that members can compare any range of entries.
+//!
+//! The hash of a range is the difference of two sums. So members need not have begun at the same index, and nothing is
+//! stored. Each entry also has a hash of the revision, the leases and the users after it.
+
+use std::collections::VecDeque;
+
+use super::protocol::RollingHash;
+
+/// The hashes of so many entries stay. They take a megabyte, and last for seconds at the highest rates.
+const ENTRIES_MAX: usize = 1 << 17;
+
+/// The hashes of the last applied entries.
+#[derive(Debug, Default)]
+pub(crate) struct RollingHashes {
+    /// The index of the last one.
+    last: u64,
+    /// The sum up to each entry, and the state after it.
+    entries: VecDeque<(u32, u32)>,
+}
+
+impl RollingHashes {
+    pub(crate) const fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// The hashes of the entries after `from`, up to `to`.
+    pub(crate) fn get(&self, from: u64, to: u64) -> RollingHash {
+        let at = |index: u64| {
+            let back = usize::try_from(self.last.checked_sub(index)?).ok()?;
+            self.entries.iter().nth_back(back)
+        };
+        let changes = at(from).zip(at(to)).map(|(from, to)| to.0.wrapping_sub(from.0));
+        RollingHash { state: at(to).map(|(_, state)| *state), changes }
+    }
+
+    pub(crate) fn push(&mut self, hash: u32, state: u32) {
+        let sum = self.entries.back().map_or(0, |(sum, _)| sum.wrapping_add(hash));
+        if self.entries.len() == ENTRIES_MAX {
+            self.entries.pop_front();
+        }
+        self.entries.push_back((sum, state));
+        self.last += 1;
+    }
+
+    pub(crate) fn restart_at(&mut self, index: u64, state: u32) {
+        self.entries.clear();
+        self.entries.push_back((0, state));
+        self.last = index;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_that_began_at_different_indexes_have_the_same_hash_of_a_range() {
+        let [early, late] = [3, 6].map(|first| {
+            let mut hashes = RollingHashes::default();
+            hashes.restart_at(first, first as u32);
+            (first as u32 + 1..=9).for_each(|index| hashes.push(u32::MAX - index, index));
+            hashes
+        });
+        assert_eq!(early.get(6, 8), late.get(6, 8));
+        assert_ne!(early.get(6, 8).changes, early.get(7, 8).changes);
+        assert_eq!(late.get(5, 8), RollingHash { state: Some(8), changes: None });
+        assert_eq!(late.get(8, 10), RollingHash::default());
+    }
+}

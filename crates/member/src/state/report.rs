@@ -1,0 +1,133 @@
+//! Logs changes of members, cluster version and alarms, with etcd's messages and fields.
+//!
+//! A start applies some entries again. Their changes are not logged a second time ([`without_logging`]). Instead,
+//! [`state`] logs the result.
+
+use etched_cluster::conf_change::Change;
+use etched_cluster::member::Member;
+use etched_cluster::version::Version;
+use etched_proto::etcdserverpb::AlarmType;
+use tracing::dispatcher::{self, Dispatch};
+
+use crate::state::member::MemberState;
+
+const MEMBER_IS_FULL: &str = "delete keys and compact old revisions (etcdctl compact), or raise --quota-backend-bytes, \
+                              or make space on a full disk; \
+                              etcdctl defrag and etcdctl alarm disarm are needed only if the alarm then stays";
+const MEMBER_IS_CORRUPT: &str = "compare the members (etcdctl endpoint hashkv), replace the one that differs, then etcdctl alarm disarm";
+
+/// Runs `work` without logging.
+pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {
+    dispatcher::with_default(&Dispatch::none(), work)
+}
+
+/// Logs the members, the cluster version and the active alarms at the end of a replay.
+pub(crate) fn state(shared: &MemberState) {
+    let cluster = shared.cluster.read();
+    let (cluster_id, own) = ids(shared);
+    for member in cluster.members.values() {
+        tracing::info!(
+            "cluster-id" = cluster_id,
+            "local-member-id" = own,
+            "recovered-remote-peer-id" = %format!("{:x}", member.id),
+            "recovered-remote-peer-urls" = ?member.peer_urls,
+            "recovered-remote-peer-is-learner" = member.is_learner,
+            "recovered/added member from store"
+        );
+    }
+    if let Some(version) = Version::parse(&cluster.version) {
+        tracing::info!("cluster-version" = version.short(), "set cluster version from store");
+    }
+    for (member, kind) in &cluster.alarms {
+        alarm(*member, *kind);
+    }
+}
+
+/// Logs a change of the members, before it is made.
+pub(crate) fn change(shared: &MemberState, change: &Change) {
+    let (cluster_id, own) = ids(shared);
+    let cluster = shared.cluster.read().clone();
+    let known = |id: &u64| cluster.members.get(id).cloned().unwrap_or_default();
+    match change {
+        Change::Add(Member { id, peer_urls, is_learner, .. }) => tracing::info!(
+            "cluster-id" = cluster_id,
+            "local-member-id" = own,
+            "added-peer-id" = %format!("{id:x}"),
+            "added-peer-peer-urls" = ?peer_urls,
+            "added-peer-is-learner" = is_learner,
+            "added member"
+        ),
+        Change::Promote(id) => tracing::info!(
+            "cluster-id" = cluster_id,
+            "local-member-id" = own,
+            "promoted-member-id" = %format!("{id:x}"),
+            "promote member"
+        ),
+        Change::Remove(id) => tracing::info!(
+            "cluster-id" = cluster_id,
+            "local-member-id" = own,
+            "removed-remote-peer-id" = %format!("{id:x}"),
+            "removed-remote-peer-urls" = ?known(id).peer_urls,
+            "removed-remote-peer-is-learner" = known(id).is_learner,
+            "removed member"
+        ),
+        Change::PeerUrls(id, urls) => tracing::info!(
+            "cluster-id" = cluster_id,
+            "local-member-id" = own,
+            "updated-remote-peer-id" = %format!("{id:x}"),
+            "updated-remote-peer-urls" = ?urls,
+            "updated-remote-peer-is-learner" = known(id).is_learner,
+            "updated member"
+        ),
+    }
+}
+
+/// Logs a new cluster version, or the first one.
+pub(crate) fn version(shared: &MemberState, before: Option<&str>, now: &str) {
+    let (cluster_id, own) = ids(shared);
+    match before {
+        None => tracing::info!(
+            "cluster-id" = cluster_id,
+            "local-member-id" = own,
+            "cluster-version" = now,
+            "set initial cluster version"
+        ),
+        Some(before) => tracing::info!(
+            "cluster-id" = cluster_id,
+            "local-member-id" = own,
+            from = before,
+            to = now,
+            "updated cluster version"
+        ),
+    }
+}
+
+/// Logs that an alarm is raised, and what to do about it. etcd does not log this.
+pub(crate) fn alarm(member: u64, kind: i32) {
+    let member = format!("{member:x}");
+    match AlarmType::try_from(kind) {
+        Ok(AlarmType::Nospace) => tracing::warn!(
+            alarm = "NOSPACE",
+            "member-id" = member,
+            "what-to-do" = MEMBER_IS_FULL,
+            "alarm NOSPACE: database space exceeded; writes are refused"
+        ),
+        Ok(AlarmType::Corrupt) => tracing::warn!(
+            alarm = "CORRUPT",
+            "member-id" = member,
+            "what-to-do" = MEMBER_IS_CORRUPT,
+            "alarm CORRUPT: members hold different data; requests are refused"
+        ),
+        _ => tracing::warn!(alarm = kind, "member-id" = member, "an unknown alarm is raised"),
+    }
+}
+
+/// Logs that an alarm is disarmed.
+pub(crate) fn disarmed(member: u64, kind: i32) {
+    let name = AlarmType::try_from(kind).map_or("unknown", |kind| kind.as_str_name());
+    tracing::info!(alarm = name, "member-id" = %format!("{member:x}"), "alarm disarmed");
+}
+
+fn ids(shared: &MemberState) -> (String, String) {
+    (format!("{:x}", shared.cluster_id), format!("{:x}", shared.member_id))
+}
