@@ -140,7 +140,11 @@ pub fn rehearse(
         back: compare(&database)?,
         conversion,
         memory_bytes,
-        store_bytes: storage.allocated_bytes().map_err(because(BAD_WORK))?,
+        store_bytes: storage
+            .count_pages()
+            .and_then(|_| storage.sizes())
+            .map_err(because(BAD_WORK))?
+            .live_bytes,
         back_bytes: database.size(),
     })
 }
