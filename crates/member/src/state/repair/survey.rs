@@ -93,7 +93,8 @@ impl Survey {
     /// Whether the member `own` was replaced without a command, and the cluster still expects a member at `urls`.
     pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &History) -> bool {
         self.of_history(own, history).any(|view| {
-            view.removals.has_replaced(own.member_id) && at(&view.members, urls).is_some()
+            view.removals.has_replaced(own.member_id)
+                && (at(&view.members, urls).is_some() || view.removals.expects(urls))
         })
     }
 
