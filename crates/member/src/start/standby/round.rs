@@ -247,10 +247,14 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
                 log => log?,
             };
             let saved = self.saved.as_ref().filter(|saved| saved.member_id == log.caller.member_id);
-            let history = match &self.finding {
+            let mut history = match &self.finding {
                 Some(Finding::OtherHistory { history, .. }) => history.clone(),
                 _ => log.history(saved.map(|saved| saved.history.clone()).unwrap_or_default()),
             };
+            if history.restored.is_some() && matches!(self.finding, Some(Finding::Damage(_))) {
+                // The store can no longer tell which snapshot it was restored from.
+                history.origin = saved.and_then(|saved| saved.history.origin);
+            }
             self.pages.standby.lock().log = Some((log.last().0, history.clone()));
             self.log = Some(Arc::new((log, history)));
         }
