@@ -23,6 +23,7 @@ mod outlet;
 mod plain_http;
 mod proxy;
 mod renewals;
+mod requests;
 mod rights;
 mod service;
 mod settings;

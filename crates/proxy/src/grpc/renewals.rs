@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_net::grpc::{self, Body, Encoding, MessageReader};
+use etched_net::grpc::{self, Body, Encoding};
 use etched_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use http::{HeaderMap, Response};
 use tokio::sync::{mpsc, oneshot};
@@ -28,6 +28,7 @@ use super::message::decode;
 use super::outlet::{Backlog, Outlet};
 use super::rights::Rights;
 use super::upstream::{Duplex, Ended, Upstream};
+use crate::grpc::requests::Requests;
 
 /// Requests of one client that wait for their answers. With more, the proxy reads no further ones.
 const WAITING_MAX: usize = 10_000;
@@ -186,7 +187,7 @@ pub(super) fn serve(
     renewals: &Rc<Renewals>,
     backlog: &Backlog,
     headers: HeaderMap,
-    reader: MessageReader,
+    reader: Requests,
     encoding: Encoding,
     count: Counting,
 ) -> Response<Body> {
@@ -204,7 +205,7 @@ pub(super) fn serve(
 
 /// Starts a renewal for each request. When the client has sent all, the stream ends behind the last answer. When the client is
 /// gone, nothing more is renewed for it.
-async fn read(leases: &Rc<Renewals>, mut reader: MessageReader, outlet: &Outlet, rights: Rights) {
+async fn read(leases: &Rc<Renewals>, mut reader: Requests, outlet: &Outlet, rights: Rights) {
     let rights = Rc::new(rights);
     let mut renewals = JoinSet::new();
     let end = loop {

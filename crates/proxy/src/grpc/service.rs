@@ -21,6 +21,7 @@ use super::message_log::MessageLog;
 use super::namespace::Namespace;
 use super::ordering::Ordering;
 use super::proxy::Proxy;
+use super::requests::Requests;
 use super::upstream::{Received, passed_headers};
 use super::{members, renewals, watch};
 
@@ -39,7 +40,8 @@ impl Proxy {
         let mut headers = passed_headers(&head.headers);
         self.id.mark(&mut headers)?;
         let limit = REQUEST_BYTES_MAX.max(self.settings.max_send_bytes);
-        let mut reader = MessageReader::new(GrpcRequestBody::Connection(body), encoding, limit);
+        let mut reader =
+            Requests::new(MessageReader::new(GrpcRequestBody::Connection(body), encoding, limit));
         if method.kind() == MethodKind::BidiStream {
             let count = count.take().expect("the call has just begun");
             return Ok(match method {

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_net::grpc::MessageReader;
 use etched_proto::etcdserverpb::watch_request::RequestUnion;
 use etched_proto::etcdserverpb::{
     ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -25,6 +24,7 @@ use super::response::{NO_WATCHER, Response, number};
 use super::shared_stream::SharedStream;
 use crate::grpc::message::decode;
 use crate::grpc::outlet::Outlet;
+use crate::grpc::requests::Requests;
 use crate::grpc::rights::Rights;
 use crate::grpc::upstream::Ended;
 
@@ -86,7 +86,7 @@ impl Client {
     }
 
     /// Serves the stream until the client or the server ends it.
-    pub(super) async fn run(mut self, mut reader: MessageReader) {
+    pub(super) async fn run(mut self, mut reader: Requests) {
         let outlet = self.outlet.clone();
         tokio::select! {
             () = outlet.closed() => {}
@@ -97,7 +97,7 @@ impl Client {
         }
     }
 
-    async fn serve(&mut self, reader: &mut MessageReader) -> Status {
+    async fn serve(&mut self, reader: &mut Requests) -> Status {
         let (mut has_requests, limit) = (true, self.hub.answer_bytes_max);
         loop {
             let is_full = self.outlet.is_full();

@@ -24,11 +24,12 @@ mod tests;
 
 use std::rc::Rc;
 
-use etched_net::grpc::{self, Body, Encoding, MessageReader};
+use etched_net::grpc::{self, Body, Encoding};
 use http::{HeaderMap, Response};
 
 use super::answer::Counting;
 use super::outlet::{Backlog, Outlet};
+use crate::grpc::requests::Requests;
 use client::Client;
 
 pub(super) use group::Hub;
@@ -40,7 +41,7 @@ pub(super) fn serve(
     hub: &Rc<Hub>,
     backlog: &Backlog,
     headers: HeaderMap,
-    reader: MessageReader,
+    reader: Requests,
     encoding: Encoding,
     count: Counting,
 ) -> Response<Body> {
