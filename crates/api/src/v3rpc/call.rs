@@ -195,7 +195,14 @@ impl Call {
             // It was compressed within its share of the memory.
             (message, Encoding::Gzip) if message.is_large() => Ok(message),
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
-            (message, Encoding::Gzip) => on_read_pool(move || message.gzip()).await,
+            (message, Encoding::Gzip) => {
+                let unsent = self.shared.large.unsent.share_now(message.len());
+                on_read_pool(move || {
+                    let _unsent = unsent;
+                    message.gzip()
+                })
+                .await
+            }
         }
     }
 
