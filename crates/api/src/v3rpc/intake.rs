@@ -49,6 +49,7 @@ enum State {
 struct Admitted {
     share: Share,
     received: usize,
+    ticks: u32,
     silent_ticks: u32,
     timer: Pin<Box<Sleep>>,
 }
@@ -92,10 +93,14 @@ impl Intake {
                     }
                 }
                 State::Admitted(admitted) => {
-                    if admitted.keeps_share(cx, arrival) {
+                    let bytes = if !admitted.keeps_share(cx, arrival) {
+                        0
+                    } else if admitted.can_step_aside(shared, arrival) {
+                        arrival.expected
+                    } else {
                         return Poll::Ready(Ok(()));
-                    }
-                    *state = State::Unqueued(shared.large.unqueued.share_now(0));
+                    };
+                    *state = State::Unqueued(shared.large.unqueued.share_now(bytes));
                 }
                 State::Unqueued(share) => {
                     return Poll::Ready(grow(shared, share, arrival.received));
@@ -128,6 +133,7 @@ impl State {
         Self::Admitted(Admitted {
             share,
             received: 0,
+            ticks: 0,
             silent_ticks: 0,
             timer: Box::pin(sleep(TICK)),
         })
@@ -135,6 +141,15 @@ impl State {
 }
 
 impl Admitted {
+    /// Whether a slow sender holds others up, and its whole request fits into the other pool. So it is never refused.
+    fn can_step_aside(&self, shared: &Api, arrival: Arrival) -> bool {
+        self.ticks >= STALL_TICKS
+            && arrival.received < arrival.expected
+            && self.share.is_wanted()
+            && shared.large.unqueued.used().by_all + arrival.expected
+                <= unqueued_bytes_max(shared) / 4 * 3
+    }
+
     fn keeps_share(
         &mut self,
         cx: &mut Context<'_>,
@@ -145,6 +160,7 @@ impl Admitted {
             (self.received, self.silent_ticks) = (received, 0);
         }
         while received < expected && self.timer.as_mut().poll(cx).is_ready() {
+            self.ticks += 1;
             self.silent_ticks += 1;
             if self.share.is_due() || self.silent_ticks >= STALL_TICKS && self.share.is_wanted() {
                 return false;
@@ -161,13 +177,17 @@ fn grow(shared: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
     let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
     let pool = &shared.large.unqueued;
     let (used, largest) = (pool.used(), shared.config.message_limit());
-    let all = pool.bytes.max(largest.saturating_mul(MESSAGES_MIN));
+    let all = unqueued_bytes_max(shared);
     let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
     if used.by_all + more > allowed {
         return Err(too_many_requests());
     }
     share.resize(bytes);
     Ok(())
+}
+
+fn unqueued_bytes_max(shared: &Api) -> usize {
+    shared.large.unqueued.bytes.max(shared.config.message_limit().saturating_mul(MESSAGES_MIN))
 }
 
 fn too_many_requests() -> Status {

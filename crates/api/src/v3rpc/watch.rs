@@ -59,6 +59,7 @@ pub(super) fn watch(
     let watching = call.ending.watching(&stream);
     let requests =
         take_requests(Arc::clone(&shared), credentials, reader, Arc::clone(&stream), watching);
+    let requests = call.origin().scope(requests);
     let ticker = tick(Arc::clone(&shared), Arc::clone(&stream));
     let (encoding, deadline, ending) = (call.encoding, call.deadline, call.ending);
     let replies = Replies {
