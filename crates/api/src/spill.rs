@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 const BLOCK: usize = 64 << 10;
 /// The file does not grow beyond this size.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// Nor does it grow if less than this would stay free on the disk.
-const FREE_BYTES_MIN: u64 = 1 << 30;
+/// Nor does it grow if less than this, or less than its own size, would stay free on the disk.
+const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -76,7 +76,7 @@ impl Space {
         if self.length + growth > FILE_BYTES_MAX {
             return Err(io::Error::other("too many answers are there"));
         }
-        if growth > available.saturating_sub(FREE_BYTES_MIN) {
+        if growth > available.saturating_sub(FREE_BYTES_MIN.max(self.length + growth)) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.free.extend((self.length..self.length + growth).step_by(BLOCK));
