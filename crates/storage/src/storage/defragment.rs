@@ -308,7 +308,7 @@ impl Defragmentation<'_> {
         // The old file has no name any more, so nothing has to be written to it.
         writer.file.stop_writes();
         writer.file = Arc::clone(&self.file);
-        writer.space.free_bytes = 0;
+        writer.space.spend(u64::MAX);
         writer.state = self.state.clone();
         writer.buffered_bytes = 0;
         writer.journal = None;

@@ -1,7 +1,8 @@
 //! Finds space for a commit, before redb writes anything.
 //!
 //! Only the free space of the volume counts. redb chooses the pages that it writes, and a large record cannot use
-//! single free pages. So when space gets short, the free pages of the file go back to the volume as holes.
+//! single free pages. So when space gets short, the free pages of the file go back to the volume as holes. On a
+//! file system without holes, they count as space of their own.
 //!
 //! While there is plenty of space, the store owns its margin, so that another program cannot take it all at once. A write
 //! that finds no space all the same waits in `pages/volume`. Commits are refused until it is in the file.
@@ -43,8 +44,18 @@ const RUN_PAGES: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     owns_margin: bool,
-    /// Bytes of free pages that the file system could not turn into holes, less what commits have used since.
-    pub(crate) free_bytes: u64,
+    /// Bytes of runs of free pages that are no holes, less what commits have used since.
+    free_bytes: u64,
+    /// The same for the other free pages, which only small records can use.
+    scattered_bytes: u64,
+}
+
+impl Space {
+    /// Called for a write that may take so many bytes of free pages, of either kind.
+    pub(crate) const fn spend(&mut self, bytes: u64) {
+        self.free_bytes = self.free_bytes.saturating_sub(bytes);
+        self.scattered_bytes = self.scattered_bytes.saturating_sub(bytes);
+    }
 }
 
 impl Margin {
@@ -80,7 +91,7 @@ pub(crate) fn check(
     if !fits(storage, writer, spends + reserved, margin, durability)? {
         return Err(Error::NoSpace { file: writer.file.guard.file(), usable: true });
     }
-    writer.space.free_bytes = writer.space.free_bytes.saturating_sub(spends);
+    writer.space.spend(spends);
     Ok(spends - COMMIT_BYTES)
 }
 
@@ -113,7 +124,12 @@ pub(crate) fn spare_bytes(
     // A checkpoint writes some bits for every page.
     let allocator = if durability == Durability::Checkpoint { space.taken / 4096 } else { 0 };
     let need = margin.bytes(&space) + unwritten + allocator;
-    Ok(space.available.saturating_add(writer.space.free_bytes).checked_sub(need))
+    let usable = space.available.saturating_add(writer.space.free_bytes);
+    // Large records would take the margin in place of scattered pages. So these count only while half of it is left.
+    let has_margin = usable >= Margin::Data.bytes(&space) / 2 + unwritten;
+    Ok(usable
+        .saturating_add(if has_margin { writer.space.scattered_bytes } else { 0 })
+        .checked_sub(need))
 }
 
 /// Releases the margin and the free pages if `wanted` bytes would leave little. Returns the space after that, or None if
@@ -171,8 +187,11 @@ fn give_back(storage: &Storage, writer: &mut Writer) -> std::io::Result<()> {
     })?;
     if let Some(used) = used {
         let runs = used[1..].chunks(RUN_PAGES).filter(|run| run.contains(&true)).count();
-        let free = storage.space().taken.saturating_sub((runs * RUN_PAGES) as u64 * PAGE_BYTES);
-        writer.space.free_bytes = if has_holes { 0 } else { free };
+        let taken = if has_holes { 0 } else { storage.space().taken };
+        let free_beside = |pages: usize| taken.saturating_sub(pages as u64 * PAGE_BYTES);
+        let all = free_beside(used.iter().filter(|is_used| **is_used).count());
+        writer.space.free_bytes = free_beside(runs * RUN_PAGES);
+        writer.space.scattered_bytes = all.saturating_sub(writer.space.free_bytes);
     }
     Ok(())
 }

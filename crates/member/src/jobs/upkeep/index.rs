@@ -80,7 +80,7 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
             Some(Err(error)) => tracing::warn!(error = %error, "failed to save the key index"),
             Some(Ok(false)) if !std::mem::replace(&mut has_given_up, true) => {
                 tracing::info!(
-                    "the keys are too large to be saved separately; a start reads all records"
+                    "the key index is not saved, because it is too large for the store, its quota or its disk; a start reads all records"
                 );
             }
             _ => {}
