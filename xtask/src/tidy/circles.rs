@@ -233,6 +233,8 @@ mod tests {
     fn a_layer_of_the_member_imports_only_downwards() {
         let files = [
             ("state/a.rs", "use crate::jobs::b::B;"),
+            ("state/mod.rs", "mod a;"),
+            ("jobs/mod.rs", "mod b;"),
             ("jobs/b.rs", ""),
             ("jobs/c.rs", "use crate::state::a::A;"),
             ("d.rs", ""),

@@ -6,7 +6,9 @@ use etched_apply::error::Error;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
-use crate::requests::leases::RenewedTtl;
+/// The TTL of a renewed lease in seconds, or 0 if there is no such lease. None if that is not certain yet, because the
+/// lease has expired or an entry in the log changes it. Then the leader has to be asked again.
+pub type RenewedTtl = Option<i64>;
 
 /// The number of a renewal in its stream, and its result.
 pub(crate) type RenewalResult = (u64, Result<RenewedTtl, Error>);

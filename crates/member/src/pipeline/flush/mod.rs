@@ -117,7 +117,7 @@ impl Flusher {
         left
     }
 
-    /// Runs until [`queue::FlushQueue::stop`], and ends with a checkpoint.
+    /// Runs until [`MemberState::stop_flusher`], and ends with a checkpoint.
     ///
     /// # Errors
     /// The store's file failed: the process must stop. The log still holds everything.

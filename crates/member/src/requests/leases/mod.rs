@@ -18,6 +18,4 @@ pub mod pulse;
 mod rounds;
 pub mod stream;
 
-/// The TTL of a renewed lease in seconds, or 0 if there is no such lease. None if that is not certain yet, because the
-/// lease has expired or an entry in the log changes it. Then the leader has to be asked again.
-pub type RenewedTtl = Option<i64>;
+pub use crate::state::renewal_queue::RenewedTtl;
