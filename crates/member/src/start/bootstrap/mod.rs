@@ -269,11 +269,13 @@ impl<D: Disk> OpenLog<D> {
             if self.begins { !entries.is_empty() } else { saved.history.origin == Some(EMPTY) };
         saved.history.cut(index, term);
         saved.removals.cut(index);
+        let is_unused = entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
+        // The restore of an empty snapshot shows only by the vote that it writes.
+        let has_empty_snapshot = applied.term == FIRST_TERM && is_unused && hard_state.vote != 0;
         if applied.term == FIRST_TERM && revision > EMPTY {
-            let is_unused = entries.last().is_none_or(|entry| entry.term == FIRST_TERM);
             (saved.history.origin, saved.history.restored) =
                 (Some(revision), is_unused.then_some(self.member_id));
-        } else if is_founder && term <= FIRST_TERM {
+        } else if is_founder && term <= FIRST_TERM || has_empty_snapshot {
             saved.history.origin = Some(EMPTY);
         }
         saved
