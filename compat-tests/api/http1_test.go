@@ -48,6 +48,7 @@ func asked(line string, headers ...string) string {
 
 func TestAClientThatClosesItsSideGetsItsAnswer(t *testing.T) {
 	OnBoth(t, func(c *Case) {
+		settled(c)
 		for _, path := range []string{"/version", "/nope", "/debug/vars/"} {
 			c.Note(path, asSent(say(c, asked("GET "+path), false)))
 		}

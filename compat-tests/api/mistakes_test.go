@@ -91,6 +91,10 @@ func TestMistakesAreNamedInTheWordsOfEtcd(t *testing.T) {
 					"--listen-peer-urls=http://<peer>", "--initial-advertise-peer-urls=http://<peer>", "--initial-cluster=default=http://<peer>",
 				}, wrong.flags...)...)
 				lines := strings.Split(strings.TrimSpace(run.Output), "\n")
+				// Other goroutines of etcd can log between its fatal line and its exit.
+				for kind == Etcd && len(lines) > 1 && !strings.Contains(lines[len(lines)-1], `"level":"fatal"`) {
+					lines = lines[:len(lines)-1]
+				}
 				var last struct{ Level, Error string }
 				if err := json.Unmarshal([]byte(lines[len(lines)-1]), &last); err != nil {
 					t.Fatalf("%v\n%s", err, run.Output)

@@ -223,6 +223,7 @@ func TestHeadRequestsOverTlsHaveNoBody(t *testing.T) {
 	files, ca := newFolder(t), root("ca", p256())
 	flags := append(files.serverPair(ca.sign("server", p256())), bothOnOne)
 	OnBoth(t, func(c *Case) {
+		settled(c)
 		r, stream := overTls(c, ca), uint32(1)
 		for _, path := range []string{"/metrics", "/version", "/health", "/livez", "/nope", "/debug/vars", "/v3/kv/range", "/v3"} {
 			r.headers(stream, true, []field{
