@@ -107,7 +107,7 @@ func TestARehearsalNamesWhatDiffersOrIsMissingOrWouldBeRefused(t *testing.T) {
 		code        int
 	}{
 		{"kind: Pod\nspec:\n  containers:\n  - command: [etcd, --experimental-initial-corrupt-check=true]", "InitialCorruptCheck=true", 0},
-		{"# a comment\nETCD_ENABLE_V2=\"true\"", "would not start: ETCD_ENABLE_V2", 1},
+		{"# a comment\nETCD_PROXY=\"on\"", "would not start: ETCD_PROXY", 1},
 		{"quota-backend-bytes: 100", "would exceed its quota", 1},
 		{"ETCD_CERT_FILE=" + file + "\nETCD_KEY_FILE=" + file, "would not start: TLS for clients", 1},
 	} {

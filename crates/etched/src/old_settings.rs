@@ -90,10 +90,16 @@ fn apply(old: &OldSetting, values: &mut Values, data: Data) -> Result<String, St
             };
         }
         Successor::Nothing(why) => return no_effect(why),
-        Successor::V2Api if matches!(text, "" | "off") || is_on() == Ok(false) => {
+        Successor::V2Api | Successor::V2Proxy
+            if matches!(text, "" | "off") || is_on() == Ok(false) =>
+        {
             return no_effect("there is no v2 API");
         }
-        Successor::V2Api => {
+        // Charts set this variable for applications that use only v3, and etcd 3.7 and earlier releases of etched ignore it.
+        Successor::V2Api if !old.written.starts_with('-') => {
+            return no_effect("etched does not serve the v2 API");
+        }
+        Successor::V2Api | Successor::V2Proxy => {
             return Err(
                 "etched does not serve the v2 API. If no client needs it, remove this setting"
                     .into(),

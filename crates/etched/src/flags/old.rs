@@ -15,6 +15,8 @@ pub(crate) enum Successor {
     Nothing(&'static str),
     /// It makes the server a server or a proxy of the v2 API, unless it is off.
     V2Api,
+    /// The proxy of that API. The process would be a member instead.
+    V2Proxy,
     /// It names the v2 service through which a new member finds its cluster.
     V2Discovery,
 }
@@ -44,7 +46,7 @@ const GRADUATED: [&str; 19] = [
 
 /// The successor of the old flag or config key `name`. None if there was no such setting.
 pub(crate) fn successor(name: &str) -> Option<Successor> {
-    use Successor::{Debug, Gate, Nothing, V2Api, V2Discovery};
+    use Successor::{Debug, Gate, Nothing, V2Api, V2Discovery, V2Proxy};
     let flag = |name| super::find(name).map(Successor::Flag);
     Some(match name {
         "experimental-compact-hash-check-enabled" => Gate("CompactHashCheck"),
@@ -59,7 +61,8 @@ pub(crate) fn successor(name: &str) -> Option<Successor> {
         "debug" => Debug,
         "log-package-levels" => Nothing("--log-level counts for the whole log"),
         "next-cluster-version-compatible" => Nothing("it only lets etcd 3.4 read data of 3.5"),
-        "enable-v2" | "experimental-enable-v2v3" | "proxy" => V2Api,
+        "enable-v2" | "experimental-enable-v2v3" => V2Api,
+        "proxy" => V2Proxy,
         "discovery" => V2Discovery,
         "discovery-proxy" => Nothing("there is no v2 discovery"),
         "proxy-dial-timeout"

@@ -67,7 +67,8 @@ fn the_v2_api_is_refused_unless_the_member_has_run_without_it() {
     let starts = || {
         let by_flag = ["--enable-v2", "--proxy=on", "--discovery=x"]
             .map(|flag| start(&[&dir, flag], &[]).is_some());
-        (by_flag, start(&[&dir], &[("ETCD_ENABLE_V2", "true")]).is_some())
+        assert!(start(&[&dir], &[("ETCD_ENABLE_V2", "true")]).is_some(), "charts set it");
+        (by_flag, start(&[&dir], &[("ETCD_PROXY", "on")]).is_some())
     };
     assert_eq!(starts(), ([false; 3], false));
     std::fs::create_dir_all(&snap).unwrap();
