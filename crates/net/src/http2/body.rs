@@ -13,7 +13,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
@@ -54,7 +54,7 @@ struct Inflow {
     task: Option<Waker>,
     /// Whether the reader waits and is woken.
     is_awaited: bool,
-    /// Whether the reader has got any bytes. If it waits for more after that, the stream gets its full window.
+    /// Whether the reader has got any bytes. If it asks for more after that, the stream gets its full window.
     has_read: bool,
     opener: Option<Opener>,
 }
@@ -159,6 +159,11 @@ impl Inflow {
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        if let Some(stream) = &self.stream
+            && let Some(opener) = self.opener.take_if(|_| self.has_read && !stream.is_end_stream())
+        {
+            opener.open(stream.stream_id().as_u32());
+        }
         let data = if !self.first.is_empty() {
             std::mem::take(&mut self.first)
         } else if !self.rest.is_empty() {
@@ -168,12 +173,7 @@ impl Inflow {
         } else {
             let Some(stream) = &mut self.stream else { return Poll::Ready(None) };
             self.is_awaited = true;
-            let Poll::Ready(next) = stream.poll_data(cx) else {
-                if let Some(opener) = self.opener.take_if(|_| self.has_read) {
-                    opener.open(stream.stream_id().as_u32());
-                }
-                return Poll::Pending;
-            };
+            let next = ready!(stream.poll_data(cx));
             self.is_awaited = false;
             match next {
                 Some(Ok(data)) => data,
