@@ -195,15 +195,14 @@ impl Call {
             // It was compressed within its share of the memory.
             (message, Encoding::Gzip) if message.is_large() => Ok(message),
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
-            (message, Encoding::Gzip) => {
-                let unsent = self.shared.large.unsent.share_now(message.len());
-                on_read_pool(move || {
-                    let _unsent = unsent;
-                    message.gzip()
-                })
-                .await
-            }
+            (message, Encoding::Gzip) => Box::pin(self.compress(message)).await,
         }
+    }
+
+    /// An answer counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
+    async fn compress(&self, message: Framed) -> Result<Framed, Status> {
+        let _unsent = self.shared.large.unsent.share_now(message.len());
+        on_read_pool(move || message.gzip()).await
     }
 
     /// A client that is refused for lack of space must find the alarm.
