@@ -114,10 +114,10 @@ pub fn with_member<D: Disk, T>(
     let local = LocalSet::new();
     crate::state::network_thread::enter::enter(&local, &shared, 0);
     let result = local.block_on(&runtime, work(Arc::clone(&shared), end));
-    shared.flush.stop();
+    shared.store.flush.stop();
     let [raft_thread, flusher] = threads;
     flusher.join().expect("the flusher does not panic");
-    shared.inbox.push(Event::Stop);
+    shared.raft.inbox.push(Event::Stop);
     raft_thread.join().expect("the raft thread does not panic");
     result
 }
@@ -140,14 +140,18 @@ pub struct Internals<'m> {
     pub storage: &'m Arc<etched_storage::Storage>,
     pub flush: &'m crate::state::flush_queue::FlushQueue,
     pub inbox: &'m crate::state::raft::inbox::Inbox<Event>,
-    pub network: &'m std::sync::OnceLock<Box<dyn crate::state::peers::network::Network>>,
     pub received: &'m ReceivedSnapshots,
 }
 
 impl MemberState {
     /// See [`Internals`].
     pub fn internals(&self) -> Internals<'_> {
-        let Self { lessor, storage, flush, inbox, network, received, .. } = self;
-        Internals { lessor, storage, flush, inbox, network, received }
+        Internals {
+            lessor: &self.leases.lessor,
+            storage: &self.store.storage,
+            flush: &self.store.flush,
+            inbox: &self.raft.inbox,
+            received: &self.peers.received,
+        }
     }
 }

@@ -261,8 +261,8 @@ async fn hash_kv(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body
             of_cluster(shared, json(body))
         }
         Err(reason) => {
-            tracing::warn!("requested-revision" = revision, error = reason, "failed to get hashKV");
-            bad_request(&reason)
+            tracing::warn!("requested-revision" = revision, error = %reason, "failed to get hashKV");
+            bad_request(&reason.to_string())
         }
     }
 }

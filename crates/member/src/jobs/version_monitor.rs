@@ -105,7 +105,7 @@ pub async fn watch_version(shared: Arc<MemberState>, mut stop: watch::Receiver<b
         tokio::select! {
             goes_on = wait_unless_stopped(VERSION_INTERVAL, &mut stop) => if !goes_on { return },
             // A new cluster has its version as soon as it has a leader.
-            () = shared.became_leader.notified() => {}
+            () = shared.raft.became_leader.notified() => {}
         }
         if shared.is_leader() {
             update(&shared).await;
@@ -122,7 +122,7 @@ async fn member_versions(shared: &MemberState) -> Vec<(u64, Option<Version>)> {
         let version = if member.id == shared.member_id {
             Version::parse(&for_peers(shared))
         } else {
-            let versions = versions_of(&shared.peer_client, &member, wait).await;
+            let versions = versions_of(&shared.peers.client, &member, wait).await;
             versions.and_then(|versions| Version::parse(&versions.server))
         };
         if version.is_none() {

@@ -61,5 +61,5 @@ pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
         () = root_user::create(&shared) => {}
         _ = stopped.wait_for(|stop| *stop) => return,
     }
-    shared.published.send_replace(true);
+    shared.lifecycle.published.send_replace(true);
 }

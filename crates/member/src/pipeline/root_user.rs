@@ -11,6 +11,7 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_audit::{Origin, Outcome};
 use etched_authentication::{NoCredentials, Passwords};
+use etched_datadir::error::StartError;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 
@@ -24,12 +25,12 @@ const ROOT: &str = "root";
 ///
 /// # Errors
 /// Why it cannot be a password.
-pub fn check(config: &Config) -> Result<(), String> {
+pub fn check(config: &Config) -> Result<(), StartError> {
     if config.root_password.is_some() { password(config).map(drop) } else { Ok(()) }
 }
 
 /// The password of root.
-fn password(config: &Config) -> Result<String, String> {
+fn password(config: &Config) -> Result<String, StartError> {
     let reason = match config.root_password.as_ref().map_or(Ok(""), RootPassword::read) {
         Err(reason) => reason,
         Ok("") => "it is empty",
@@ -38,7 +39,7 @@ fn password(config: &Config) -> Result<String, String> {
             Err(error) => error.status().1,
         },
     };
-    Err(format!("cannot use the password for the user root: {reason}"))
+    Err(StartError::Bootstrap(format!("cannot use the password for the user root: {reason}")))
 }
 
 /// The revision of a store without any change.
@@ -68,7 +69,7 @@ pub(crate) async fn create(shared: &MemberState) {
     while is_missing(shared) {
         let error = match password(&shared.config) {
             // An earlier start with a password was interrupted. The member waits, because the store must not be open.
-            Err(reason) => reason,
+            Err(reason) => reason.to_string(),
             Ok(password) => match enable(shared, password).await {
                 Ok(()) => {
                     tracing::info!("created the user root and enabled authentication");

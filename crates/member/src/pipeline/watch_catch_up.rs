@@ -12,31 +12,37 @@ use std::time::{Duration, Instant};
 use etched_watch::{Budget, CatchUp};
 
 use crate::state::member::MemberState;
+use crate::state::raft::status::RaftStatus;
 
 /// The longest wait for the events of a round to be sent, and the longest pause after a round.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// After so much time without a write, there are no pauses.
 const QUIET_AFTER: Duration = Duration::from_millis(100);
 
+/// The store cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("watchers cannot be caught up: {0}")]
+pub struct Unreadable(etched_mvcc::RecordsError);
+
 /// Runs rounds until the hub is closed.
 ///
 /// # Errors
 /// The store cannot be read. Then all streams are ended, because a watcher must not miss an event.
-pub fn run(mut catch_up: CatchUp, shared: &MemberState) -> Result<(), String> {
+pub fn run(mut catch_up: CatchUp, shared: &MemberState) -> Result<(), Unreadable> {
     let budget = Budget::default();
-    let mut writes = Writes::new(shared);
+    let mut writes = Writes::new(&shared.raft.status);
     while catch_up.wait() {
         loop {
             let began = Instant::now();
             let round = catch_up.run(&shared.reader, &budget).map_err(|error| {
                 shared.hub.close();
-                format!("watchers cannot be caught up: {error}")
+                Unreadable(error)
             })?;
             shared.wakes.wake_and_wait(round.wakes, PAUSE_MAX);
             if !round.more {
                 break;
             }
-            if writes.are_recent(shared) {
+            if writes.are_recent(&shared.raft.status) {
                 std::thread::sleep(began.elapsed().min(PAUSE_MAX));
             }
         }
@@ -51,13 +57,13 @@ struct Writes {
 }
 
 impl Writes {
-    fn new(shared: &MemberState) -> Self {
-        Self { applied: shared.raft_status.applied.load(Ordering::Acquire), seen: None }
+    fn new(status: &RaftStatus) -> Self {
+        Self { applied: status.applied.load(Ordering::Acquire), seen: None }
     }
 
     /// Whether there was a write within [`QUIET_AFTER`].
-    fn are_recent(&mut self, shared: &MemberState) -> bool {
-        let applied = shared.raft_status.applied.load(Ordering::Acquire);
+    fn are_recent(&mut self, status: &RaftStatus) -> bool {
+        let applied = status.applied.load(Ordering::Acquire);
         if applied != self.applied {
             (self.applied, self.seen) = (applied, Some(Instant::now()));
         }

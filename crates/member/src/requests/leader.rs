@@ -129,7 +129,7 @@ pub(crate) async fn ask_leader<T>(
                 biased;
                 // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
                 _ = leader_other_than(shared, leader.id), if question.repeatable => break,
-                response = shared.peer_client.ask(url, question.clone(), wait) => response.ok(),
+                response = shared.peers.client.ask(url, question.clone(), wait) => response.ok(),
             };
             if let Some(LeaderAnswer::Done(answer)) = response.map(&judge) {
                 return answer;
@@ -139,7 +139,7 @@ pub(crate) async fn ask_leader<T>(
             return Err(Error::Timeout);
         }
         // A new leader refuses until it has applied its first entry, which takes little time.
-        shared.wait_for_leader(Instant::now() + pause, |id| id != leader.id).await;
+        shared.raft.wait_for_leader(Instant::now() + pause, |id| id != leader.id).await;
         pause = if shared.leader() == leader.id { AGAIN_AFTER.min(2 * pause) } else { FIRST_PAUSE };
     }
 }
@@ -147,7 +147,7 @@ pub(crate) async fn ask_leader<T>(
 /// Waits until there is a leader that is not `former`.
 async fn leader_other_than(shared: &MemberState, former: u64) -> Member {
     loop {
-        let changed = shared.leader_changed.notified();
+        let changed = shared.raft.leader_changed.notified();
         let id = shared.leader();
         if id == 0 || id == former {
             changed.await;

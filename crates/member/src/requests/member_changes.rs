@@ -219,7 +219,7 @@ fn connected(shared: &MemberState, ids: &[u64]) -> usize {
 
 async fn check_learner_is_ready(shared: &MemberState, id: u64) -> Result<(), Error> {
     let (sender, matched) = oneshot::channel();
-    shared.inbox.push(Event::Matched(sender));
+    shared.raft.inbox.push(Event::Matched(sender));
     let matched = matched.await.map_err(|_| Error::Stopped)?.ok_or(Error::NotLeader)?;
     let of = |id: u64| matched.iter().find(|(member, _)| *member == id).map(|(_, at)| *at);
     let learner = of(id).ok_or(Error::MemberNotFound)?;
@@ -242,7 +242,7 @@ async fn propose(
     node_id: u64,
     context: Bytes,
 ) -> Result<Vec<Member>, Error> {
-    let change = ConfChange { id: shared.ids.next(), kind, node_id, context };
+    let change = ConfChange { id: shared.raft.ids.next(), kind, node_id, context };
     let (sender, receiver) = oneshot::channel();
     let waiter = Waiter { thread: network_thread::current(), sender };
     shared.mailbox().send(Event::Reconfigure { change, waiter });

@@ -13,7 +13,6 @@ use etched_transport::Transport;
 use etched_wal::disk::Disk;
 use tokio::sync::oneshot;
 use tokio::sync::watch::Receiver;
-use tokio::time::{Instant, timeout_at};
 
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
@@ -36,7 +35,7 @@ pub struct LogPosition {
 
 impl MemberState {
     pub fn log_position(&self) -> LogPosition {
-        let status = &self.raft_status;
+        let status = &self.raft.status;
         let [commit, term, applied] =
             [&status.commit, &status.term, &status.applied].map(|at| at.load(Acquire));
         LogPosition { term, commit, applied }
@@ -44,12 +43,12 @@ impl MemberState {
 
     /// An id for a request, which no other member gives.
     pub fn next_id(&self) -> u64 {
-        self.ids.next()
+        self.raft.ids.next()
     }
 
     /// An id for a lease whose client has chosen none.
     pub fn next_lease_id(&self) -> i64 {
-        self.ids.next_lease()
+        self.raft.ids.next_lease()
     }
 
     /// Proposes a request in the name of the server, at once and without a timeout.
@@ -58,7 +57,7 @@ impl MemberState {
         let data = raft_request::encode_for(id, &self.auth.own_caller(), field, body);
         let (sender, outcome) = oneshot::channel();
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
-        self.inbox.push(Event::Propose { id, data, waiter });
+        self.raft.inbox.push(Event::Propose { id, data, waiter });
         outcome
     }
 
@@ -68,47 +67,48 @@ impl MemberState {
     /// [`Error::Stopped`].
     pub async fn commit_now(&self) -> Result<(), Error> {
         // Reads and watches show a change before its batch ends. The flusher gets it only then, usually within a millisecond.
-        let visible = self.raft_status.visible.load(Acquire);
-        while self.raft_status.handed_to_flusher.load(Acquire) < visible {
+        let visible = self.raft.status.visible.load(Acquire);
+        while self.raft.status.handed_to_flusher.load(Acquire) < visible {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        self.flush.commit_now().await.map_err(|_| Error::Stopped)
+        self.store.flush.commit_now().await.map_err(|_| Error::Stopped)
     }
 
     /// Whether the gRPC health service reports that this server serves.
     pub fn serving(&self) -> Receiver<bool> {
-        self.serving.subscribe()
+        self.lifecycle.serving.subscribe()
     }
 
     /// Whether the cluster knows this member's name and URLs.
     pub fn published(&self) -> Receiver<bool> {
-        self.published.subscribe()
+        self.lifecycle.published.subscribe()
     }
 
     /// Whether this member was removed from its cluster, for good.
     pub fn removed(&self) -> Receiver<bool> {
-        self.removed.subscribe()
+        self.lifecycle.removed.subscribe()
     }
 
     /// Whether raft has installed a snapshot of the leader, on which the member has to restart.
     pub fn needs_restart(&self) -> Receiver<bool> {
-        self.restart_on_snapshot.subscribe()
+        self.lifecycle.restart_on_snapshot.subscribe()
     }
 
     /// Acts as if raft had installed a snapshot.
     #[cfg(feature = "testing")]
     pub fn request_restart(&self) {
-        self.restart_on_snapshot.send_replace(true);
+        self.lifecycle.restart_on_snapshot.send_replace(true);
     }
 
     /// Whether there has been no leader for several election timeouts.
     pub fn leaderless(&self) -> Receiver<bool> {
-        self.leaderless.subscribe()
+        self.lifecycle.leaderless.subscribe()
     }
 
     /// Wakes the receivers of [`Self::leaderless`] only for a change.
     pub fn set_leaderless(&self, leaderless: bool) {
-        self.leaderless
+        self.lifecycle
+            .leaderless
             .send_if_modified(|before| std::mem::replace(before, leaderless) != leaderless);
     }
 
@@ -124,7 +124,7 @@ impl MemberState {
 
     /// The connections to other members. None in tests without sockets.
     pub fn transport(&self) -> Option<&Transport> {
-        self.transport.get()
+        self.peers.network.transport()
     }
 
     /// All members, by their ids.
@@ -151,7 +151,7 @@ impl MemberState {
 
     /// Stops this member, because its data do not fit those of the others.
     pub(crate) fn stop_for(&self, finding: Finding) {
-        self.fail(Fatal::Unfit(self.repair.finding.get_or_init(|| finding).to_string()));
+        self.raft.fail(Fatal::Unfit(self.repair.finding.get_or_init(|| finding).to_string()));
     }
 
     /// What is wrong with the data of this member, if that has caused its `failure`.
@@ -178,31 +178,15 @@ impl MemberState {
         self.repair.others_under_repair(|id| self.active_since(id))
     }
 
-    /// Waits until the id of the leader `fits`; 0 is no leader. Returns false at the deadline.
-    pub(crate) async fn wait_for_leader(
-        &self,
-        deadline: Instant,
-        fits: impl Fn(u64) -> bool,
-    ) -> bool {
-        loop {
-            let changed = self.leader_changed.notified();
-            if fits(self.leader()) {
-                return true;
-            }
-            if timeout_at(deadline, changed).await.is_err() {
-                return false;
-            }
-        }
-    }
-
     /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an
     /// election timeout after the loss.
     pub async fn has_leader_soon(&self) -> bool {
-        let lost = self.raft_status.leaderless_since.load(Acquire);
+        let lost = self.raft.status.leaderless_since.load(Acquire);
         if lost == 0 || !self.config.has(Gate::FastFailover) {
             return self.leader() != 0;
         }
-        let deadline = self.started + Duration::from_nanos(lost) + self.config.election_timeout;
-        self.wait_for_leader(deadline.into(), |leader| leader != 0).await
+        let deadline =
+            self.lifecycle.started + Duration::from_nanos(lost) + self.config.election_timeout;
+        self.raft.wait_for_leader(deadline.into(), |leader| leader != 0).await
     }
 }

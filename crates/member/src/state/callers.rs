@@ -31,7 +31,7 @@ impl MemberState {
     /// Whether the token of a caller may come from an entry that this member has not applied yet. Then this member does
     /// not know whether the token is valid. A single member has applied all of its tokens.
     pub fn is_ahead(&self, credentials: &Credentials) -> bool {
-        let status = &self.raft_status;
+        let status = &self.raft.status;
         let applied = status.applied.load(Ordering::Acquire);
         !status.is_sole_leader.load(Ordering::Acquire)
             && self.auth.is_ahead(credentials, applied, || self.now())
@@ -189,6 +189,6 @@ impl LeaseKeys for MemberState {
         lease: i64,
         check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
     ) -> Result<(), etched_auth_store::Error> {
-        each_key(&self.lessor, lease, check)
+        each_key(&self.leases.lessor, lease, check)
     }
 }

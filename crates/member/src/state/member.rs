@@ -9,14 +9,13 @@
 //! behind a lock that is held for one look-up only.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
-use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, Field};
 use etched_authentication::{Auth, Credentials, HasCredentials};
 use etched_cluster::state::Cluster;
@@ -25,104 +24,48 @@ use etched_metrics::{CounterValues, GaugeValues, Metrics, TimedRequest};
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, ResponseHeader};
-use etched_storage::Storage;
-use etched_transport::Transport;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use prost::Message as _;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::oneshot;
 
-use crate::state::checkpoint_log::CheckpointLog;
 use crate::state::clock;
 use crate::state::config::Config;
-use crate::state::disk_state::{DiskState, FileState};
-use crate::state::file_sizes::FileSizes;
-use crate::state::flush_queue::FlushQueue;
+use crate::state::disk_state::FileState;
+use crate::state::leases::Leases;
+use crate::state::lifecycle::Lifecycle;
 use crate::state::network_thread::deadlines::{Elapsed, within};
 use crate::state::network_thread::wakes::StreamWakers;
 use crate::state::network_thread::{self, Mailbox};
-use crate::state::own_alarm::OwnAlarm;
-use crate::state::peers::ask::PeerClient;
-use crate::state::peers::message_budget::MessageBudget;
-use crate::state::peers::network::Network;
+use crate::state::peers::PeerHandles;
 use crate::state::peers::received_snapshots::ReceivedSnapshots;
 use crate::state::raft::event::{Event, Waiter};
-use crate::state::raft::inbox::Inbox;
-use crate::state::raft::status::RaftStatus;
-use crate::state::renewal_queue::RenewalQueue;
-use crate::state::request_id::IdGenerator;
+use crate::state::raft::handle::RaftHandle;
+use crate::state::repair::repair_state::RepairState;
 use crate::state::spans;
+use crate::state::store::Store;
 
-/// Everything the threads of a member share.
+/// Everything the threads of a member share. Code that needs only some parts takes these as its arguments.
 pub struct MemberState {
     pub config: Config,
     pub member_id: u64,
     pub cluster_id: u64,
     pub reader: Reader,
     pub hub: Arc<etched_watch::Hub>,
-    pub(crate) lessor: Arc<Mutex<Lessor>>,
+    pub(crate) wakes: StreamWakers,
     pub auth: Auth,
     pub(crate) cluster: Arc<RwLock<Cluster>>,
-    pub(crate) storage: Arc<Storage>,
-    pub(crate) flush: FlushQueue,
-    /// Whether the gRPC health service reports that this server serves.
-    pub(crate) serving: tokio::sync::watch::Sender<bool>,
-    /// Limits the hashes that are computed at the same time for other members.
-    pub(crate) peer_hash_turns: Arc<Semaphore>,
-    pub(crate) inbox: Inbox<Event>,
-    /// One for each network thread.
-    pub(crate) mailboxes: Vec<Arc<Mailbox>>,
-    /// The log, for checkpoints. The raft thread owns it.
-    pub(crate) log: OnceLock<Weak<dyn CheckpointLog>>,
-    pub(crate) renewals: Mutex<RenewalQueue>,
-    /// For each network thread, the time up to which leases may expire, see [`crate::requests::leases::pulse`].
-    pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
-    pub(crate) wakes: StreamWakers,
-    pub(crate) raft_status: RaftStatus,
-    pub(crate) disk: DiskState,
-    pub(crate) file_sizes: FileSizes,
-    pub(crate) own_alarm: OwnAlarm,
+    pub(crate) leases: Leases,
+    pub(crate) store: Store,
+    pub(crate) raft: RaftHandle,
+    pub(crate) peers: PeerHandles,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) repair: RepairState,
     pub metrics: Metrics,
-    pub(crate) ids: IdGenerator,
     /// None unless there is an audit log.
     pub(crate) audit: Option<etched_audit::Audit>,
     /// None unless requests are traced.
     pub(crate) tracer: Option<spans::Tracer>,
     pub(crate) timings: Arc<spans::Timings>,
-    /// Threads for single jobs.
-    pub(crate) threads: crate::state::background::Threads,
-    /// Sends requests to other members, except raft messages.
-    pub(crate) peer_client: PeerClient,
-    /// The connections to other members. Not set in tests without sockets.
-    pub(crate) transport: OnceLock<Transport>,
-    /// The runtime of `transport`.
-    pub(crate) peers_runtime: OnceLock<tokio::runtime::Handle>,
-    /// Sends to other members. Not set in a test of a single member.
-    pub(crate) network: OnceLock<Box<dyn Network>>,
-    /// Limits the messages of other members that wait for the raft thread.
-    pub(crate) incoming: MessageBudget,
-    pub(crate) repair: crate::state::repair::repair_state::RepairState,
-    /// Received snapshots that raft may install.
-    pub(crate) received: ReceivedSnapshots,
-    /// Whether the cluster knows this member's name and URLs. After that the server accepts clients.
-    pub(crate) published: tokio::sync::watch::Sender<bool>,
-    pub(crate) serves_early: std::sync::atomic::AtomicBool,
-    /// Whether there has been no leader for several election timeouts.
-    pub(crate) leaderless: tokio::sync::watch::Sender<bool>,
-    /// Set when raft has installed a snapshot of the leader. The member then restarts on it.
-    pub(crate) restart_on_snapshot: tokio::sync::watch::Sender<bool>,
-    /// Whether this member was removed from its cluster, for good.
-    pub(crate) removed: tokio::sync::watch::Sender<bool>,
-    /// Woken when this member begins to lead: the first entry of its term is applied.
-    pub(crate) became_leader: Notify,
-    /// Woken after each batch that revoked a lease.
-    pub(crate) revoked: Notify,
-    /// Woken when an entry that raises an alarm is applied.
-    pub(crate) alarm_raised: Notify,
-    /// Woken when the leader has changed, or when there is none any more.
-    pub(crate) leader_changed: Notify,
-    pub(crate) started: Instant,
-    /// Entries up to this index are older than this start. Their changes are not logged again.
-    pub(crate) replayed: u64,
 }
 
 impl MemberState {
@@ -133,62 +76,57 @@ impl MemberState {
 
     /// The leases. Apply waits while the result exists.
     pub fn lessor(&self) -> impl Deref<Target = Lessor> {
-        self.lessor.lock()
+        self.leases.lessor.lock()
     }
 
     /// The store's file at its last commit.
     pub fn store_view(&self) -> Arc<etched_storage::View> {
-        self.storage.view()
+        self.store.storage.view()
     }
 
     /// The first damage that was found in the store's file.
     pub fn store_damage(&self) -> Option<String> {
-        self.storage.damage()
+        self.store.storage.damage()
     }
 
     /// Whether the store's file is damaged, and that may concern only its saved key index. A start finds out.
     pub fn may_have_damaged_index(&self) -> bool {
-        self.storage.damage().is_some() && self.storage.index_status().bytes > 0
+        self.store.storage.damage().is_some() && self.store.storage.index_status().bytes > 0
     }
 
     /// Tells the flusher to make a last checkpoint and to end, and other background work to end.
     pub fn stop_flusher(&self) {
-        self.flush.stop();
+        self.store.flush.stop();
     }
 
     /// Sends an event to the raft thread.
     pub fn tell_raft(&self, event: Event) {
-        self.inbox.push(event);
+        self.raft.inbox.push(event);
     }
 
     /// Waits for the end of all background work, after [`Self::stop_flusher`].
     pub fn join_threads(&self) {
-        self.threads.join();
+        self.lifecycle.threads.join();
     }
 
     /// Takes out the snapshots that the member has received.
     pub fn take_received(&self) -> ReceivedSnapshots {
-        self.received.take()
+        self.peers.received.take()
     }
 
     /// Time since the start. This is the clock of the lessor.
     pub fn now(&self) -> Duration {
-        clock::since(self.started)
+        self.lifecycle.now()
     }
 
     /// The mailbox of this network thread.
     pub fn mailbox(&self) -> &Mailbox {
-        &self.mailboxes[network_thread::current()]
-    }
-
-    /// Ends this member with an error.
-    pub(crate) fn fail(&self, error: Fatal) {
-        self.inbox.push(Event::Failed(Box::new(error)));
+        &self.raft.mailboxes[network_thread::current()]
     }
 
     /// Leader's id; 0 when there is none.
     pub fn leader(&self) -> u64 {
-        self.raft_status.leader.load(Ordering::Acquire)
+        self.raft.leader()
     }
 
     pub fn is_leader(&self) -> bool {
@@ -196,7 +134,7 @@ impl MemberState {
     }
 
     pub fn is_learner(&self) -> bool {
-        self.raft_status.is_learner.load(Ordering::Relaxed)
+        self.raft.status.is_learner.load(Ordering::Relaxed)
     }
 
     /// The header of an answer at `revision`.
@@ -205,7 +143,7 @@ impl MemberState {
             cluster_id: self.cluster_id,
             member_id: self.member_id,
             revision,
-            raft_term: self.raft_status.term.load(Ordering::Relaxed),
+            raft_term: self.raft.status.term.load(Ordering::Relaxed),
         }
     }
 
@@ -223,10 +161,12 @@ impl MemberState {
     /// # Errors
     /// [`Error::Timeout`], also without a leader; [`Error::Stopped`].
     pub async fn wait_for_linearizable_read(&self) -> Result<(), Error> {
-        if self.raft_status.is_sole_leader.load(Ordering::Acquire) {
+        if self.raft.status.is_sole_leader.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.serves_early.load(Ordering::Acquire) && !*self.published.borrow() {
+        if self.lifecycle.serves_early.load(Ordering::Acquire)
+            && !*self.lifecycle.published.borrow()
+        {
             Box::pin(self.wait_until_published()).await?;
         }
         self.wait_for_raft_thread().await
@@ -234,13 +174,13 @@ impl MemberState {
 
     /// Called before clients are served although the member is not published.
     pub fn serve_early(&self) {
-        self.serves_early.store(true, Ordering::Release);
+        self.lifecycle.serves_early.store(true, Ordering::Release);
     }
 
     /// Only an entry of its own shows that this member's log is that of the cluster. After a restore of the others, it
     /// may be ahead of their log, and would pass each read index.
     async fn wait_until_published(&self) -> Result<(), Error> {
-        let mut published = self.published.subscribe();
+        let mut published = self.lifecycle.published.subscribe();
         let wait = published.wait_for(|published| *published);
         let waited = tokio::time::timeout(self.config.request_timeout(), wait).await;
         waited.map(drop).map_err(|_| Error::Timeout)
@@ -267,7 +207,7 @@ impl MemberState {
     /// # Errors
     /// As [`Self::wait_for_linearizable_read`].
     pub(crate) async fn confirm_leader(&self) -> Result<Vec<i64>, Error> {
-        if self.raft_status.is_sole_leader.load(Ordering::Acquire) {
+        if self.raft.status.is_sole_leader.load(Ordering::Acquire) {
             return Ok(Vec::new());
         }
         let (sender, receiver) = oneshot::channel();
@@ -289,7 +229,7 @@ impl MemberState {
         body: &[u8],
     ) -> Result<Outcome, Error> {
         let started = clock::now();
-        let id = self.ids.next();
+        let id = self.raft.ids.next();
         spans::proposing(field, body);
         let data = match self.auth.is_enabled() {
             // Boxed, because the future of a proposal should be small.
@@ -336,7 +276,7 @@ impl MemberState {
             let waited = within(Some(deadline), &mut receiver).await;
             // This thread does not know which compactions are applied. But if no applied compaction waits for its
             // answer any more, this one was lost.
-            if waited.is_ok() || self.raft_status.removals_awaited.load(Ordering::Relaxed) == 0 {
+            if waited.is_ok() || self.raft.status.removals_awaited.load(Ordering::Relaxed) == 0 {
                 return waited;
             }
             deadline += self.config.request_timeout();
@@ -364,8 +304,8 @@ impl MemberState {
     /// Chooses the error for a proposal without an outcome: leader failure, lost connection, no leader, or a plain
     /// timeout.
     fn timeout_error(&self, started: Instant) -> Error {
-        let led_since = Duration::from_nanos(self.raft_status.led_since.load(Ordering::Acquire));
-        let elected = self.started + led_since;
+        let led_since = Duration::from_nanos(self.raft.status.led_since.load(Ordering::Acquire));
+        let elected = self.lifecycle.started + led_since;
         let lost = elected.checked_sub(2 * self.config.election_timeout);
         if lost.is_none_or(|lost| started > lost) && started < elected {
             return Error::TimeoutLeaderFail;
@@ -395,25 +335,25 @@ impl MemberState {
 
     /// Whether there was a leader at any time since `moment`.
     fn had_leader_since(&self, moment: Instant) -> bool {
-        let lost = Duration::from_nanos(self.raft_status.leaderless_since.load(Ordering::Acquire));
-        self.started + lost > moment
+        let lost = Duration::from_nanos(self.raft.status.leaderless_since.load(Ordering::Acquire));
+        self.lifecycle.started + lost > moment
     }
 
     /// Updates [`Self::is_learner`] after a change of the members.
     pub(crate) fn update_is_learner(&self) {
         let cluster = self.cluster.read();
         let learns = cluster.members.get(&self.member_id).is_some_and(|own| own.is_learner);
-        self.raft_status.is_learner.store(learns, Ordering::Relaxed);
+        self.raft.status.is_learner.store(learns, Ordering::Relaxed);
     }
 
     /// The time since which another member is connected without a break.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
-        self.network.get()?.active_since(id)
+        self.peers.network.active_since(id)
     }
 
     /// Ends this member, because it was removed from the cluster.
     pub fn leave(&self) {
-        self.removed.send_replace(true);
+        self.lifecycle.removed.send_replace(true);
     }
 
     /// Encodes an entry that has the name of its caller.
@@ -428,16 +368,6 @@ impl MemberState {
         Ok(raft_request::encode_for(id, &caller, field, body))
     }
 
-    /// The log, for a checkpoint. None when the raft thread has ended.
-    pub(crate) fn log(&self) -> Option<Arc<dyn CheckpointLog>> {
-        self.log.get()?.upgrade()
-    }
-
-    /// Makes a commit index of at least `applied` durable. Returns false if the member is ending. Blocks.
-    pub(crate) fn sync_commit(&self, applied: u64) -> bool {
-        self.log().is_some_and(|log| log.sync_commit(applied))
-    }
-
     /// Refuses a request that adds `cost` bytes if they exceed the quota, or if the disk may have no space for them.
     /// Raises alarm NOSPACE then.
     ///
@@ -448,7 +378,7 @@ impl MemberState {
             // Deletions and reads must work when the quota is used up.
             return Ok(());
         }
-        if self.disk.lacks_space() || self.exceeds_quota(cost) {
+        if self.store.disk.lacks_space() || self.exceeds_quota(cost) {
             self.raise(AlarmType::Nospace);
         } else if !self.disk_is_full() {
             return Ok(());
@@ -462,15 +392,16 @@ impl MemberState {
     /// has raised it. So `/health` and the status show the alarm to that client, as in etcd.
     pub async fn wait_for_nospace_alarm(&self) {
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
-        let is_raising =
-            || self.raft_status.raises_nospace.load(Ordering::Acquire) || self.disk.lacks_space();
+        let is_raising = || {
+            self.raft.status.raises_nospace.load(Ordering::Acquire) || self.store.disk.lacks_space()
+        };
         loop {
-            let applied = self.alarm_raised.notified();
+            let applied = self.raft.alarm_raised.notified();
             if self.has_nospace_alarm() || !is_raising() || self.leader() == 0 {
                 return;
             }
             if within(Some(deadline), applied).await.is_err() {
-                return self.raft_status.raises_nospace.store(false, Ordering::Release);
+                return self.raft.status.raises_nospace.store(false, Ordering::Release);
             }
         }
     }
@@ -478,8 +409,8 @@ impl MemberState {
     /// Whether new data is refused because the disk is full. After that, it is refused until alarm NOSPACE is disarmed,
     /// because its log entries would only take space, and apply would refuse them.
     pub(crate) fn disk_is_full(&self) -> bool {
-        self.disk.lacks_space()
-            || self.disk.file() == FileState::Recovered && self.has_nospace_alarm()
+        self.store.disk.lacks_space()
+            || self.store.disk.file() == FileState::Recovered && self.has_nospace_alarm()
     }
 
     /// Whether alarm NOSPACE is active.
@@ -490,8 +421,11 @@ impl MemberState {
     /// Whether `cost` more bytes are a reason for alarm NOSPACE. A follower that catches up has records that the leader
     /// has removed long ago. It leaves the verdict to the leader until it has removed them too.
     pub fn exceeds_quota(&self, cost: u64) -> bool {
-        let catches_up =
-            || !*self.published.borrow() || self.flush.is_removing() || self.flush.is_behind();
+        let catches_up = || {
+            !*self.lifecycle.published.borrow()
+                || self.store.flush.is_removing()
+                || self.store.flush.is_behind()
+        };
         self.is_near_quota(cost) && (self.is_leader() || !catches_up())
     }
 
@@ -502,29 +436,15 @@ impl MemberState {
 
     /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.file_sizes.in_use(self.reader.memory_bytes() as u64)
-    }
-
-    /// Counts the pages of the store's file, if that is due and the last commit is a checkpoint. Blocks.
-    pub(crate) fn count_pages(&self) -> Result<(), etched_storage::Error> {
-        if self.storage.uncounted_bytes() > 0 && self.storage.count_pages()?.is_some() {
-            self.measure_file();
-        }
-        Ok(())
-    }
-
-    /// Called when the store's file has changed.
-    pub(crate) fn measure_file(&self) {
-        if let Ok(sizes) = self.storage.sizes() {
-            self.file_sizes.update(sizes);
-        }
+        self.store.file_sizes.in_use(self.reader.memory_bytes() as u64)
     }
 
     /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
     /// etcd's file has new data after a tenth of a second, and dashboards expect that.
     pub fn sizes(&self) -> (u64, u64) {
-        let file = self.storage.sizes().unwrap_or_default().file_bytes;
-        let in_use = self.file_sizes.measured().live_bytes + self.reader.memory_bytes() as u64;
+        let file = self.store.storage.sizes().unwrap_or_default().file_bytes;
+        let in_use =
+            self.store.file_sizes.measured().live_bytes + self.reader.memory_bytes() as u64;
         (file.max(in_use), in_use)
     }
 
@@ -542,8 +462,8 @@ impl MemberState {
             return;
         }
         if alarm == AlarmType::Nospace as i32 {
-            self.raft_status.raises_nospace.store(true, Ordering::Release);
-            self.own_alarm.proposed(clock::now());
+            self.raft.status.raises_nospace.store(true, Ordering::Release);
+            self.store.own_alarm.proposed(clock::now());
         }
         self.propose_alarm(AlarmAction::Activate, member_id, alarm);
     }
@@ -551,15 +471,15 @@ impl MemberState {
     /// Proposes to raise or to disarm an alarm, and does not wait for the outcome.
     pub(crate) fn propose_alarm(&self, action: AlarmAction, member_id: u64, alarm: i32) {
         let request = AlarmRequest { action: action as i32, member_id, alarm };
-        let id = self.ids.next();
+        let id = self.raft.ids.next();
         let data = raft_request::encode_message(id, Field::Alarm, &request);
-        self.inbox.push(Event::Propose { id, data, waiter: None });
+        self.raft.inbox.push(Event::Propose { id, data, waiter: None });
     }
 
     /// Notes and logs that a compaction is complete.
     pub(crate) fn mark_compacted(&self, revision: i64) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.raft_status.compacted_at.store(now.as_secs() as i64, Ordering::Relaxed);
+        self.raft.status.compacted_at.store(now.as_secs() as i64, Ordering::Relaxed);
         tracing::info!("compact-revision" = revision, "finished scheduled compaction");
     }
 
@@ -572,22 +492,22 @@ impl MemberState {
             has_leader: f64::from(self.leader() != 0),
             is_leader: f64::from(self.is_leader()),
             is_learner: f64::from(self.is_learner()),
-            committed: load(&self.raft_status.commit),
-            applied: load(&self.raft_status.applied),
-            pending: load(&self.raft_status.pending),
+            committed: load(&self.raft.status.commit),
+            applied: load(&self.raft.status.applied),
+            pending: load(&self.raft.status.pending),
             quota: self.config.quota_bytes.map_or(-1.0, |quota| quota as f64),
             db_size: db_size as f64,
             db_in_use: db_in_use as f64,
             keys: self.reader.keys() as f64,
             revision: self.reader.current_revision() as f64,
             compact_revision: self.reader.compact_revision() as f64,
-            compaction_last: self.raft_status.compacted_at.load(Ordering::Relaxed) as f64,
-            put_bytes: load(&self.raft_status.put_bytes),
+            compaction_last: self.raft.status.compacted_at.load(Ordering::Relaxed) as f64,
+            put_bytes: load(&self.raft.status.put_bytes),
             watch_streams: watch.streams as f64,
             watchers: watch.watchers as f64,
             slow_watchers: watch.slow_watchers as f64,
             pending_events: watch.pending_events as f64,
-            wal_bytes: load(&self.raft_status.wal_bytes),
+            wal_bytes: load(&self.raft.status.wal_bytes),
             auth_revision: self.auth.revision() as f64,
             ..GaugeValues::default()
         };

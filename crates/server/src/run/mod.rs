@@ -16,6 +16,7 @@ use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_member::integrity::corruption;
+use etched_member::pipeline::peers::Links;
 use etched_member::pipeline::{publish, root_user};
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;
@@ -264,7 +265,7 @@ pub(crate) fn start_on<D: Disk>(
     let config = memory_limit::adopt(config);
     let has_log = etched_wal::exists(&disk, &config.paths().wal)?;
     if !has_log {
-        root_user::check(&config).map_err(StartError::Bootstrap)?;
+        root_user::check(&config)?;
     }
     if config.raise_open_files {
         etched_net::descriptors::raise_descriptors();
@@ -308,8 +309,10 @@ pub(crate) fn start_on<D: Disk>(
     }
     let spans = config.tracing.as_ref().and_then(SpanSender::start);
     let tracer = spans.as_ref().map(SpanSender::tracer);
+    let peers = runtime().map_err(io("start a runtime"))?;
     // There is one more mailbox than network threads, because other members have a thread of their own.
     let process = bootstrap::Process {
+        links: Links::Sockets(dialer, peers.handle().clone()),
         audit,
         tracer,
         join_secret,
@@ -325,9 +328,8 @@ pub(crate) fn start_on<D: Disk>(
     if initialized {
         first.block_on(corruption::initial_check(&shared))?;
     }
-    let peers = runtime().map_err(io("start a runtime"))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
-    etched_member::pipeline::peers::connect(&shared, &remotes, dialer, peers.handle().clone())?;
+    etched_member::pipeline::peers::connect(&shared, &remotes)?;
     let flusher = spawn_flusher(&mut booted, &failed_sender);
     if let Err(failure) = booted.raft_thread.start() {
         return Err(restart::after_failed_replay(booted, flusher, failure));

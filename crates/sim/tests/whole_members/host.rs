@@ -155,6 +155,7 @@ impl Host {
         let outbox = Outbox::default();
         let process = Process {
             peer_client: PeerClient::new(Link { id: self.id, outbox: outbox.clone() }),
+            links: peers::Links::Other(Box::new(Link { id: self.id, outbox: outbox.clone() })),
             audit: None,
             tracer: None,
             join_secret: None,
@@ -166,10 +167,6 @@ impl Host {
         let (config, begins) = (world.config.clone(), Some(&self.begins));
         let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
         let shared = Arc::clone(&parts.shared);
-        shared
-            .internals()
-            .network
-            .get_or_init(|| Box::new(Link { id: self.id, outbox: outbox.clone() }));
         let mut member = SteppedMember::start(parts)?;
         world.checks().applied(self.id, member.take_journal(), world.now());
         let (tasks, stop) = (LocalSet::new(), watch::Sender::new(false));

@@ -28,7 +28,7 @@ mod verdict;
 
 pub(crate) use peer_hashes::in_turn;
 pub use peer_hashes::{
-    HASH_KV, HashResponse, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
+    HASH_KV, HashResponse, NoHash, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
 };
 use verdict::{Comparison, LocalHashes};
 
@@ -94,7 +94,7 @@ pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<boo
             // The member ends, because further answers from this file could be wrong. That loses no acknowledged write:
             // either the log has it, or the damage has destroyed it already.
             Err(CheckError::Unreadable(reason)) => {
-                return shared.inbox.push(Event::unreadable(reason));
+                return shared.raft.inbox.push(Event::unreadable(reason));
             }
         }
     }
@@ -202,7 +202,7 @@ async fn hash_on_thread(shared: &Arc<MemberState>) -> Result<(KvHash, bool), Che
         // The receiver may be gone.
         let _ = done.send(hash_now(&member));
     };
-    let spawned = shared.threads.spawn("corrupt-check", work);
+    let spawned = shared.lifecycle.threads.spawn("corrupt-check", work);
     spawned.map_err(|error| CheckError::Temporary(error.to_string()))?;
     hash.await.map_err(|error| CheckError::Temporary(error.to_string()))?
 }
@@ -210,7 +210,7 @@ async fn hash_on_thread(shared: &Arc<MemberState>) -> Result<(KvHash, bool), Che
 /// Returns the hash, and whether other members' hashes of the same revision can be compared with it.
 fn hash_now(shared: &MemberState) -> Result<(KvHash, bool), CheckError> {
     let started = Instant::now();
-    let hash = shared.reader.hash_now(&|| !shared.flush.is_stopping());
+    let hash = shared.reader.hash_now(&|| !shared.store.flush.is_stopping());
     let hash = hash.map_err(|error| CheckError::Unreadable(error.to_string()))?;
     shared.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
     hash.ok_or(CheckError::Stopping)
@@ -280,7 +280,7 @@ mod tests {
         });
         let booted = member();
         // Else the flusher would count the pages, which finds out too.
-        booted.shared.count_pages().expect("a sound file");
+        booted.shared.store.count_pages().expect("a sound file");
         let mut bytes = disk.read(DB.as_ref()).expect("the store's file");
         for key in 0..40_u64 {
             // More than the cache holds, so that some of them are read again.

@@ -17,6 +17,7 @@ use http::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::state::lifecycle::Lifecycle;
 use crate::state::member::MemberState;
 use crate::state::peers::ask::{CLUSTER_ID, PeerRequest, PeerResponse};
 use crate::state::raft::event::Event;
@@ -33,6 +34,19 @@ pub(super) const COMPACTED: &str = "mvcc: required revision has been compacted";
 pub(super) const FUTURE: &str = "mvcc: required revision is a future revision";
 /// What etcd answers to a member of another cluster.
 pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
+
+/// Why another member gets no hash. The text is that of the answer.
+#[derive(Debug, thiserror::Error)]
+pub enum NoHash {
+    #[error("the member ends")]
+    Stopping,
+    #[error("{COMPACTED}")]
+    Compacted,
+    #[error("{FUTURE}")]
+    Future,
+    #[error(transparent)]
+    Unreadable(Error),
+}
 
 /// The answer with a hash. Fields that are 0 are left out.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -141,7 +155,7 @@ async fn ask(shared: &MemberState, url: &str, revision: i64) -> Result<PeerHash,
     question.content_type = Some("application/json");
     let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
     question.headers.insert(CLUSTER_ID, id);
-    let response = shared.peer_client.ask(url, question, shared.config.request_timeout()).await;
+    let response = shared.peers.client.ask(url, question, shared.config.request_timeout()).await;
     read(&response.map_err(|error| PeerHashError::Failed(error.to_string()))?, revision)
 }
 
@@ -177,16 +191,16 @@ fn read(response: &PeerResponse, revision: i64) -> Result<PeerHash, PeerHashErro
 /// The thread has the normal priority. The other member waits only for the usual timeout, and its next request starts
 /// the work from the beginning. So with a low priority it might never get an answer on a busy machine. A stored hash is
 /// returned at once.
-pub async fn hash_for(shared: &Arc<MemberState>, revision: i64) -> Result<(KvHash, i64), String> {
-    match hash_in_turn(shared, &shared.peer_hash_turns, revision).await {
+pub async fn hash_for(shared: &Arc<MemberState>, revision: i64) -> Result<(KvHash, i64), NoHash> {
+    match hash_in_turn(shared, &shared.peers.hash_turns, revision).await {
         Some(Ok(hashed)) => Ok(hashed),
-        None => Err("the member ends".to_owned()),
-        Some(Err(Error::Compacted)) => Err(COMPACTED.to_owned()),
-        Some(Err(Error::FutureRevision)) => Err(FUTURE.to_owned()),
+        None => Err(NoHash::Stopping),
+        Some(Err(Error::Compacted)) => Err(NoHash::Compacted),
+        Some(Err(Error::FutureRevision)) => Err(NoHash::Future),
         Some(Err(error)) => {
             // As in a check of this member, further answers from this file could be wrong.
-            shared.inbox.push(Event::unreadable(error.to_string()));
-            Err(error.to_string())
+            shared.raft.inbox.push(Event::unreadable(error.to_string()));
+            Err(NoHash::Unreadable(error))
         }
     }
 }
@@ -204,15 +218,15 @@ pub async fn hash_in_turn(
     let member = Arc::clone(shared);
     let work = move |waits: &dyn Fn() -> bool| {
         let started = Instant::now();
-        let goes_on = || waits() && !member.flush.is_stopping();
+        let goes_on = || waits() && !member.store.flush.is_stopping();
         let hashed = member.reader.hash_kv_while(revision, &goes_on);
         member.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
         hashed
     };
-    match in_turn(shared, turns, work).await {
+    match in_turn(&shared.lifecycle, turns, work).await {
         Ok(hashed) => hashed?.transpose(),
         Err(error) => {
-            tracing::error!(error, "cannot make a hash");
+            tracing::error!(%error, "cannot make a hash");
             None
         }
     }
@@ -222,12 +236,12 @@ pub async fn hash_in_turn(
 /// caller still waits. The turn is free again when the thread is done, even if the caller has stopped waiting before.
 /// None if the thread panicked.
 pub(crate) async fn in_turn<T: Send + 'static>(
-    shared: &MemberState,
+    lifecycle: &Lifecycle,
     turns: &Arc<Semaphore>,
     work: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
-) -> Result<Option<T>, String> {
+) -> std::io::Result<Option<T>> {
     let turn = Arc::clone(turns).acquire_owned().await;
-    let turn = turn.map_err(|error| error.to_string())?;
+    let turn = turn.map_err(std::io::Error::other)?;
     let (done, worked) = oneshot::channel();
     let work = move || {
         let made = work(&|| !done.is_closed());
@@ -235,7 +249,7 @@ pub(crate) async fn in_turn<T: Send + 'static>(
         let _ = done.send(made);
         drop(turn);
     };
-    shared.threads.spawn("peer-hash", work).map_err(|error| error.to_string())?;
+    lifecycle.threads.spawn("peer-hash", work)?;
     Ok(worked.await.ok())
 }
 
@@ -273,7 +287,7 @@ mod tests {
                 propose(&shared, Field::Put, put.clone()).await;
             }
             let turns = u32::try_from(PEER_HASHES_MAX).expect("few");
-            let _turns = shared.peer_hash_turns.acquire_many(turns).await.expect("open");
+            let _turns = shared.peers.hash_turns.acquire_many(turns).await.expect("open");
             let response =
                 tokio::time::timeout(Duration::from_secs(60), hash_for(&shared, 2)).await;
             let (hash, current) = response.expect("no turn is needed").expect("kept");
@@ -296,14 +310,14 @@ mod tests {
             };
             let asks = tokio::time::timeout(
                 Duration::from_millis(1),
-                in_turn(&shared, &shared.peer_hash_turns, work),
+                in_turn(&shared.lifecycle, &shared.peers.hash_turns, work),
             );
             assert!(asks.await.is_err(), "it hangs");
             begun.recv().expect("a thread");
-            assert_eq!(shared.peer_hash_turns.available_permits(), PEER_HASHES_MAX - 1);
+            assert_eq!(shared.peers.hash_turns.available_permits(), PEER_HASHES_MAX - 1);
             end.send(()).expect("the thread is there");
             begun.recv().expect("it saw that");
-            let all = shared.peer_hash_turns.acquire_many(PEER_HASHES_MAX as u32).await;
+            let all = shared.peers.hash_turns.acquire_many(PEER_HASHES_MAX as u32).await;
             assert!(all.is_ok());
         });
     }

@@ -31,6 +31,7 @@ use crate::state::repair::protocol::{
     StoreHashRequest,
 };
 use crate::state::repair::refusal::Refusal;
+use crate::state::repair::repair_state::RepairState;
 
 /// The pause between two comparisons of new entries.
 const INTERVAL: Duration = Duration::from_millis(400);
@@ -44,14 +45,14 @@ const UNSUPPORTED_FOR: Duration = Duration::from_secs(30);
 const STORE_HASH_WAIT: Duration = Duration::from_mins(30);
 
 /// Answers a member that compares its new entries.
-pub(super) async fn rolling_hash(shared: &MemberState, from: u64, to: u64) -> Hashed<RollingHash> {
+pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Hashed<RollingHash> {
     for _ in 0..10 {
-        if shared.repair.hashes.lock().last() >= to {
+        if repair.hashes.lock().last() >= to {
             break;
         }
         tokio::time::sleep(BEHIND_WAIT / 10).await;
     }
-    Hashed { hash: shared.repair.hashes.lock().get(from, to), nonce: Some(shared.repair.nonce) }
+    Hashed { hash: repair.hashes.lock().get(from, to), nonce: Some(repair.nonce) }
 }
 
 /// Answers a member that compares its whole store.
@@ -78,10 +79,12 @@ async fn hash_slowly<T: Send + 'static>(
     let member = Arc::clone(shared);
     let work = move |waits: &dyn Fn() -> bool| {
         crate::state::background::lower_priority();
-        hash(&member, &|| waits() && !member.flush.is_stopping())
+        hash(&member, &|| waits() && !member.store.flush.is_stopping())
     };
-    let hashed =
-        in_turn(shared, &shared.repair.hashing, work).await.map_err(Refusal::Failed)?.transpose();
+    let hashed = in_turn(&shared.lifecycle, &shared.repair.hashing, work)
+        .await
+        .map_err(|error| Refusal::Failed(error.to_string()))?
+        .transpose();
     hashed
         .map_err(|error| Refusal::Failed(error.to_string()))?
         .flatten()
@@ -93,7 +96,7 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
     if !shared.config.has(Gate::SelfRepair) {
         return;
     }
-    let has_joined = shared.replayed == 0 && shared.history().origin.is_none();
+    let has_joined = shared.raft.replayed == 0 && shared.history().origin.is_none();
     let comparison = Comparison {
         shared,
         has_joined,
@@ -150,7 +153,7 @@ impl Comparison {
     ) -> bool {
         let shared = &self.shared;
         // Before that, a member of another history may not look like one yet.
-        let is_published = *shared.published.borrow();
+        let is_published = *shared.lifecycle.published.borrow();
         let own = shared.repair.hashes.lock().get(from, to);
         let request = RollingRequest {
             caller: shared.as_caller(),
@@ -280,7 +283,7 @@ impl Comparison {
         let asking = members.iter().map(|member| async {
             (
                 member.id,
-                protocol::call(&shared.peer_client, &member.peer_urls, path, request, wait).await,
+                protocol::call(&shared.peers.client, &member.peer_urls, path, request, wait).await,
             )
         });
         join_all(asking).await

@@ -63,13 +63,17 @@ pub(super) async fn send(
             member.repair.note_repair_of(id);
             sender.blocking_send(Ok(part.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
         };
-        if let Err(error) = rows::write(&view, &|| !member.flush.is_stopping(), send) {
+        if let Err(error) = rows::write(&view, &|| !member.store.flush.is_stopping(), send) {
             // The receiver may be gone.
             let _ = sender.blocking_send(Err(io::Error::other(error.to_string())));
         }
         drop(turn);
     };
-    shared.threads.spawn("snapshot", work).map_err(|error| Refusal::Failed(error.to_string()))?;
+    shared
+        .lifecycle
+        .threads
+        .spawn("snapshot", work)
+        .map_err(|error| Refusal::Failed(error.to_string()))?;
     Ok(Rows { mark: protocol::write_mark(mark), parts })
 }
 

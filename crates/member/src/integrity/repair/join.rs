@@ -21,6 +21,7 @@ use crate::state::member::MemberState;
 use crate::state::repair::protocol::{JoinRequest, Joined};
 use crate::state::repair::refusal::Refusal;
 use crate::state::repair::removals::Replaced;
+use crate::state::repair::repair_state::RepairState;
 use crate::state::repair::survey;
 
 /// The hash of the cluster's token.
@@ -46,7 +47,7 @@ pub(super) async fn admit(shared: &MemberState, request: JoinRequest) -> Result<
     }
     let replaced = Replaced { time: shared.unix_time().as_secs(), without_log: !request.has_log };
     check_members(shared, &request, &members, old)?;
-    check_removals(shared, &request, &urls, &members, replaced.time)?;
+    check_removals(&shared.repair, &request, &urls, &members, replaced.time)?;
     if let Some(old) = old {
         assert_ne!(old.id, shared.member_id, "a running member is never replaced");
         tracing::warn!("removed-member-id" = %format!("{:x}", old.id), name = request.name, "replacing a member that has lost its data");
@@ -117,13 +118,13 @@ fn check_members(
 }
 
 fn check_removals(
-    shared: &MemberState,
+    repair: &RepairState,
     request: &JoinRequest,
     urls: &[String],
     members: &[Member],
     now: u64,
 ) -> Result<(), Refusal> {
-    let removals = shared.repair.removals.lock();
+    let removals = repair.removals.lock();
     let Some(old) = survey::at(members, urls) else {
         return if request.always { Ok(()) } else { removals.check_return(urls) };
     };

@@ -10,8 +10,10 @@ use etched_wal::disk::Disk;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
+use crate::state::peers::PeerHandles;
 use crate::state::repair::damage::Finding;
 use crate::state::repair::files::{Peers, RepairFiles};
 use crate::state::repair::history::{EMPTY, History, UNRECORDED};
@@ -43,7 +45,7 @@ async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
     let (mut saved, mut writing) = (files.peers(), None::<oneshot::Receiver<()>>);
     loop {
         if let Some(damage) = shared.store_damage() {
-            shared.fail(Fatal::Unreadable(damage));
+            shared.raft.fail(Fatal::Unreadable(damage));
         }
         if let Some(written) = &mut writing
             && timeout(INTERVAL, written).await.is_err()
@@ -64,8 +66,10 @@ async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
             let (files, (done, written)) = (files.clone(), oneshot::channel());
             (saved, writing) = (Some(peers.clone()), Some(written));
             // Without the file, a repair asks the members of `--initial-cluster`.
-            let _ =
-                shared.threads.spawn("peers-file", move || drop((files.set_peers(&peers), done)));
+            let _ = shared
+                .lifecycle
+                .threads
+                .spawn("peers-file", move || drop((files.set_peers(&peers), done)));
         }
         let _ = timeout(INTERVAL, shared.repair.changed.notified()).await;
     }
@@ -93,14 +97,15 @@ async fn watch_histories(shared: &MemberState) {
         if !(config.has(Gate::AutoJoin) && shared.repair.history.lock().origin == Some(EMPTY)) {
             others.clear();
         }
-        if shared.leader() == 0 || !*shared.published.borrow() {
+        if shared.leader() == 0 || !*shared.lifecycle.published.borrow() {
             others.extend(urls_of_others(shared));
         }
         if others.is_empty() {
             sleep(config.election_timeout).await;
             continue;
         }
-        let (before, survey) = (shared.history(), ask(shared, &others).await);
+        let (before, survey) =
+            (shared.history(), ask(&shared.config, &shared.peers, &others).await);
         // An answer is of some moment in between, and a restored member can get its first entry at any moment.
         let (own, history) = (shared.as_caller(), shared.history());
         let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
@@ -142,7 +147,8 @@ async fn learn(shared: &MemberState) {
 pub(super) async fn learn_from_others(shared: &MemberState) -> Result<(), Error> {
     shared.wait_for_linearizable_read().await?;
     let others = urls_of_others(shared);
-    let (survey, own, mut without_origin) = (ask(shared, &others).await, shared.history(), 0);
+    let (survey, own, mut without_origin) =
+        (ask(&shared.config, &shared.peers, &others).await, shared.history(), 0);
     for view in survey.of_history(shared.as_caller(), &own).filter(|view| view.has_leader) {
         shared.repair.removals.lock().merge(&view.removals);
         let mut history = shared.repair.history.lock();
@@ -166,7 +172,7 @@ pub(crate) fn urls_of_others(shared: &MemberState) -> Vec<Vec<String>> {
     others.map(|member| member.peer_urls).collect()
 }
 
-pub(crate) async fn ask(shared: &MemberState, others: &[Vec<String>]) -> Survey {
-    let wait = 2 * shared.config.election_timeout;
-    Survey::take(&shared.peer_client, others, &StatusRequest::default(), wait).await
+pub(crate) async fn ask(config: &Config, peers: &PeerHandles, others: &[Vec<String>]) -> Survey {
+    let wait = 2 * config.election_timeout;
+    Survey::take(&peers.client, others, &StatusRequest::default(), wait).await
 }

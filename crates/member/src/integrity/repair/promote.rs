@@ -71,7 +71,7 @@ async fn through_leader(
 async fn view_of(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
     let urls = shared.cluster().members.get(&id).map(|member| member.peer_urls.clone());
     let urls = urls.ok_or(Refusal::NoMember(id))?;
-    match sender::call_back(shared, &urls).await? {
+    match sender::call_back(&shared.config, &shared.peers, &urls).await? {
         Status::Running(view) if view.member_id == id => Ok(view),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }
@@ -79,10 +79,12 @@ async fn view_of(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> 
 
 /// Has this member promoted if it is a learner, as soon as it has caught up.
 pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let (caller, client) = (shared.as_caller(), &shared.peer_client);
+    let (caller, client) = (shared.as_caller(), &shared.peers.client);
     let (mut pause, wait) = (INTERVAL, shared.config.request_timeout());
     while shared.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
-        if !*shared.published.borrow() || shared.wait_for_linearizable_read().await.is_err() {
+        if !*shared.lifecycle.published.borrow()
+            || shared.wait_for_linearizable_read().await.is_err()
+        {
             continue;
         }
         if !shared.is_learner() {

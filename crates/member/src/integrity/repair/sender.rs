@@ -2,15 +2,21 @@
 
 use std::net::IpAddr;
 
+use crate::state::config::Config;
 use crate::state::member::MemberState;
+use crate::state::peers::PeerHandles;
 use crate::state::repair::protocol::{self, STATUS, Standby, Status, StatusRequest};
 use crate::state::repair::refusal::Refusal;
 use crate::state::repair::ticket::Ticket;
 
 /// The status of the process at one of these URLs.
-pub(super) async fn call_back(shared: &MemberState, urls: &[String]) -> Result<Status, Refusal> {
-    let (request, wait) = (StatusRequest::default(), shared.config.request_timeout());
-    let status = protocol::call(&shared.peer_client, urls, STATUS, &request, wait).await;
+pub(super) async fn call_back(
+    config: &Config,
+    peers: &PeerHandles,
+    urls: &[String],
+) -> Result<Status, Refusal> {
+    let (request, wait) = (StatusRequest::default(), config.request_timeout());
+    let status = protocol::call(&peers.client, urls, STATUS, &request, wait).await;
     status.map_err(|error| Refusal::Unreachable { url: urls.join(","), reason: error.to_string() })
 }
 
@@ -23,7 +29,7 @@ pub(super) async fn check_ticket(
 ) -> Result<Standby, Refusal> {
     let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
     let digest = ticket.map(|ticket| ticket.digest(&own.unwrap_or_default()));
-    match call_back(shared, urls).await? {
+    match call_back(&shared.config, &shared.peers, urls).await? {
         Status::Standby(standby) if standby.digest == digest => Ok(standby),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }

@@ -48,7 +48,7 @@ pub async fn answer(
         ROLLING_HASH if repairs => {
             let RollingRequest { caller, history, from, to } = decode(body)?;
             check_cluster(shared, caller, history.as_ref())?;
-            encode(&compare::rolling_hash(shared, from, to).await)
+            encode(&compare::rolling_hash(&shared.repair, from, to).await)
         }
         STORE_HASH if repairs => {
             let StoreHashRequest { caller, history, revision } = decode(body)?;
@@ -92,13 +92,13 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         member_id: shared.member_id,
         members,
         is_leader: shared.is_leader(),
-        has_leader: shared.leader() != 0 && *shared.published.borrow(),
+        has_leader: shared.leader() != 0 && *shared.lifecycle.published.borrow(),
         is_confirmed,
         sends_store: config.has(Gate::SelfRepair),
         admits: config.has(Gate::AutoJoin),
         promotes_itself: repair.promotes_itself.load(Ordering::Relaxed),
         history: config.has(Gate::SelfRepair).then_some(history),
-        last_index: shared.replayed.max(shared.log_position().commit),
+        last_index: shared.raft.replayed.max(shared.log_position().commit),
         removals,
         applied: repair.applied.lock().clone(),
     })

@@ -63,15 +63,15 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
     let was_own = on_thread(shared, |shared| shared.config.paths().own_alarm().exists()).await;
     let mut is_noted = was_own.unwrap_or_default();
     if is_noted {
-        shared.own_alarm.resume();
+        shared.store.own_alarm.resume();
     }
     // Without the gate the file is still kept up to date, for a later start with the gate.
     let is_on = shared.config.has(GATE);
     let (mut countdown, mut was_own) = (Countdown::new(), false);
     loop {
-        let raised = shared.alarm_raised.notified();
+        let raised = shared.raft.alarm_raised.notified();
         let is_active = shared.cluster.read().alarms.contains(&(shared.member_id, NOSPACE));
-        let is_own = shared.own_alarm.is_own(is_active, clock::now());
+        let is_own = shared.store.own_alarm.is_own(is_active, clock::now());
         if is_own != is_noted {
             // After an error, the next tick tries again.
             let noted = on_thread(shared, move |shared| note(shared, is_own)).await;
@@ -121,12 +121,12 @@ async fn disarm_own(shared: &Arc<MemberState>, countdown: &mut Countdown) {
     let largest = shared.config.max_request_bytes as u64;
     let margin = |quota: u64| (quota / QUOTA_PART).max(largest.min(quota / 2));
     let is_near_quota = shared.is_near_quota(shared.config.quota_bytes.map_or(0, margin));
-    if !countdown.is_over(clock::now(), !is_near_quota && !shared.disk.lacks_space()) {
+    if !countdown.is_over(clock::now(), !is_near_quota && !shared.store.disk.lacks_space()) {
         return;
     }
     // The measurement may take long, and a person may have changed the alarm in that time.
     if on_thread(shared, disk_has_space).await == Some(true)
-        && shared.own_alarm.is_own(true, clock::now())
+        && shared.store.own_alarm.is_own(true, clock::now())
     {
         tracing::info!("quota and disk have space again; disarming NOSPACE");
         countdown.disarmed_at_bytes = Some(shared.live_bytes());
@@ -136,10 +136,10 @@ async fn disarm_own(shared: &Arc<MemberState>, countdown: &mut Countdown) {
 
 /// This may wait for the disk.
 fn disk_has_space(shared: &MemberState) -> bool {
-    let usable = shared.sizes().0.saturating_add(shared.storage.available_bytes());
-    let reserve = crate::pipeline::flush::deletions::lease_reserve(&shared.lessor.lock());
+    let usable = shared.sizes().0.saturating_add(shared.store.storage.available_bytes());
+    let reserve = crate::pipeline::flush::deletions::lease_reserve(&shared.leases.lessor.lock());
     let bytes = DISK_BYTES.min(usable / DISK_PART) + reserve;
-    shared.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
+    shared.store.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
 }
 
 #[cfg(test)]

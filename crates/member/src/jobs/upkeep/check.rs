@@ -20,17 +20,17 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 pub(super) async fn run(shared: &Arc<MemberState>) {
     loop {
         if let Some(Err(error)) = on_thread(shared, check).await {
-            return shared.inbox.push(Event::unreadable(error.to_string()));
+            return shared.raft.inbox.push(Event::unreadable(error.to_string()));
         }
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
 fn check(shared: &MemberState) -> etched_storage::Result<()> {
-    let (mut offset, mut pace) = (0, Pace::new(&shared.raft_status));
-    while !shared.flush.is_stopping() {
+    let (mut offset, mut pace) = (0, Pace::new(&shared.raft.status));
+    while !shared.store.flush.is_stopping() {
         pace.begin_slice();
-        let checked = shared.storage.check_pages(offset, SLICE_BYTES)?;
+        let checked = shared.store.storage.check_pages(offset, SLICE_BYTES)?;
         shared.metrics.store_check_progress.set(checked.end as f64 / checked.length.max(1) as f64);
         if checked.end >= checked.length {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -38,7 +38,7 @@ fn check(shared: &MemberState) -> etched_storage::Result<()> {
             break;
         }
         offset = checked.end;
-        std::thread::sleep(pace.rest(&shared.raft_status).max(PAUSE_MIN));
+        std::thread::sleep(pace.rest(&shared.raft.status).max(PAUSE_MIN));
     }
     Ok(())
 }

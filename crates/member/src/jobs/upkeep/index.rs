@@ -59,16 +59,16 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
     loop {
         tokio::time::sleep(TICK).await;
         // A compaction would make a new index stale at once.
-        if shared.flush.is_removing() || must_yield(shared) {
+        if shared.store.flush.is_removing() || must_yield(shared) {
             continue;
         }
-        let (index, store_bytes) = (shared.storage.index_status(), store_bytes(shared));
-        let records = shared.storage.view().counts().records;
+        let (index, store_bytes) = (shared.store.storage.index_status(), store_bytes(shared));
+        let records = shared.store.storage.view().counts().records;
         let fits = |bytes| has_space_for(shared, bytes);
         let Some(job) = due(index, store_bytes, records, fits) else { continue };
         let paced = move |shared: &MemberState| {
-            let mut pace = Pace::new(&shared.raft_status);
-            work(shared, job, BLOCK_BYTES, &mut || pace.pause(&shared.raft_status))
+            let mut pace = Pace::new(&shared.raft.status);
+            work(shared, job, BLOCK_BYTES, &mut || pace.pause(&shared.raft.status))
         };
         match on_thread(shared, paced).await {
             Some(Ok(true)) => {
@@ -85,11 +85,14 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
             }
             _ => {}
         }
-        let (stored, available) = (shared.storage.applied(), shared.storage.available_bytes());
+        let (stored, available) =
+            (shared.store.storage.applied(), shared.store.storage.available_bytes());
         let enough = available.saturating_add(store_bytes / CHANGED_PART);
         loop {
             tokio::time::sleep(RETRY).await;
-            if shared.storage.applied() != stored || shared.storage.available_bytes() > enough {
+            if shared.store.storage.applied() != stored
+                || shared.store.storage.available_bytes() > enough
+            {
                 break;
             }
         }
@@ -97,17 +100,17 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
 }
 
 fn store_bytes(shared: &MemberState) -> u64 {
-    shared.file_sizes.measured().live_bytes
+    shared.store.file_sizes.measured().live_bytes
 }
 
 /// Whether `bytes` fit with a reserve, so that an index does not bring the member to alarm NOSPACE.
 fn has_space_for(shared: &MemberState, bytes: u64) -> bool {
     let reserve = shared.config.quota_bytes.unwrap_or_default() / QUOTA_PART;
-    !shared.is_near_quota(bytes + reserve) && !shared.disk.lacks_space()
+    !shared.is_near_quota(bytes + reserve) && !shared.store.disk.lacks_space()
 }
 
 fn must_yield(shared: &MemberState) -> bool {
-    shared.flush.is_stopping() || shared.flush.defragmenting().try_lock().is_err()
+    shared.store.flush.is_stopping() || shared.store.flush.defragmenting().try_lock().is_err()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -133,7 +136,7 @@ pub(crate) fn work(
     block_bytes: usize,
     pause: &mut dyn FnMut(),
 ) -> Result<bool, Error> {
-    let (mut writer, started) = (shared.storage.index_writer(), clock::now());
+    let (mut writer, started) = (shared.store.storage.index_writer(), clock::now());
     if must_yield(shared) {
         return Ok(true);
     }
@@ -141,7 +144,7 @@ pub(crate) fn work(
     remove_stale(shared, &mut writer, pause)?;
     let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
     // The size of a first index is not known, so it is measured before anything is written.
-    let is_first = shared.storage.index_status().changed_bytes.is_none();
+    let is_first = shared.store.storage.index_status().changed_bytes.is_none();
     for writes in [false, true] {
         if outcome == Some(Outcome::Saved) && (writes || is_first) {
             outcome = Some(save(shared, &mut writer, block_bytes, writes, pause)?);
@@ -153,10 +156,10 @@ pub(crate) fn work(
         Some(Outcome::TooLarge) | None => writer.discard()?,
     }
     remove_stale(shared, &mut writer, pause)?;
-    writer.checkpoint(|| shared.sync_commit(shared.storage.applied().index))?;
-    shared.measure_file();
+    writer.checkpoint(|| shared.store.sync_commit(shared.store.storage.applied().index))?;
+    shared.store.measure_file();
     if outcome == Some(Outcome::Saved) {
-        let bytes = shared.storage.index_status().bytes;
+        let bytes = shared.store.storage.index_status().bytes;
         tracing::info!(bytes, took = ?clock::since(started), "saved the key index");
     }
     Ok(outcome != Some(Outcome::TooLarge))
@@ -194,14 +197,14 @@ fn save(
         let unwritten = if writes { step } else { bytes };
         let needed = step
             + unwritten
-            + crate::pipeline::flush::deletions::lease_reserve(&shared.lessor.lock());
-        let fits = shared.storage.has_space_for(needed, etched_storage::Margin::Data)?;
+            + crate::pipeline::flush::deletions::lease_reserve(&shared.leases.lessor.lock());
+        let fits = shared.store.storage.has_space_for(needed, etched_storage::Margin::Data)?;
         if bytes > bytes_max || !fits || !has_space_for(shared, unwritten) {
             return Ok(Outcome::TooLarge);
         }
         if writes {
             writer.add(&blocks)?;
-            shared.measure_file();
+            shared.store.measure_file();
         }
         pause();
     }

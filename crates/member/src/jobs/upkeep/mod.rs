@@ -30,7 +30,7 @@ const TICK: Duration = Duration::from_millis(500);
 pub async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let jobs = async {
         // The member has applied its log by then.
-        let _ = shared.published.subscribe().wait_for(|published| *published).await;
+        let _ = shared.lifecycle.published.subscribe().wait_for(|published| *published).await;
         tokio::join!(
             alarm::run(&shared),
             shrink::run(&shared),
@@ -51,6 +51,6 @@ async fn on_thread<T: Send + 'static>(
     work: impl FnOnce(&MemberState) -> T + Send + 'static,
 ) -> Option<T> {
     let (member, (sender, result)) = (Arc::clone(shared), tokio::sync::oneshot::channel());
-    shared.threads.spawn("upkeep", move || drop(sender.send(work(&member)))).ok()?;
+    shared.lifecycle.threads.spawn("upkeep", move || drop(sender.send(work(&member)))).ok()?;
     result.await.ok()
 }

@@ -78,13 +78,13 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
         tokio::time::sleep(TICK).await;
         // A copy would also get the records that a compaction is about to remove.
         let before = sample(shared);
-        let is_due = !shared.flush.is_removing() && schedule.is_due(clock::now(), before);
-        if !is_due || shared.flush.defragmenting().try_lock().is_err() {
+        let is_due = !shared.store.flush.is_removing() && schedule.is_due(clock::now(), before);
+        if !is_due || shared.store.flush.defragmenting().try_lock().is_err() {
             continue;
         }
         let check = |shared: &MemberState| {
-            let checked = shared.storage.check_space_for_copy();
-            shared.measure_file();
+            let checked = shared.store.storage.check_space_for_copy();
+            shared.store.measure_file();
             checked
         };
         if let Some(Err(error)) = on_thread(shared, check).await {
@@ -110,7 +110,7 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
 }
 
 fn sample(shared: &MemberState) -> Sample {
-    let sizes = shared.file_sizes.measured();
+    let sizes = shared.store.file_sizes.measured();
     let rank = shared.cluster.read().members.range(..shared.member_id).count();
     Sample {
         file_bytes: sizes.file_bytes,

@@ -47,12 +47,12 @@ impl Apply {
         waiter: Option<Waiter>,
     ) -> Option<Waiter> {
         self.compactions.began = Some(began);
-        self.shared.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
+        self.shared.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
         if !is_physical {
             return waiter;
         }
         self.compactions.waiters.push(waiter?);
-        self.shared.raft_status.removals_awaited.fetch_add(1, Ordering::Relaxed);
+        self.shared.raft.status.removals_awaited.fetch_add(1, Ordering::Relaxed);
         None
     }
 
@@ -61,7 +61,7 @@ impl Apply {
         let shared = Arc::clone(&self.shared);
         let work = move || {
             crate::state::background::lower_priority();
-            match job.run(&|| !shared.flush.is_stopping()) {
+            match job.run(&|| !shared.store.flush.is_stopping()) {
                 Ok(None) => {}
                 Ok(Some(hash)) => tracing::info!(
                     hash = hash.hash,
@@ -69,18 +69,18 @@ impl Apply {
                     "compact-revision" = hash.compact_revision,
                     "storing new hash"
                 ),
-                Err(error) => shared.inbox.push(Event::unreadable(error.to_string())),
+                Err(error) => shared.raft.inbox.push(Event::unreadable(error.to_string())),
             }
-            shared.inbox.push(Event::HashDone);
+            shared.raft.inbox.push(Event::HashDone);
         };
-        if let Err(error) = self.shared.threads.spawn("compact-hash", work) {
+        if let Err(error) = self.shared.lifecycle.threads.spawn("compact-hash", work) {
             tracing::warn!(error = %error, "no hash of this compaction: cannot start a thread");
         }
     }
 
     /// When the next slice of old history is due. None if no compaction is in progress.
     pub(crate) fn next_sweep(&self) -> Option<Instant> {
-        let due = self.compactions.paused_until.unwrap_or(self.shared.started);
+        let due = self.compactions.paused_until.unwrap_or(self.shared.lifecycle.started);
         self.applier.is_sweeping().then_some(due)
     }
 
@@ -92,9 +92,9 @@ impl Apply {
     /// Removes one slice of old history. The next one comes after a pause, so that requests are not delayed.
     pub(crate) fn sweep(&mut self) -> Result<(), Fatal> {
         let now = clock::now();
-        let pause = if !self.shared.flush.removes_enough() && self.sweep_slice() {
+        let pause = if !self.shared.store.flush.removes_enough() && self.sweep_slice() {
             self.finish_batch()?;
-            self.shared.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
+            self.shared.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
             self.shared.config.compaction_pause
         } else {
             BLOCKED_SWEEP_PAUSE

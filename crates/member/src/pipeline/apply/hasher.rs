@@ -8,6 +8,7 @@ use etched_mvcc::{Record, Revision};
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::state::repair::removals::Removal;
+use crate::state::repair::repair_state::RepairState;
 
 /// The part of apply that makes the hashes.
 #[derive(Debug)]
@@ -26,7 +27,7 @@ pub(crate) struct Hasher {
 impl Hasher {
     /// The state is that after entry `applied`.
     pub(crate) fn new(shared: &MemberState, applied: u64) -> Self {
-        let ids = shared.lessor.lock().listing().ids();
+        let ids = shared.leases.lessor.lock().listing().ids();
         let leases = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
         let is_on = shared.config.has(Gate::SelfRepair);
         let hasher =
@@ -57,18 +58,18 @@ impl Hasher {
     }
 
     /// Called after each entry.
-    pub(crate) fn applied(&mut self, shared: &MemberState, entry: &Entry, revision: i64) {
+    pub(crate) fn applied(&mut self, repair: &RepairState, entry: &Entry, revision: i64) {
         self.batch.push((revision, self.state(revision)));
         if self.term == (entry.term, true) {
             return;
         }
         let is_request = entry.kind == EntryKind::Normal && !entry.data.is_empty();
-        let mut history = shared.repair.history.lock();
+        let mut history = repair.history.lock();
         history.note(entry.index - 1, self.term.0, None);
         history.note(entry.index, entry.term, is_request.then(|| crc32c::crc32c(&entry.data)));
-        shared.repair.forks.compare(&history);
+        repair.forks.compare(&history);
         self.term = (entry.term, is_request);
-        shared.repair.changed.notify_one();
+        repair.changed.notify_one();
     }
 
     /// Called before a valid change of the members is applied.

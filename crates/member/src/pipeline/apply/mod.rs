@@ -85,10 +85,10 @@ impl Apply {
         waiters: Arc<Waiters>,
         applied: Applied,
     ) -> Self {
-        shared.raft_status.applied.store(applied.index, Ordering::Release);
+        shared.raft.status.applied.store(applied.index, Ordering::Release);
         Self {
             applier,
-            answers: Answers::new(&shared.mailboxes),
+            answers: Answers::new(&shared.raft.mailboxes),
             hasher: Hasher::new(&shared, applied.index),
             shared,
             waiters,
@@ -180,9 +180,9 @@ impl Apply {
         assert_eq!(entry.index, self.applied.index + 1, "each entry is applied once, in order");
         assert!(entry.term >= self.applied.term, "entry {} has an older term", entry.index);
         self.applied = Applied { index: entry.index, term: entry.term };
-        self.shared.raft_status.visible.store(entry.index, Ordering::Release);
+        self.shared.raft.status.visible.store(entry.index, Ordering::Release);
         self.batch_bytes += entry.data.len();
-        match entry.index <= self.shared.replayed {
+        match entry.index <= self.shared.raft.replayed {
             true => report::without_logging(|| work(self)),
             false => work(self),
         }
@@ -191,7 +191,7 @@ impl Apply {
     /// Wakes watch streams, hands the changes of the batch to the flusher, and answers.
     fn finish_batch(&mut self) -> Result<(), Fatal> {
         let batch = self.applier.finish_batch(self.applied)?;
-        let (shared, status) = (&self.shared, &self.shared.raft_status);
+        let (shared, status) = (&self.shared, &self.shared.raft.status);
         self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
         if let Some(audit) = shared.audit.as_ref() {
             self.unlogged
@@ -206,7 +206,7 @@ impl Apply {
             shared.wakes.wake(batch.wakes);
         }
         if batch.revoked_leases {
-            shared.revoked.notify_waiters();
+            shared.leases.revoked.notify_waiters();
         }
         self.quota_is_used_up = shared.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
@@ -216,7 +216,7 @@ impl Apply {
         status.applied.store(self.applied.index, Ordering::Release);
         let log_bytes = status.wal_bytes.load(Ordering::Relaxed);
         let log_bytes = log_bytes.saturating_sub((unapplied - bytes) as u64);
-        shared.flush.push(
+        shared.store.flush.push(
             batch.commit,
             batch.record_bytes,
             log_bytes,
@@ -243,8 +243,8 @@ impl Apply {
         let (operation, put_bytes) = (Operation::of(&request), put_bytes(&request));
         let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
         let exceeds_quota = self.quota_is_used_up && quota::adds_data(&request);
-        let now = started.saturating_duration_since(self.shared.started);
-        let is_replayed = entry.index <= self.shared.replayed;
+        let now = started.saturating_duration_since(self.shared.lifecycle.started);
+        let is_replayed = entry.index <= self.shared.raft.replayed;
         let is_logged = waiter.is_some()
             || (revoked != 0 && !is_replayed && is_proposer(self.shared.member_id, id));
         let before = self.applier.revision();
@@ -296,7 +296,7 @@ impl Apply {
     )]
     fn note(&mut self, entry: &Entry, error: Option<&Error>) {
         let revision = self.applier.revision();
-        self.hasher.applied(&self.shared, entry, revision);
+        self.hasher.applied(&self.shared.repair, entry, revision);
         #[cfg(any(test, feature = "testing"))]
         if let Some(journal) = &mut self.journal {
             journal.entries.push((entry.clone(), error.copied(), revision));
@@ -309,21 +309,21 @@ impl Apply {
         let shared = &self.shared;
         // The raft thread changes the term before it takes this lock to demote the lessor. So a lessor is never
         // promoted after that.
-        let mut lessor = shared.lessor.lock();
-        if shared.raft_status.leading_term.load(Ordering::Acquire) != term {
+        let mut lessor = shared.leases.lessor.lock();
+        if shared.raft.status.leading_term.load(Ordering::Acquire) != term {
             return;
         }
         if !lessor.is_primary() {
             // A former leader that is only cut off may renew leases for two election timeouts.
-            let timeouts = 1 + u32::from(shared.raft_status.after_failover.load(Ordering::Acquire));
+            let timeouts = 1 + u32::from(shared.raft.status.after_failover.load(Ordering::Acquire));
             lessor.promote(shared.now(), timeouts * shared.config.election_timeout);
         }
-        shared.became_leader.notify_one();
+        shared.raft.became_leader.notify_one();
     }
 
     /// The store's file has all records up to `upto`, so they leave the memory.
     fn flushed(&mut self, upto: etched_mvcc::Revision) {
-        self.shared.flush.free_later(self.applier.flushed(upto));
+        self.shared.store.flush.free_later(self.applier.flushed(upto));
     }
 
     fn count(
@@ -340,7 +340,7 @@ impl Apply {
         match answer {
             Ok(Answer::Put(_)) => {
                 metrics.mvcc_put.inc();
-                self.shared.raft_status.put_bytes.fetch_add(put_bytes, Ordering::Relaxed);
+                self.shared.raft.status.put_bytes.fetch_add(put_bytes, Ordering::Relaxed);
             }
             Ok(Answer::DeleteRange(_)) => metrics.mvcc_delete.inc(),
             Ok(Answer::Txn(_)) => metrics.mvcc_txn.inc(),
@@ -377,16 +377,16 @@ impl Apply {
                 metrics.count_alarm(*member_id, *kind, 1.0);
                 report::alarm(*member_id, *kind);
                 if *kind == AlarmType::Nospace as i32 {
-                    self.shared.raft_status.raises_nospace.store(false, Ordering::Release);
-                    self.shared.alarm_raised.notify_waiters();
+                    self.shared.raft.status.raises_nospace.store(false, Ordering::Release);
+                    self.shared.raft.alarm_raised.notify_waiters();
                 }
             }
             Notice::AlarmDisarmed { member_id, kind } => {
                 metrics.count_alarm(*member_id, *kind, -1.0);
                 report::disarmed(*member_id, *kind);
                 let own = (self.shared.member_id, AlarmType::Nospace as i32);
-                if (*member_id, *kind) == own && self.applied.index > self.shared.replayed {
-                    self.shared.own_alarm.disarmed();
+                if (*member_id, *kind) == own && self.applied.index > self.shared.raft.replayed {
+                    self.shared.store.own_alarm.disarmed();
                 }
             }
             Notice::ClusterVersion { before, now } => {

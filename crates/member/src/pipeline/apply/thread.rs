@@ -97,7 +97,7 @@ impl ApplyThread {
     pub(crate) fn start(&mut self) {
         if self.thread.is_none() {
             let (queue, shared) = (Arc::clone(&self.queue), Arc::clone(&self.lock().apply.shared));
-            let failed = move |error| shared.fail(error);
+            let failed = move |error| shared.raft.fail(error);
             self.thread = Some(spawn_permanent("apply", move || queue.serve(), failed));
         }
     }
@@ -184,7 +184,7 @@ impl Queue {
         }
         fence(Ordering::SeqCst);
         if self.reports.swap(false, Ordering::Relaxed) {
-            apply.shared.inbox.push(Event::Wake);
+            apply.shared.raft.inbox.push(Event::Wake);
         }
         Ok(state)
     }

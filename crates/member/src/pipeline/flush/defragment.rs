@@ -67,7 +67,7 @@ pub(crate) async fn run_unasked(shared: Arc<MemberState>) -> Result<(), Error> {
 }
 
 async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Error> {
-    let turn = Arc::clone(shared.flush.defragmenting()).lock_owned().await;
+    let turn = Arc::clone(shared.store.flush.defragmenting()).lock_owned().await;
     let (done, wait) = oneshot::channel();
     let member = Arc::clone(&shared);
     let work = move || {
@@ -83,7 +83,7 @@ async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Erro
             shrink(&member, old);
         }
     };
-    shared.threads.spawn("defragment", work)?;
+    shared.lifecycle.threads.spawn("defragment", work)?;
     wait.await.map_err(|_| Error::Stopped)?
 }
 
@@ -99,37 +99,37 @@ fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
             reason = "defrag is active",
             "grpc service status changed"
         );
-        shared.serving.send_replace(false);
+        shared.lifecycle.serving.send_replace(false);
     }
     let result = copy_in_steps(shared, is_asked);
     if stops_serving {
         tracing::info!(service = "", status = "SERVING", "grpc service status changed");
-        shared.serving.send_replace(true);
+        shared.lifecycle.serving.send_replace(true);
     }
     shared.metrics.defrag_inflight.set(0.0);
     shared.metrics.defrag.observe(started.elapsed().as_secs_f64());
     let old = result?;
-    shared.measure_file();
+    shared.store.measure_file();
     tracing::info!(took = ?started.elapsed(), "finished defragmenting directory");
     Ok(old)
 }
 
 fn copy_in_steps(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
-    let mut copy = shared.storage.begin_defragment()?;
+    let mut copy = shared.store.storage.begin_defragment()?;
     hit(Failpoint::DefragBeforeCopy);
-    let live_bytes = shared.storage.sizes()?.live_bytes;
+    let live_bytes = shared.store.storage.sizes()?.live_bytes;
     let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
-    let mut pace = Pace::new(&shared.raft_status);
+    let mut pace = Pace::new(&shared.raft.status);
     let mut is_busy = false;
     while match (is_asked, is_busy) {
         (true, _) => copy.step_quickly()?,
         (false, true) => copy.step_during_writes(STEP_BYTES)?,
         (false, false) => copy.step(STEP_BYTES)?,
     } {
-        if shared.flush.is_stopping() {
+        if shared.store.flush.is_stopping() {
             return Err(Error::Stopped);
         }
-        let rest = pace.rest(&shared.raft_status);
+        let rest = pace.rest(&shared.raft.status);
         is_busy = !is_asked && !rest.is_zero() && rested > 0;
         if is_busy {
             rested -= 1;
@@ -137,20 +137,20 @@ fn copy_in_steps(shared: &MemberState, is_asked: bool) -> Result<Retired, Error>
         }
         pace.begin_slice();
     }
-    Ok(copy.finish(|| shared.sync_commit(shared.storage.applied().index))?)
+    Ok(copy.finish(|| shared.store.sync_commit(shared.store.storage.applied().index))?)
 }
 
 /// Shrinks the replaced file step by step, with pauses, and frees it. Waits for its readers, but not for long. If
 /// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
 fn shrink(shared: &MemberState, mut old: Retired) {
-    let Some(_turn) = shared.flush.shrinking().try_lock() else { return };
+    let Some(_turn) = shared.store.flush.shrinking().try_lock() else { return };
     let deadline = Instant::now() + READERS_MAX;
-    let mut pace = Pace::new(&shared.raft_status);
+    let mut pace = Pace::new(&shared.raft.status);
     while old.shrink(SHRINK_BYTES) {
-        if shared.flush.is_stopping() || (old.is_read() && Instant::now() > deadline) {
+        if shared.store.flush.is_stopping() || (old.is_read() && Instant::now() > deadline) {
             return;
         }
-        let rest = if old.is_read() { READERS_PAUSE } else { pace.rest(&shared.raft_status) };
+        let rest = if old.is_read() { READERS_PAUSE } else { pace.rest(&shared.raft.status) };
         std::thread::sleep(rest);
         pace.begin_slice();
     }
@@ -169,11 +169,11 @@ mod tests {
     fn a_second_call_waits_for_the_copy_and_not_for_the_space_of_the_old_file() {
         let booted = testing::start_as(&SimDisk::new(), testing::config()).expect("a fresh member");
         testing::with_member(booted, async |shared, _| {
-            let reader = shared.storage.view();
+            let reader = shared.store.storage.view();
             for _ in 0..3 {
                 run(Arc::clone(&shared)).await.expect("there is room");
                 // The system frees nothing of the file while this reader exists.
-                assert!(shared.flush.defragmenting().try_lock().is_ok());
+                assert!(shared.store.flush.defragmenting().try_lock().is_ok());
             }
             drop(reader);
         });

@@ -52,7 +52,7 @@ impl MemberState {
     /// # Errors
     /// [`Error::NoSpace`].
     pub fn admit_tombstones(&self) -> Result<(), Error> {
-        match self.disk.file() == FileState::UsedUp {
+        match self.store.disk.file() == FileState::UsedUp {
             true => Err(Error::NoSpace),
             false => Ok(()),
         }
@@ -82,11 +82,11 @@ impl MemberState {
     /// As [`Self::measure_deletions`].
     pub async fn admit_revocation(&self, id: i64) -> Result<Option<OwnedMutexGuard<()>>, Error> {
         self.admit_tombstones()?;
-        let keys = self.lessor.lock().key_count(id);
+        let keys = self.leases.lessor.lock().key_count(id);
         if !self.needs_measure(keys) {
             return Ok(None);
         }
-        let lessor = Arc::clone(&self.lessor);
+        let lessor = Arc::clone(&self.leases.lessor);
         let bytes = move || {
             let mut bytes = 0;
             let _ = etched_apply::state::each_key(&lessor, id, &mut |key| {
@@ -124,17 +124,17 @@ impl MemberState {
         bytes: impl FnOnce() -> u64 + Send + 'static,
     ) -> Result<OwnedMutexGuard<()>, Error> {
         let measured = async {
-            let turn = self.flush.deleting().clone().lock_owned().await;
+            let turn = self.store.flush.deleting().clone().lock_owned().await;
             // Earlier changes go into the file first. There they can need more than twice their bytes in memory.
-            self.flush.commit_now().await.map_err(|_| Error::Stopped)?;
-            let (storage, reader) = (Arc::clone(&self.storage), self.reader.clone());
+            self.store.flush.commit_now().await.map_err(|_| Error::Stopped)?;
+            let (storage, reader) = (Arc::clone(&self.store.storage), self.reader.clone());
             let (sender, fits) = oneshot::channel();
             let work = move || {
                 let bytes = etched_storage::COMMIT_BYTES + reader.memory_bytes() as u64 + bytes();
                 // The client may be gone.
                 let _ = sender.send(storage.has_space_for(bytes, Margin::Deletions));
             };
-            self.threads.spawn("measure", work).map_err(|_| Error::Stopped)?;
+            self.lifecycle.threads.spawn("measure", work).map_err(|_| Error::Stopped)?;
             match fits.await {
                 Ok(Ok(true)) => Ok(turn),
                 Ok(Ok(false)) => Err(Error::NoSpace),

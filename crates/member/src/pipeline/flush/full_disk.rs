@@ -33,12 +33,12 @@ impl Flusher {
     /// Whether new records found no space in the file, and the alarm for that is not disarmed yet. Only this thread
     /// changes that.
     pub(super) fn was_full(&self) -> bool {
-        self.shared.disk.file() != FileState::Writable
+        self.shared.store.disk.file() != FileState::Writable
     }
 
     /// Whether there is no space for new records now.
     pub(super) fn lacks_space(&self) -> bool {
-        self.shared.disk.file_is_full()
+        self.shared.store.disk.file_is_full()
     }
 
     /// The space that a commit of `step` must leave free.
@@ -50,7 +50,7 @@ impl Flusher {
             Margin::None
         } else if !is_short {
             Margin::Data
-        } else if self.shared.disk.file() == FileState::UsedUp {
+        } else if self.shared.store.disk.file() == FileState::UsedUp {
             Margin::LastDeletions
         } else {
             Margin::Deletions
@@ -63,7 +63,7 @@ impl Flusher {
         if self.free_space()? {
             return Ok(());
         }
-        match self.shared.disk.commit_refused() {
+        match self.shared.store.disk.commit_refused() {
             FileState::Writable | FileState::Recovered => tracing::warn!(
                 error = %error,
                 "what-to-do" = "make room on the disk of the data directory",
@@ -89,16 +89,16 @@ impl Flusher {
             self.take_slice(&mut step.commit);
             self.unsynced_since.get_or_insert_with(clock::now);
             match self.commit(step, Durability::Checkpoint) {
-                Ok(true) if !self.shared.flush.is_stopping() => gave = true,
+                Ok(true) if !self.shared.store.flush.is_stopping() => gave = true,
                 Err(error) if !error.is_no_space() => return Err(error),
                 // The next commit finds out that the raft thread is gone.
                 _ => break,
             }
         }
         // This gives free pages back to the volume, where the log can use them too.
-        self.shared.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
-        self.shared.measure_file();
-        if let Some(log) = self.shared.log() {
+        self.shared.store.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
+        self.shared.store.measure_file();
+        if let Some(log) = self.shared.store.log() {
             log.free_space();
         }
         Ok(gave)
@@ -106,9 +106,9 @@ impl Flusher {
 
     /// Tells the raft thread how many tombstones fit into the file.
     pub(crate) fn measure_deletion_space(&self) -> Result<(), StorageError> {
-        let space = self.shared.storage.spare_bytes(self.lease_reserve, Margin::Deletions)?;
+        let space = self.shared.store.storage.spare_bytes(self.lease_reserve, Margin::Deletions)?;
         let space = space.saturating_sub(etched_storage::COMMIT_BYTES);
-        self.shared.raft_status.deletion_space.store(space, Relaxed);
+        self.shared.raft.status.deletion_space.store(space, Relaxed);
         Ok(())
     }
 
@@ -118,7 +118,7 @@ impl Flusher {
         // A client that waits for a physical compaction expects the freed space after it.
         let is_awaited = self.removals.is_due();
         let is_due = self.next_look <= clock::now() || is_awaited;
-        let log_is_full = is_awaited && self.shared.disk.log_is_full();
+        let log_is_full = is_awaited && self.shared.store.disk.log_is_full();
         if !(self.was_full() || log_is_full) || self.removals.has_next() || !is_due {
             return Ok(());
         }
@@ -128,7 +128,7 @@ impl Flusher {
         if !self.was_full() {
             return Ok(());
         }
-        let (storage, disk) = (&self.shared.storage, &self.shared.disk);
+        let (storage, disk) = (&self.shared.store.storage, &self.shared.store.disk);
         let needed = space::NEW_RECORDS_BYTES + self.lease_reserve;
         disk.records_measured(storage.has_space_for(needed, Margin::Data)?);
         if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {

@@ -86,7 +86,7 @@ pub struct Flusher {
 impl Flusher {
     /// Makes the flusher of a store that is at `applied`.
     pub fn new(shared: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
-        shared.raft_status.stored.store(applied.index, Ordering::Release);
+        shared.raft.status.stored.store(applied.index, Ordering::Release);
         let mut flusher = Self {
             shared,
             applied,
@@ -110,10 +110,10 @@ impl Flusher {
 
     /// Limits the records that wait for the file to those that will fit. Returns the free bytes of the disk.
     fn limit_waiting_bytes(&mut self) -> u64 {
-        self.lease_reserve = deletions::lease_reserve(&self.shared.lessor.lock());
+        self.lease_reserve = deletions::lease_reserve(&self.shared.leases.lessor.lock());
         let left = space::available_bytes(&self.shared);
         let for_data = left.saturating_sub(self.lease_reserve);
-        self.shared.flush.set_waiting_bytes_max(space::waiting_bytes_max(for_data));
+        self.shared.store.flush.set_waiting_bytes_max(space::waiting_bytes_max(for_data));
         left
     }
 
@@ -123,21 +123,23 @@ impl Flusher {
     /// The store's file failed: the process must stop. The log still holds everything.
     pub fn run(mut self) -> Result<(), StorageError> {
         let result = self.write_until_stopped();
-        self.shared.flush.end();
+        self.shared.store.flush.end();
         result
     }
 
     fn write_until_stopped(&mut self) -> Result<(), StorageError> {
-        self.shared.count_pages()?;
+        self.shared.store.count_pages()?;
         self.measure_deletion_space()?;
         while self.write_next_step(None)? {
             if self.paused_until.take().is_some() {
-                self.shared.flush.pause(full_disk::PAUSE);
+                self.shared.store.flush.pause(full_disk::PAUSE);
             }
         }
         // A save of the key index may have made commits after the last checkpoint. The file would not be closed then.
-        let storage = &self.shared.storage;
-        match storage.index_writer().checkpoint(|| self.shared.sync_commit(storage.applied().index))
+        let storage = &self.shared.store.storage;
+        match storage
+            .index_writer()
+            .checkpoint(|| self.shared.store.sync_commit(storage.applied().index))
         {
             Err(StorageError::NoSpace { usable: true, .. }) => Ok(()),
             done => done,
@@ -145,7 +147,7 @@ impl Flusher {
     }
 
     fn checkpoint_at(&self) -> Option<Instant> {
-        let is_soon = self.has_backlog || self.shared.storage.uncounted_bytes() > 0;
+        let is_soon = self.has_backlog || self.shared.store.storage.uncounted_bytes() > 0;
         Some(self.unsynced_since? + if is_soon { COUNT_DELAY } else { CHECKPOINT_DELAY })
     }
 
@@ -161,14 +163,14 @@ impl Flusher {
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn has_work(&mut self) -> bool {
         self.paused_until.take_if(|until| *until <= clock::now());
-        self.paused_until.is_none() && self.shared.flush.is_due(self.next_deadline())
+        self.paused_until.is_none() && self.shared.store.flush.is_due(self.next_deadline())
     }
 
     /// Waits until a commit is due, or until `at_most`. Then writes the oldest waiting step. Returns false after the
     /// last step.
     pub fn write_next_step(&mut self, at_most: Option<Instant>) -> Result<bool, StorageError> {
         let wake_at = [self.next_deadline(), at_most].into_iter().flatten().min();
-        let (mut step, is_last) = self.shared.flush.next(wake_at);
+        let (mut step, is_last) = self.shared.store.flush.next(wake_at);
         self.take_removals(&mut step, is_last);
         let logged = step.log_bytes.max(self.log_bytes);
         let left = self.limit_waiting_bytes();
@@ -177,14 +179,16 @@ impl Flusher {
             || self.has_removed_much()
             || self.frees_pages
             || self.shared.config.quota_bytes.is_some_and(|quota| {
-                self.shared.storage.uncounted_bytes() > quota / COUNT_QUOTA_PART
+                self.shared.store.storage.uncounted_bytes() > quota / COUNT_QUOTA_PART
             })
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
         let going_on = match self.commit(step, durability) {
             // The next start applies the log again.
-            Err(StorageError::NoSpace { usable: true, .. }) if self.shared.flush.is_stopping() => {
+            Err(StorageError::NoSpace { usable: true, .. })
+                if self.shared.store.flush.is_stopping() =>
+            {
                 false
             }
             Err(error @ StorageError::NoSpace { usable: true, .. }) => {
@@ -204,14 +208,14 @@ impl Flusher {
             }
         };
         if going_on {
-            self.shared.count_pages()?;
+            self.shared.store.count_pages()?;
             self.measure_deletion_space()?;
             if !self.was_full() {
                 self.next_look = clock::now() + full_disk::PAUSE;
             }
         }
         // After `deletion_space`, because the raft thread stops counting the deletions up to this index.
-        self.shared.raft_status.stored.store(self.applied.index, Ordering::Release);
+        self.shared.raft.status.stored.store(self.applied.index, Ordering::Release);
         self.answer_removed();
         Ok(going_on)
     }
@@ -222,8 +226,8 @@ impl Flusher {
         if self.removed == 0 {
             return false;
         }
-        let live_bytes = self.shared.file_sizes.measured().live_bytes;
-        let mean = live_bytes / self.shared.storage.view().counts().records.max(1);
+        let live_bytes = self.shared.store.file_sizes.measured().live_bytes;
+        let mean = live_bytes / self.shared.store.storage.view().counts().records.max(1);
         let bytes = mean.saturating_mul(self.removed as u64);
         self.removed >= CHECKPOINT_REMOVED
             || bytes >= REMOVED_BYTES_MIN.max(live_bytes / REMOVED_PART)
@@ -232,7 +236,7 @@ impl Flusher {
     /// Writes the oldest waiting step on this thread.
     #[cfg(any(test, feature = "testing"))]
     pub fn commit_waiting(&mut self) -> Result<bool, StorageError> {
-        let (step, _) = self.shared.flush.next(Some(clock::now()));
+        let (step, _) = self.shared.store.flush.next(Some(clock::now()));
         self.commit(step, Durability::Buffered)
     }
 
@@ -244,7 +248,7 @@ impl Flusher {
                 self.removals.add(std::mem::take(&mut step.dropped));
                 self.removals.fits_one_slice()
             }
-            false => self.next_removal <= clock::now() || self.shared.flush.is_behind(),
+            false => self.next_removal <= clock::now() || self.shared.store.flush.is_behind(),
         };
         if due {
             self.take_slice(&mut step.commit);
@@ -253,7 +257,7 @@ impl Flusher {
 
     fn take_slice(&mut self, commit: &mut Commit) {
         // A member that catches up must remove records as fast as it adds them.
-        let added = if self.shared.flush.is_behind() { commit.records.len() } else { 0 };
+        let added = if self.shared.store.flush.is_behind() { commit.records.len() } else { 0 };
         let most = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE + added };
         commit.removed = self.removals.take(most, &mut commit.rows);
     }
@@ -273,28 +277,28 @@ impl Flusher {
         }
         // For invariant 2. If the raft thread has ended, the next start applies the log again.
         if durability == Durability::Checkpoint
-            && !self.shared.sync_commit(step.commit.applied.index)
+            && !self.shared.store.sync_commit(step.commit.applied.index)
         {
             return Ok(false);
         }
         assert!(step.commit.applied.index >= self.applied.index, "steps are written in order");
         step.commit.margin = self.margin(&step);
         step.commit.reserved_bytes = self.lease_reserve;
-        let (started, mut pace) = (clock::now(), Pace::new(&self.shared.raft_status));
+        let (started, mut pace) = (clock::now(), Pace::new(&self.shared.raft.status));
         failpoints::before(&step.commit);
-        if let Err(error) = self.shared.storage.commit(&step.commit, durability) {
+        if let Err(error) = self.shared.store.storage.commit(&step.commit, durability) {
             let Commit { removed, rows, .. } = &mut step.commit;
             self.removals.put_back(removed, rows);
-            self.shared.flush.put_back(step);
+            self.shared.store.flush.put_back(step);
             return Err(error);
         }
         failpoints::after(&step.commit);
         self.shared.metrics.backend_commit.observe(clock::since(started).as_secs_f64());
         if !step.commit.removed.is_empty() {
-            self.next_removal = clock::now() + pace.rest(&self.shared.raft_status);
+            self.next_removal = clock::now() + pace.rest(&self.shared.raft.status);
         }
         // For invariant 3.
-        self.has_backlog = self.shared.storage.has_backlog();
+        self.has_backlog = self.shared.store.storage.has_backlog();
         self.committed(step, if self.has_backlog { Durability::Buffered } else { durability });
         Ok(true)
     }
@@ -308,12 +312,12 @@ impl Flusher {
         self.log_bytes = log_bytes;
         self.removed += commit.removed.len();
         self.conf_state = commit.conf_state.or(self.conf_state.take());
-        self.shared.measure_file();
+        self.shared.store.measure_file();
         // Whoever sees that the removals are done must also see the size after them.
-        self.shared.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
+        self.shared.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
         tell(committed);
         if let Some((revision, _)) = commit.records.last() {
-            self.shared.inbox.push(Event::Flushed(*revision));
+            self.shared.raft.inbox.push(Event::Flushed(*revision));
         }
         if durability == Durability::Buffered {
             self.unsynced_since.get_or_insert_with(clock::now);
@@ -328,7 +332,7 @@ impl Flusher {
             term: self.applied.term,
             conf_state: self.conf_state.clone(),
         };
-        if let Some(log) = self.shared.log() {
+        if let Some(log) = self.shared.store.log() {
             log.checkpointed(&mark);
         }
     }
@@ -337,7 +341,7 @@ impl Flusher {
     fn answer_removed(&mut self) {
         let waiters = self.removals.take_waiters();
         if !waiters.is_empty() {
-            self.shared.inbox.push(Event::RecordsRemoved(waiters));
+            self.shared.raft.inbox.push(Event::RecordsRemoved(waiters));
         }
     }
 }

@@ -18,7 +18,7 @@ pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_LEAST;
 pub(super) fn available_bytes(shared: &MemberState) -> u64 {
     let of_log = |dir| RealDisk.free_bytes(dir).unwrap_or(u64::MAX);
     let log_volume = shared.config.wal_dir.as_deref().map_or(u64::MAX, of_log);
-    shared.storage.available_bytes().min(log_volume)
+    shared.store.storage.available_bytes().min(log_volume)
 }
 
 impl MemberState {

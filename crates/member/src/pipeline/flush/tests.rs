@@ -54,7 +54,7 @@ fn compact(member: &mut SteppedMember<SimDisk>) {
 }
 
 fn removing(shared: &MemberState) -> usize {
-    shared.flush.removing.load(Ordering::Relaxed)
+    shared.store.flush.removing.load(Ordering::Relaxed)
 }
 
 #[test]
@@ -88,13 +88,13 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
     let mut member = start(&disk);
     put_many(&mut member, 1);
     // Without a leader, the member cannot raise its alarm.
-    member.shared.raft_status.leader.store(0, Ordering::Relaxed);
+    member.shared.raft.status.leader.store(0, Ordering::Relaxed);
     disk.set_left_for_store(Some(2 * SPACE_FOR_REMOVALS + (4 << 20)));
     while member.shared.reader.memory_bytes() > 0 {
-        assert_ne!(member.shared.disk.file(), FileState::UsedUp);
+        assert_ne!(member.shared.store.disk.file(), FileState::UsedUp);
         member.flush().expect("a working disk");
     }
-    assert_ne!(member.shared.disk.file(), FileState::Writable);
+    assert_ne!(member.shared.store.disk.file(), FileState::Writable);
     assert!(!member.shared.has_nospace_alarm());
 }
 
@@ -111,7 +111,7 @@ fn space_that_comes_from_outside_is_seen_at_the_next_look() {
     disk.set_left_for_store(None);
     member.flusher().next_look = Instant::now();
     member.flush().expect("there is room");
-    assert!(!member.shared.disk.file_is_full());
+    assert!(!member.shared.store.disk.file_is_full());
 }
 
 #[test]
@@ -126,8 +126,8 @@ fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
     member.propose(Field::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
     let shared = Arc::clone(&member.shared);
     // The file was full before, and its own alarm is disarmed.
-    shared.disk.commit_refused();
-    shared.disk.records_measured(true);
+    shared.store.disk.commit_refused();
+    shared.store.disk.records_measured(true);
     assert_eq!(shared.admit(1), Err(Error::NoSpace));
     member.propose(Field::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
     assert!(!shared.has_nospace_alarm());
@@ -139,8 +139,8 @@ fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
     let mut member = start(&SimDisk::new());
     put_many(&mut member, 1);
     let shared = Arc::clone(&member.shared);
-    shared.disk.commit_refused();
-    shared.flush.set_waiting_bytes_max(0);
+    shared.store.disk.commit_refused();
+    shared.store.flush.set_waiting_bytes_max(0);
     let delete = pb::request_op::Request::RequestDeleteRange(all());
     let success = vec![pb::RequestOp { request: Some(delete) }];
     let txn = pb::TxnRequest { success, ..Default::default() };
@@ -174,7 +174,7 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
     disk.set_left_for_store(Some(SPACE_FOR_REMOVALS));
     assert_eq!(admit(&all()), Err(Error::NoSpace));
     assert_eq!(admit(&some), Ok(()), "there is room for a few");
-    while shared.disk.commit_refused() != FileState::UsedUp {}
+    while shared.store.disk.commit_refused() != FileState::UsedUp {}
     assert_eq!(admit(&some), Err(Error::NoSpace));
 }
 
@@ -183,9 +183,9 @@ async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() 
     let mut member = start(&SimDisk::new());
     member.propose(Field::DeleteRange, &all()).expect("a working disk");
     let (shared, minute) = (&member.shared, Duration::from_secs(60));
-    let status = &shared.raft_status;
+    let status = &shared.raft.status;
     // A flusher that has stopped answers at once.
-    shared.flush.stop();
+    shared.store.flush.stop();
     assert_eq!(shared.commit_now().await, Err(Error::Stopped));
     let in_batch = status.visible.fetch_add(1, Ordering::AcqRel) + 1;
     assert_eq!(in_batch, status.applied.load(Ordering::Acquire) + 1);
@@ -212,7 +212,7 @@ fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
     put_noise(&mut member, 1, 10, 1000);
     disk.take_unseen(1 << 30);
     put_noise(&mut member, 2, 10, 10_000);
-    assert!(member.shared.storage.has_backlog());
+    assert!(member.shared.store.storage.has_backlog());
     member.flush().expect("a full disk is no error");
     assert!(member.shared.has_nospace_alarm());
     disk.restart(Loss::Process);
@@ -225,6 +225,6 @@ fn an_index_that_would_be_too_large_is_not_written() {
     let mut member = start(&SimDisk::new());
     put_noise(&mut member, 1, 8000, 8000);
     let shared = &member.shared;
-    let mut between_steps = || assert_eq!(shared.storage.index_status().bytes, 0);
+    let mut between_steps = || assert_eq!(shared.store.storage.index_status().bytes, 0);
     assert!(!work(shared, Job::Save, 1000, &mut between_steps).expect("a working disk"));
 }

@@ -25,10 +25,12 @@ use etched_transport::{
 use etched_wal::disk::RealDisk;
 use tokio::runtime::Handle;
 
+use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::state::peers::network::Network;
 use crate::state::raft::event::Event;
+use crate::state::repair::protocol::Caller;
 
 /// Why messages are refused at the end.
 const STOPPING: &str = "the server is stopping";
@@ -40,10 +42,10 @@ const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
 /// # Errors
 /// [`MessageRefused::Full`].
 pub fn receive(shared: &MemberState, message: Message) -> Result<(), MessageRefused> {
-    if !shared.incoming.try_add(&message) {
+    if !shared.peers.incoming.try_add(&message) {
         return Err(MessageRefused::Full);
     }
-    shared.inbox.push(Event::Message(Box::new(message)));
+    shared.raft.inbox.push(Event::Message(Box::new(message)));
     Ok(())
 }
 
@@ -77,40 +79,47 @@ pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls:
 
 /// The transport, as the member sees it.
 struct TransportHandle {
+    transport: Transport,
+    runtime: Handle,
     /// Weak, because this state owns this handle.
     shared: Weak<MemberState>,
 }
 
 impl Network for TransportHandle {
     fn send(&self, messages: Vec<Message>) {
-        if let Some(shared) = self.shared.upgrade()
-            && let Some(transport) = shared.transport.get()
-        {
-            transport.send(messages);
-        }
+        self.transport.send(messages);
     }
 
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
         let Some(shared) = self.shared.upgrade() else { return false };
         let sender = Arc::clone(&shared);
         shared
+            .lifecycle
             .threads
             .spawn("snapshot", move || send_snapshot::send(&sender, message, &view))
             .is_ok()
     }
 
     fn active_since(&self, id: u64) -> Option<Instant> {
-        Some(self.shared.upgrade()?.transport.get()?.active_since(id)?.into_std())
+        Some(self.transport.active_since(id)?.into_std())
+    }
+
+    fn transport(&self) -> Option<&Transport> {
+        Some(&self.transport)
+    }
+
+    fn runtime(&self) -> Option<&Handle> {
+        Some(&self.runtime)
     }
 }
 
 /// The raft thread, as the transport sees it.
-struct RaftHandle {
+struct TransportEvents {
     /// Weak, because this state owns the transport, and the transport owns this.
     shared: Weak<MemberState>,
 }
 
-impl RaftHandle {
+impl TransportEvents {
     /// Puts a message into the inbox, if there is space.
     fn enter(&self, message: Message) -> Result<(), MessageRefused> {
         let gone = || MessageRefused::Because(STOPPING.to_owned());
@@ -120,12 +129,12 @@ impl RaftHandle {
 
     fn tell(&self, event: Event) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.inbox.push(event);
+            shared.raft.inbox.push(event);
         }
     }
 }
 
-impl Raft for RaftHandle {
+impl Raft for TransportEvents {
     fn process(&self, message: Message) -> Result<(), MessageRefused> {
         if send_snapshot::is_snapshot(&message) {
             // The log would get a snapshot mark without a store for it, and each later start would fail.
@@ -195,32 +204,50 @@ impl Raft for RaftHandle {
     }
 }
 
-/// Connects to the other members. `remotes` are the members of a cluster that this one is about to join. The
-/// connections run on `runtime`.
+/// How a member reaches the others.
+pub enum Links {
+    /// Through sockets, whose connections run on this runtime.
+    Sockets(Dialer, Handle),
+    /// Through the network of a test.
+    Other(Box<dyn Network>),
+}
+
+impl Links {
+    /// Makes the network of the member `own`. It dials nobody before [`connect`].
+    pub(crate) fn open(
+        self,
+        config: &Config,
+        own: Caller,
+        shared: &Weak<MemberState>,
+    ) -> Result<Box<dyn Network>, StartError> {
+        let (dialer, runtime) = match self {
+            Self::Sockets(dialer, runtime) => (dialer, runtime),
+            Self::Other(network) => return Ok(network),
+        };
+        let transport = TransportConfig {
+            id: own.member_id,
+            cluster_id: own.cluster_id,
+            urls: config.advertise_peer_urls.clone(),
+            version: etched_cluster::version::ETCD_VERSION,
+            dialer,
+            read_timeout: config.raft_read_timeout,
+            write_timeout: config.raft_write_timeout,
+            runtime: runtime.clone(),
+        };
+        let events = Arc::new(TransportEvents { shared: Weak::clone(shared) });
+        let transport = Transport::new(transport, events)
+            .map_err(|error| StartError::Bootstrap(error.to_string()))?;
+        Ok(Box::new(TransportHandle { transport, runtime, shared: Weak::clone(shared) }))
+    }
+}
+
+/// Connects to the other members. `remotes` are the members of a cluster that this one is about to join.
 ///
 /// # Errors
 /// [`StartError::Bootstrap`]: a peer URL is not valid.
-pub fn connect(
-    shared: &Arc<MemberState>,
-    remotes: &[Member],
-    dialer: Dialer,
-    runtime: Handle,
-) -> Result<(), StartError> {
-    let config = &shared.config;
-    shared.peers_runtime.get_or_init(|| runtime.clone());
-    let transport = TransportConfig {
-        id: shared.member_id,
-        cluster_id: shared.cluster_id,
-        urls: config.advertise_peer_urls.clone(),
-        version: etched_cluster::version::ETCD_VERSION,
-        dialer,
-        read_timeout: config.raft_read_timeout,
-        write_timeout: config.raft_write_timeout,
-        runtime,
-    };
+pub fn connect(shared: &MemberState, remotes: &[Member]) -> Result<(), StartError> {
+    let Some(transport) = shared.transport() else { return Ok(()) };
     let bad = |error: etched_transport::Error| StartError::Bootstrap(error.to_string());
-    let raft = Arc::new(RaftHandle { shared: Arc::downgrade(shared) });
-    let transport = Transport::new(transport, raft).map_err(bad)?;
     for remote in remotes {
         transport.add_remote(remote.id, &remote.peer_urls).map_err(bad)?;
     }
@@ -228,9 +255,6 @@ pub fn connect(
     for member in members.iter().filter(|member| member.id != shared.member_id) {
         transport.add_peer(member.id, &member.peer_urls).map_err(bad)?;
     }
-    let is_first = shared.transport.set(transport).is_ok();
-    debug_assert!(is_first, "a member has one transport");
-    shared.network.get_or_init(|| Box::new(TransportHandle { shared: Arc::downgrade(shared) }));
     Ok(())
 }
 
@@ -244,8 +268,8 @@ pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) 
         "transferee-member-id" = %format!("{to:x}"),
         "leadership transfer starting"
     );
-    shared.inbox.push(Event::Transfer(to));
-    if !shared.wait_for_leader(began + wait, |leader| leader == to).await {
+    shared.raft.inbox.push(Event::Transfer(to));
+    if !shared.raft.wait_for_leader(began + wait, |leader| leader == to).await {
         return false;
     }
     tracing::info!(

@@ -39,6 +39,7 @@ use etched_wal::SnapshotMark;
 use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::state::config::Config;
 use crate::state::member::MemberState;
 use crate::state::peers::received_snapshots::{ReceivedSnapshots, SUFFIX, file_of};
 
@@ -48,16 +49,16 @@ const UNFINISHED: &str = "tmp";
 const PIECES: usize = 8;
 
 /// The folder of received snapshots.
-fn folder_of(shared: &MemberState) -> PathBuf {
-    let paths = shared.config.paths();
+fn folder_of(config: &Config) -> PathBuf {
+    let paths = config.paths();
     paths.store.parent().unwrap_or(&paths.member).to_owned()
 }
 
 /// Called when raft has no use for the snapshot at `index`. Removes its file on another thread.
 pub fn discard(shared: &Arc<MemberState>, disk: impl Disk, index: u64) {
     let of = Arc::clone(shared);
-    let work = move || of.received.discard(&disk, index, &folder_of(&of));
-    if let Err(error) = shared.threads.spawn("received", work) {
+    let work = move || of.peers.received.discard(&disk, index, &folder_of(&of.config));
+    if let Err(error) = shared.lifecycle.threads.spawn("received", work) {
         tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays");
     }
 }
@@ -78,21 +79,21 @@ pub async fn receive(
     let work = move || {
         // A leader that closes the connection sends the snapshot again. Without this check, two threads would then make
         // the same store.
-        let goes_on = || !done.is_closed() && !of.flush.is_stopping();
+        let goes_on = || !done.is_closed() && !of.store.flush.is_stopping();
         let builder = StoreBuilder { disk: &RealDisk, open: &Storage::open, goes_on: &goes_on };
         let incoming = IncomingSnapshot { are_rows, pieces: taken };
         let began = Instant::now();
-        let written = builder.build(&of.received, &folder_of(&of), &mark, incoming);
+        let written = builder.build(&of.peers.received, &folder_of(&of.config), &mark, incoming);
         let is_there = written.is_ok();
         if is_there {
             received::saved(began.elapsed());
         }
         if done.send(written).is_err() && is_there {
             // The leader has closed the connection, so raft gets no message for this store.
-            of.received.discard(&RealDisk, mark.index, &folder_of(&of));
+            of.peers.received.discard(&RealDisk, mark.index, &folder_of(&of.config));
         }
     };
-    shared.threads.spawn("received", work)?;
+    shared.lifecycle.threads.spawn("received", work)?;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
     while let Some(piece) = database.chunk().await? {
         if pieces.send(Some(piece)).await.is_err() {

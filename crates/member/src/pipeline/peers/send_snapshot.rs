@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 use crate::state::clock;
 use crate::state::member::MemberState;
 use crate::state::raft::event::Event;
+use crate::state::store::Store;
 
 /// Parts of a snapshot that may wait for the connection.
 const PARTS: usize = 8;
@@ -42,8 +43,8 @@ pub(crate) struct SnapshotSender {
 impl SnapshotSender {
     /// Offers raft a snapshot for `peer`. If the store's file is too old for that, asks the flusher for a commit. raft
     /// wants the snapshot again after the next heartbeat.
-    pub(crate) fn offer(&mut self, shared: &MemberState, node: &mut Node, peer: u64) {
-        let view = shared.storage.view();
+    pub(crate) fn offer(&mut self, store: &Store, node: &mut Node, peer: u64) {
+        let view = store.storage.view();
         // A member ignores a snapshot from before it was added.
         let has_peer = view.conf_state().is_some_and(|members| {
             members.voters.contains(&peer) || members.learners.contains(&peer)
@@ -52,7 +53,7 @@ impl SnapshotSender {
             self.offered.insert(peer, (view, clock::now()));
         } else {
             self.cancel(peer);
-            shared.flush.commit_soon();
+            store.flush.commit_soon();
         }
     }
 
@@ -94,10 +95,10 @@ pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
 /// Makes the snapshot and passes it to the transport, on a thread of its own.
 pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
     crate::state::background::lower_priority();
-    let (to, Some(transport)) = (message.to(), shared.transport.get()) else { return };
+    let (to, Some(transport)) = (message.to(), shared.transport()) else { return };
     let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
-    let goes_on = || !shared.flush.is_stopping();
+    let goes_on = || !shared.store.flush.is_stopping();
     let written = Cluster::restore(|table| Ok(view.rows(table)?)).and_then(|cluster| {
         message.snapshot.get_or_insert_default().data = Some(v2store::of(&cluster));
         let begin = |size| {
@@ -116,6 +117,6 @@ pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
     match parts {
         // The receiver must not take this part for the whole snapshot.
         Some(sender) => drop(sender.blocking_send(Err(io::Error::other(error.to_string())))),
-        None => shared.inbox.push(Event::SnapshotSent(to, false)),
+        None => shared.raft.inbox.push(Event::SnapshotSent(to, false)),
     }
 }

@@ -24,7 +24,7 @@ impl<D: Disk> RaftThread<D> {
             assert_eq!(entries[0].index, self.last_committed + 1, "committed entries have a gap");
             self.last_committed = last.index;
             let bytes = entries.iter().map(|entry| entry.data.len()).sum();
-            self.shared.raft_status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
+            self.shared.raft.status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
             // A client that has its answer and asks for the status must find the index of its entry there.
             self.update_status();
             crate::state::removals::append(&mut self.committed, entries);
@@ -67,7 +67,7 @@ impl<D: Disk> RaftThread<D> {
         // If this member was alone, the apply thread does not know of a compaction that is in progress.
         self.apply.push(Job::Sweep);
         match &result {
-            Ok((done, _)) if entry.index <= self.shared.replayed => {
+            Ok((done, _)) if entry.index <= self.shared.raft.replayed => {
                 report::without_logging(|| self.update_connections(done));
             }
             Ok((done, _)) => self.update_connections(done),
@@ -84,7 +84,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Tells raft the indexes of apply and of the store's file.
     pub(super) fn follow_apply(&mut self) {
-        let status = &self.shared.raft_status;
+        let status = &self.shared.raft.status;
         let stored = status.stored.load(Ordering::Acquire);
         let applied = status.applied.load(Ordering::Acquire);
         if (stored, applied) == (self.stored, self.applied) {
@@ -113,7 +113,7 @@ impl<D: Disk> RaftThread<D> {
         if keeps_more && self.node.is_leader() && !self.node.is_sole_leader() && !self.wants_commit
         {
             self.wants_commit = true;
-            self.shared.flush.commit_soon();
+            self.shared.store.flush.commit_soon();
         }
     }
 }

@@ -76,7 +76,9 @@ impl<D: Disk> RaftThread<D> {
         let waits = self.node.disk_waits().max(self.reads.renewals_wait(now));
         let delay = if self.node.is_leader() { left.max(waits) } else { Duration::ZERO };
         if delay != before {
-            let Some(mut lessor) = self.shared.lessor.try_lock_for(LESSOR_WAIT) else { return };
+            let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_WAIT) else {
+                return;
+            };
             lessor.set_expiry_delay(delay);
         }
         self.expiry.delay = (delay, now);
@@ -93,7 +95,7 @@ impl<D: Disk> RaftThread<D> {
             return false;
         }
         let shared = Arc::clone(&self.shared);
-        let Some(mut lessor) = shared.lessor.try_lock_for(LESSOR_WAIT) else { return true };
+        let Some(mut lessor) = shared.leases.lessor.try_lock_for(LESSOR_WAIT) else { return true };
         let mut expired = lessor.expired(shared.now(), etched_lease::EXPIRED_PER_PASS);
         if expired.is_empty() {
             return false;
@@ -105,7 +107,7 @@ impl<D: Disk> RaftThread<D> {
         for id in expired.into_iter().filter(|id| !replaced.contains(id)) {
             shared.metrics.lease_expired.inc();
             let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
-            let (id, caller) = (shared.ids.next(), shared.auth.own_caller());
+            let (id, caller) = (shared.raft.ids.next(), shared.auth.own_caller());
             let data = raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke);
             shared.audit.as_ref().inspect(|audit| audit.expires(id));
             self.next_batch.push((id, data));
@@ -116,7 +118,7 @@ impl<D: Disk> RaftThread<D> {
     /// Leaves out leases whose tombstones would not fit into the store's file. They would block every later change, even
     /// a compaction. The lessor offers these leases again.
     fn retain_those_that_fit(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
-        let space = self.shared.raft_status.deletion_space.load(Ordering::Acquire);
+        let space = self.shared.raft.status.deletion_space.load(Ordering::Acquire);
         // Records can need twice their bytes in the file.
         let space = space.saturating_sub(2 * self.unstored_bytes() as u64);
         if space >= lease_reserve(lessor) {
@@ -172,7 +174,9 @@ impl<D: Disk> RaftThread<D> {
     /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.
     fn checkpoint_leases(&mut self) -> bool {
         let now = self.shared.now();
-        let Some(mut lessor) = self.shared.lessor.try_lock_for(LESSOR_WAIT) else { return true };
+        let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_WAIT) else {
+            return true;
+        };
         let mut due = lessor.due_checkpoints(now, etched_lease::CHECKPOINTS_PER_PROPOSAL);
         if due.is_empty() {
             return false;
@@ -223,7 +227,7 @@ mod tests {
 
     /// The remaining seconds of a lease on the leader.
     fn left(shared: &MemberState, id: i64) -> i64 {
-        let lease = shared.lessor.lock().time_to_live(id, shared.now(), false);
+        let lease = shared.leases.lessor.lock().time_to_live(id, shared.now(), false);
         lease.expect("a lease").remaining.expect("a leader")
     }
 
@@ -260,7 +264,7 @@ mod tests {
         let member = || testing::start_as(&disk, config.clone()).expect("a member");
         testing::with_member(member(), async |shared, _| {
             grant(&shared, 7, 600).await;
-            let applied = || shared.raft_status.applied.load(Ordering::Acquire);
+            let applied = || shared.raft.status.applied.load(Ordering::Acquire);
             let (before, mut puts) = (applied(), 0);
             let began = Instant::now();
             while applied() <= before + puts {
@@ -273,7 +277,7 @@ mod tests {
                 )
                 .await;
             }
-            let mut lessor = shared.lessor.lock();
+            let mut lessor = shared.leases.lessor.lock();
             lessor.promote(shared.now(), Duration::ZERO);
             drop(lessor);
             assert!(left(&shared, 7) < 599, "{}", left(&shared, 7));

@@ -11,8 +11,8 @@
 //! The flusher uses the log on its own thread for a checkpoint ([`CheckpointLog`]). It only names entries that are
 //! applied, and so are on disk already. So it need not wait for appends that came later.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -55,7 +55,7 @@ enum Job {
 
 /// The log, as the raft thread sees it. If it is dropped without [`Self::close`], the log thread still writes what
 /// waits, but nobody waits for the thread.
-pub(super) struct Log<D: Disk> {
+pub(crate) struct Log<D: Disk> {
     shared_log: Arc<SharedLog<D>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -84,25 +84,33 @@ struct LockedWriter<D: Disk> {
 }
 
 impl<D: Disk> Log<D> {
-    pub(super) fn new(writer: Writer<D>, shared: Arc<MemberState>) -> Self {
-        shared.raft_status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
-        let writer = LockedWriter {
-            writer: Some(writer),
-            times: IoTimes::default(),
-            next_reserve: clock::now(),
-            largest: shared.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
-        };
-        let shared_log = SharedLog {
-            shared,
-            jobs: Inbox::new(),
-            waiting_bytes: AtomicUsize::new(0),
-            batch_bytes_max: AtomicUsize::new(usize::MAX),
-            writer: writer.into(),
-        };
-        let shared_log = Arc::new(shared_log);
-        let for_flusher = Arc::downgrade(&shared_log);
-        shared_log.shared.log.get_or_init(|| for_flusher);
+    /// The log and the member's state refer to each other. So `make_state` gets the log, which it cannot use yet.
+    pub(crate) fn new(
+        writer: Writer<D>,
+        make_state: impl FnOnce(Weak<dyn CheckpointLog>) -> Arc<MemberState>,
+    ) -> Self {
+        let shared_log = Arc::new_cyclic(|log: &Weak<SharedLog<D>>| {
+            let shared = make_state(Weak::<SharedLog<D>>::clone(log));
+            shared.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
+            let writer = LockedWriter {
+                writer: Some(writer),
+                times: IoTimes::default(),
+                next_reserve: clock::now(),
+                largest: shared.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
+            };
+            SharedLog {
+                shared,
+                jobs: Inbox::new(),
+                waiting_bytes: AtomicUsize::new(0),
+                batch_bytes_max: AtomicUsize::new(usize::MAX),
+                writer: writer.into(),
+            }
+        });
         Self { shared_log, thread: None }
+    }
+
+    pub(crate) fn state(&self) -> Arc<MemberState> {
+        Arc::clone(&self.shared_log.shared)
     }
 
     /// Calls [`Node::advance_inline`], which writes on this thread.
@@ -158,7 +166,11 @@ impl<D: Disk> Log<D> {
         self.thread.get_or_insert_with(|| {
             let shared_log = Arc::clone(&self.shared_log);
             let shared = Arc::clone(&shared_log.shared);
-            spawn_permanent("log", move || Ok(shared_log.serve()?), move |error| shared.fail(error))
+            spawn_permanent(
+                "log",
+                move || Ok(shared_log.serve()?),
+                move |error| shared.raft.fail(error),
+            )
         });
     }
 
@@ -166,7 +178,8 @@ impl<D: Disk> Log<D> {
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn has_work(&self) -> bool {
         let retries = || self.shared_log.writer.lock().next_reserve <= clock::now();
-        !self.shared_log.jobs.is_empty() || self.shared_log.shared.disk.log_is_full() && retries()
+        !self.shared_log.jobs.is_empty()
+            || self.shared_log.shared.store.disk.log_is_full() && retries()
     }
 
     /// Does one turn of the log thread on this thread.
@@ -250,7 +263,7 @@ impl<D: Disk> SharedLog<D> {
         drop(locked);
         self.waiting_bytes.fetch_sub(written, Ordering::Relaxed);
         if let Some(number) = number {
-            self.shared.inbox.push(Event::Persisted(number));
+            self.shared.raft.inbox.push(Event::Persisted(number));
         }
         Ok(goes_on)
     }
@@ -258,7 +271,7 @@ impl<D: Disk> SharedLog<D> {
     /// Runs `work` for the flusher. Returns false if the log is closed or has failed.
     fn for_flusher(&self, work: impl FnOnce(&mut LockedWriter<D>) -> Result<(), Error>) -> bool {
         let mut locked = self.writer.lock();
-        let fail = |error: Error| self.shared.fail(error.into());
+        let fail = |error: Error| self.shared.raft.fail(error.into());
         locked.writer.is_some() && work(&mut locked).map_err(fail).is_ok()
     }
 }
@@ -283,7 +296,7 @@ impl<D: Disk> CheckpointLog for SharedLog<D> {
             Ok(())
         });
         // Proposals may have waited for this space.
-        self.shared.inbox.push(Event::Wake);
+        self.shared.raft.inbox.push(Event::Wake);
     }
 }
 
@@ -296,7 +309,7 @@ impl<D: Disk> LockedWriter<D> {
         let writer = self.writer.as_mut().expect("the log is closed last");
         writer.take_times(&mut self.times);
         shared.timings.logged(writer.last_index(), &self.times);
-        shared.raft_status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
+        shared.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
         observe(&self.times, &shared.metrics);
     }
 
@@ -308,7 +321,7 @@ impl<D: Disk> LockedWriter<D> {
         let largest = self.largest;
         let failed = self.writer().reserve(largest).err();
         let is_full = matches!(&failed, Some(Error::Wal(error)) if error.is_disk_full());
-        let became_full = shared.disk.log_measured(is_full);
+        let became_full = shared.store.disk.log_measured(is_full);
         if let Some(error) = failed {
             self.next_reserve = now + FULL_LOG_PAUSE;
             if !is_full {

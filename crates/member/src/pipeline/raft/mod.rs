@@ -22,7 +22,7 @@ use etched_apply::applier::Applier;
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, Field};
-use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState, Writer};
+use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState};
 use etched_storage::Applied;
 use etched_wal::disk::Disk;
 
@@ -38,7 +38,7 @@ mod committed;
 mod dropped;
 mod held_proposals;
 mod lease_expiry;
-mod log;
+pub(crate) mod log;
 mod lost_proposals;
 mod own_removal;
 mod peers;
@@ -116,11 +116,11 @@ impl<D: Disk> RaftThread<D> {
     pub(crate) fn new(
         mut node: Node,
         disk: D,
-        writer: Writer<D>,
+        log: Log<D>,
         applier: Applier,
-        shared: Arc<MemberState>,
         applied: Applied,
     ) -> Self {
+        let shared = log.state();
         let budgets = etched_budgets::get();
         node.limit_memory(budgets.log, budgets.log_for_snapshot);
         let (now, waiters) = (clock::now(), Arc::<Waiters>::default());
@@ -128,10 +128,10 @@ impl<D: Disk> RaftThread<D> {
         Self {
             node,
             disk,
-            log: Log::new(writer, Arc::clone(&shared)),
+            log,
             apply: ApplyThread::new(apply),
             waiters,
-            answers: Answers::new(&shared.mailboxes),
+            answers: Answers::new(&shared.raft.mailboxes),
             next_batch: Vec::new(),
             changes: Vec::new(),
             waiting: Vec::new(),
@@ -167,7 +167,7 @@ impl<D: Disk> RaftThread<D> {
     pub fn start(&mut self) -> Result<(), Fatal> {
         self.starting = true;
         self.advance(clock::now())?;
-        if self.shared.replayed > 0 {
+        if self.shared.raft.replayed > 0 {
             report::state(&self.shared);
         }
         // The replay may have taken long, so the ticks begin now.
@@ -180,7 +180,7 @@ impl<D: Disk> RaftThread<D> {
         // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
         // for that. `publish` also creates the user root.
         if self.node.syncs_inline() && !root_user::is_missing(&self.shared) {
-            self.shared.published.send_replace(true);
+            self.shared.lifecycle.published.send_replace(true);
         }
         self.starting = false;
         Ok(())
@@ -260,7 +260,7 @@ impl<D: Disk> RaftThread<D> {
                 for waiter in waiters {
                     self.answer(waiter, Ok(Answer::Done));
                 }
-                let awaited = &self.shared.raft_status.removals_awaited;
+                let awaited = &self.shared.raft.status.removals_awaited;
                 awaited.fetch_sub(answered, Ordering::Relaxed);
             }
             Event::Wake => {}
@@ -288,7 +288,7 @@ impl<D: Disk> RaftThread<D> {
             self.advance_with_others()?;
         }
         self.update_status();
-        self.waiters.count(&self.shared.raft_status);
+        self.waiters.count(&self.shared.raft.status);
         self.answers.deliver();
         Ok(())
     }
@@ -315,7 +315,7 @@ impl<D: Disk> RaftThread<D> {
         let mut changing = None;
         for reader in readers {
             match reader {
-                Reader::Read(read) => self.waiters.add_read(index, read, &self.shared.raft_status),
+                Reader::Read(read) => self.waiters.add_read(index, read, &self.shared.raft.status),
                 Reader::Renewal(renewal, _) => {
                     let changing = changing.get_or_insert_with(|| self.changing_leases(index));
                     // The receiver may be gone.
@@ -326,7 +326,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn begin_reads(&mut self, now: Instant) {
-        if self.shared.raft_status.is_sole_leader.load(Ordering::Relaxed) {
+        if self.shared.raft.status.is_sole_leader.load(Ordering::Relaxed) {
             // This member has applied all acknowledged writes.
             let readers = self.reads.take_all();
             self.answer_reads(0, readers);
@@ -343,7 +343,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
-        let status = &self.shared.raft_status;
+        let status = &self.shared.raft.status;
         let before = self.shared.leader();
         if soft_state.leader == 0 && before != 0 {
             status.leaderless_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
@@ -362,11 +362,11 @@ impl<D: Disk> RaftThread<D> {
         let led_in = status.leading_term.swap(term, Ordering::AcqRel);
         if term == 0 && led_in != 0 {
             self.leadership_check = None;
-            self.shared.lessor.lock().demote();
+            self.shared.leases.lessor.lock().demote();
             // Clients that wait for the end of a lease ask the new leader now.
-            self.shared.revoked.notify_waiters();
+            self.shared.leases.revoked.notify_waiters();
         }
-        self.shared.leader_changed.notify_waiters();
+        self.shared.raft.leader_changed.notify_waiters();
     }
 
     fn report_leader(&self, before: u64, now: u64) {
@@ -387,7 +387,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn update_status(&self) {
-        let status = &self.shared.raft_status;
+        let status = &self.shared.raft.status;
         status.term.store(self.node.term(), Ordering::Release);
         status.commit.store(self.node.commit(), Ordering::Release);
         // A member that has just become alone must first apply what the others may have acknowledged.
@@ -397,7 +397,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn on_time(&mut self, now: Instant) {
-        self.node.set_time(now.duration_since(self.shared.started));
+        self.node.set_time(now.duration_since(self.shared.lifecycle.started));
         if self.node.is_sole_leader() {
             self.next_tick = now;
         } else if now >= self.next_tick {
@@ -416,7 +416,7 @@ impl<D: Disk> RaftThread<D> {
         if waits_for_apply && !is_alone {
             self.apply.report_progress();
         }
-        let applied = self.shared.raft_status.applied.load(Ordering::Acquire);
+        let applied = self.shared.raft.status.applied.load(Ordering::Acquire);
         let has_lost =
             self.awaits_later_term() && self.node.term_of(applied) > Some(self.applied_term);
         if waits_for_apply && applied != self.applied || has_lost || self.can_propose() {
@@ -424,7 +424,13 @@ impl<D: Disk> RaftThread<D> {
         }
         let tick = (!self.node.is_sole_leader()).then_some(self.next_tick);
         let (expiry, sweep) = if is_alone {
-            let due = self.shared.lessor.lock().next_due().map(|at| self.shared.started + at);
+            let due = self
+                .shared
+                .leases
+                .lessor
+                .lock()
+                .next_due()
+                .map(|at| self.shared.lifecycle.started + at);
             (due.map(|due| due.max(self.expiry.next_pass)), self.apply.lock().apply.next_sweep())
         } else {
             // The apply thread may grant a lease at any time.

@@ -40,7 +40,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
     pub(super) fn finish_own_removal(&mut self) {
-        let is_known = *self.shared.removed.borrow();
+        let is_known = *self.shared.lifecycle.removed.borrow();
         let limit = UNHEARD_MAX.max(3 * self.shared.config.election_timeout);
         let is_overdue = self.own_removal.applied.is_some_and(|at| clock::since(at) >= limit);
         if !is_known && !is_overdue {

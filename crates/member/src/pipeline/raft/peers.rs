@@ -34,7 +34,7 @@ pub(super) struct LeadershipCheck {
 impl<D: Disk> RaftThread<D> {
     /// Handles a message of another member.
     pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
-        self.shared.incoming.remove(&message);
+        self.shared.peers.incoming.remove(&message);
         match message.r#type() {
             kind if kind != MessageType::MsgSnap
                 && self.shared.repair.forks.is_apart(message.from()) => {}
@@ -144,11 +144,11 @@ impl<D: Disk> RaftThread<D> {
                 // The log has the snapshot's mark, and its store is complete. So the state in memory is out of date.
                 hit(Failpoint::RaftBeforeApplySnap);
                 self.stopping = true;
-                self.shared.restart_on_snapshot.send_replace(true);
+                self.shared.lifecycle.restart_on_snapshot.send_replace(true);
                 return Ok(());
             }
             for peer in std::mem::take(&mut output.snapshots_wanted) {
-                self.snapshots.offer(&self.shared, &mut self.node, peer);
+                self.snapshots.offer(&self.shared.store, &mut self.node, peer);
             }
             if !self.handle_output(output)? {
                 return Ok(());
@@ -161,9 +161,10 @@ impl<D: Disk> RaftThread<D> {
             true => Failpoint::RaftBeforeLeaderSend,
             false => Failpoint::RaftBeforeFollowerSend,
         });
-        let Some(network) = self.shared.network.get().filter(|_| !messages.is_empty()) else {
+        if messages.is_empty() {
             return;
-        };
+        }
+        let network = &self.shared.peers.network;
         let snapshots: Vec<_> =
             messages.extract_if(.., |message| send_snapshot::is_snapshot(message)).collect();
         messages.retain(|message| !self.shared.repair.forks.is_apart(message.to()));
@@ -190,7 +191,7 @@ impl<D: Disk> RaftThread<D> {
                 "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
             );
         }
-        let since = self.shared.started;
+        let since = self.shared.lifecycle.started;
         self.node.tick(now.duration_since(since));
         self.next_tick = now + interval;
         if self.node.is_leader() {
@@ -218,13 +219,13 @@ impl<D: Disk> RaftThread<D> {
     /// Shortens the first election timeout: as soon as another member is connected, all ticks but the last ones pass at
     /// once.
     fn shorten_election(&mut self, now: Instant) {
-        let is_late = now.duration_since(self.shared.started) > SHORTEN_ELECTION_WITHIN;
+        let is_late = now.duration_since(self.shared.lifecycle.started) > SHORTEN_ELECTION_WITHIN;
         if is_late || self.node.leader() != 0 {
             self.shortens_election = false;
-        } else if self.shared.transport.get().is_some_and(|peers| peers.active_peers() > 0) {
+        } else if self.shared.transport().is_some_and(|peers| peers.active_peers() > 0) {
             self.shortens_election = false;
             for _ in 2..self.shared.config.election_ticks() {
-                self.node.tick(now.duration_since(self.shared.started));
+                self.node.tick(now.duration_since(self.shared.lifecycle.started));
             }
         }
     }
@@ -236,7 +237,7 @@ impl<D: Disk> RaftThread<D> {
         if let Change::Remove(id) = change {
             self.snapshots.cancel(*id);
         }
-        let Some(transport) = self.shared.transport.get() else { return };
+        let Some(transport) = self.shared.transport() else { return };
         let connected = match change {
             Change::Add(member) if member.id != own => {
                 transport.add_peer(member.id, &member.peer_urls)

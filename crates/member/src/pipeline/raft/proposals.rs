@@ -36,12 +36,12 @@ const FOREIGN_MEMORY_TIMES: usize = 4;
 impl MemberState {
     /// Bytes of the committed changes that are not in the store's file yet.
     fn unstored_bytes(&self) -> usize {
-        self.raft_status.unapplied_bytes.load(Ordering::Acquire) + self.reader.memory_bytes()
+        self.raft.status.unapplied_bytes.load(Ordering::Acquire) + self.reader.memory_bytes()
     }
 
     /// Above so many of these bytes, proposals with new data wait for the flusher.
     fn unstored_bytes_max(&self) -> usize {
-        self.flush.waiting_bytes_max().min(etched_budgets::get().unstored)
+        self.store.flush.waiting_bytes_max().min(etched_budgets::get().unstored)
     }
 
     /// Whether proposals with new data will soon have to wait for the flusher. Callers that write much should wait
@@ -53,7 +53,7 @@ impl MemberState {
 
 impl<D: Disk> RaftThread<D> {
     pub(super) fn propose_own(&mut self, field: Field, message: &impl prost::Message) {
-        let id = self.shared.ids.next();
+        let id = self.shared.raft.ids.next();
         self.next_batch.push((id, raft_request::encode_message(id, field, message)));
     }
 

@@ -23,7 +23,7 @@ impl<D: Disk> RaftThread<D> {
     pub fn run(self) -> Result<(), Fatal> {
         let shared = Arc::clone(&self.shared);
         let served = self.serve();
-        shared.inbox.close();
+        shared.raft.inbox.close();
         let Some(Self { apply, log, .. }) = served? else { return Ok(()) };
         apply.close();
         Ok(log.close()?)
@@ -36,7 +36,7 @@ impl<D: Disk> RaftThread<D> {
             if !self.node.syncs_inline() {
                 self.log.start_thread();
                 self.apply.start();
-                if let Some(runtime) = self.shared.peers_runtime.get().cloned() {
+                if let Some(runtime) = self.shared.peers.network.runtime().cloned() {
                     match runtime.block_on(runtime.spawn(self.serve_with_others())) {
                         Ok(served) => self = served?,
                         Err(error) if error.is_panic() => return Err(Fatal::Panic("raft")),
@@ -45,8 +45,8 @@ impl<D: Disk> RaftThread<D> {
                     continue;
                 }
             }
-            self.shared.inbox.wait(self.next_deadline());
-            self.shared.inbox.take(&mut events);
+            self.shared.raft.inbox.wait(self.next_deadline());
+            self.shared.raft.inbox.take(&mut events);
             self.handle_events(&mut events)?;
         }
         Ok(Some(self))
@@ -58,14 +58,14 @@ impl<D: Disk> RaftThread<D> {
         let mut timer = pin!(sleep_until(Instant::now()));
         // One turn in each poll. Between two turns, the transport sends the messages of the first one.
         poll_fn(|context| {
-            self.shared.inbox.take(&mut events);
+            self.shared.raft.inbox.take(&mut events);
             if let Err(error) = self.handle_events(&mut events) {
                 return Poll::Ready(Err(error));
             }
             if self.stopping || self.node.syncs_inline() {
                 return Poll::Ready(Ok(()));
             }
-            self.shared.inbox.wake_on_event(context.waker());
+            self.shared.raft.inbox.wake_on_event(context.waker());
             let Some(deadline) = self.next_deadline() else { return Poll::Pending };
             // A timer that goes off too early only costs an idle turn. So it is not moved for each later deadline.
             if timer.is_elapsed() || deadline < timer.deadline().into_std() {

@@ -56,7 +56,7 @@ struct DeferredJobs(Arc<MemberState>);
 
 impl Drop for DeferredJobs {
     fn drop(&mut self) {
-        let jobs = self.0.threads.deferred.lock().take();
+        let jobs = self.0.lifecycle.threads.deferred.lock().take();
         drop(jobs);
     }
 }
@@ -81,8 +81,8 @@ impl<D: Disk> SteppedMember<D> {
 
     fn of(booted: MemberParts<D>) -> Self {
         let MemberParts { shared, raft_thread, flusher, catch_up } = booted;
-        shared.threads.join();
-        *shared.threads.deferred.lock() = Some(Vec::new());
+        shared.lifecycle.threads.join();
+        *shared.lifecycle.threads.deferred.lock() = Some(Vec::new());
         let (flusher, _jobs) =
             (flusher.expect("nobody took it"), DeferredJobs(Arc::clone(&shared)));
         Self { shared, catch_up, settles_at: raft_thread.next_tick, raft_thread, flusher, _jobs }
@@ -94,12 +94,15 @@ impl<D: Disk> SteppedMember<D> {
         match thread {
             Thread::Raft => {
                 let is_due = |at| at <= clock::now();
-                !self.shared.inbox.is_empty() || raft_thread.next_deadline().is_some_and(is_due)
+                !self.shared.raft.inbox.is_empty()
+                    || raft_thread.next_deadline().is_some_and(is_due)
             }
             Thread::Log => raft_thread.log.has_work(),
             Thread::Apply => raft_thread.apply.has_work(),
             Thread::Flusher => self.flusher.has_work(),
-            Thread::Jobs => self.shared.threads.deferred.lock().iter().any(|jobs| !jobs.is_empty()),
+            Thread::Jobs => {
+                self.shared.lifecycle.threads.deferred.lock().iter().any(|jobs| !jobs.is_empty())
+            }
         }
     }
 
@@ -108,14 +111,16 @@ impl<D: Disk> SteppedMember<D> {
         match thread {
             Thread::Raft => {
                 let mut events = Vec::new();
-                self.shared.inbox.take(&mut events);
+                self.shared.raft.inbox.take(&mut events);
                 self.raft_thread.handle_events(&mut events)?;
             }
             Thread::Log => self.raft_thread.log.turn()?,
             Thread::Apply => self.raft_thread.apply.drain()?.apply.sweep_if_due()?,
-            Thread::Flusher => _ = self.flusher.write_next_step(Some(self.shared.started))?,
+            Thread::Flusher => {
+                _ = self.flusher.write_next_step(Some(self.shared.lifecycle.started))?
+            }
             Thread::Jobs => {
-                let jobs = self.shared.threads.deferred.lock().replace(Vec::new());
+                let jobs = self.shared.lifecycle.threads.deferred.lock().replace(Vec::new());
                 for job in jobs.into_iter().flatten() {
                     // On a thread of its own, because a job may lower the priority of its thread.
                     let ended = std::thread::spawn(job).join();
@@ -144,15 +149,15 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Proposes a request of a client if this member leads, and settles. Nobody gets the answer.
     pub fn propose(&mut self, field: Field, request: &impl Message) -> Result<(), Error> {
-        let id = self.shared.ids.next();
+        let id = self.shared.raft.ids.next();
         let data = raft_request::encode_message(id, field, request);
-        self.shared.inbox.push(Event::Propose { id, data, waiter: None });
+        self.shared.raft.inbox.push(Event::Propose { id, data, waiter: None });
         self.settle()
     }
 
     /// Index of the last entry that is applied.
     pub fn applied(&self) -> u64 {
-        self.shared.raft_status.applied.load(std::sync::atomic::Ordering::Acquire)
+        self.shared.raft.status.applied.load(std::sync::atomic::Ordering::Acquire)
     }
 
     /// Whether it has installed a snapshot, and has to restart on it.
@@ -188,11 +193,12 @@ impl<D: Disk> SteppedMember<D> {
         /// Some of the records.
         const STEP_BYTES: usize = 1000;
         let shared = Arc::clone(&self.shared);
-        let mut copy = shared.storage.begin_defragment()?;
+        let mut copy = shared.store.storage.begin_defragment()?;
         copy.step(STEP_BYTES)?;
         self.turn(Thread::Flusher)?;
         while copy.step(STEP_BYTES)? {}
-        let mut old = copy.finish(|| shared.sync_commit(shared.storage.applied().index))?;
+        let mut old =
+            copy.finish(|| shared.store.sync_commit(shared.store.storage.applied().index))?;
         while !old.is_read() && old.shrink(u64::MAX) {}
         Ok(())
     }
@@ -217,7 +223,7 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Stops the member without a crash.
     pub fn end(mut self) -> Result<(), Error> {
-        self.shared.flush.stop();
+        self.shared.store.flush.stop();
         while !self.must_restart() && self.flusher.write_next_step(None)? {}
         Ok(self.raft_thread.log.close()?)
     }
@@ -240,7 +246,7 @@ impl<D: Disk> SteppedMember<D> {
             }
             drop(self.raft_thread.apply.drain()?);
             self.turn(Thread::Jobs)?;
-            if self.shared.inbox.is_empty() && self.raft_thread.applied == self.applied() {
+            if self.shared.raft.inbox.is_empty() && self.raft_thread.applied == self.applied() {
                 return Ok(());
             }
         }
@@ -249,7 +255,7 @@ impl<D: Disk> SteppedMember<D> {
     /// One turn of the raft thread at this time.
     pub(super) fn raft_turn_at(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut events = Vec::new();
-        self.shared.inbox.take(&mut events);
+        self.shared.raft.inbox.take(&mut events);
         self.raft_thread.follow_apply();
         for event in events {
             self.raft_thread.on_event(event)?;

@@ -72,6 +72,6 @@ impl<D: Disk> RaftThread<D> {
 
 /// For how long a network thread has kept leases from expiring.
 fn longest_silence(shared: &MemberState) -> Duration {
-    let limit = shared.expiry_limits.lock().iter().flatten().min().copied();
+    let limit = shared.leases.expiry_limits.lock().iter().flatten().min().copied();
     limit.map_or(Duration::ZERO, |limit| shared.now().saturating_sub(limit))
 }

@@ -26,7 +26,7 @@ fn member() -> RaftThread<SimDisk> {
 }
 
 fn propose(raft_thread: &mut RaftThread<SimDisk>, field: Field, message: &impl prost::Message) {
-    let id = raft_thread.shared.ids.next();
+    let id = raft_thread.shared.raft.ids.next();
     let data = raft_request::encode_message(id, field, message);
     raft_thread.on_event(Event::Propose { id, data, waiter: None }).expect("a working disk");
 }
@@ -48,7 +48,7 @@ fn call(
 ) -> oneshot::Receiver<Outcome> {
     let is_learner = kind == ConfChangeKind::AddLearnerNode;
     let context = Member { id: node_id, is_learner, ..Member::default() }.json();
-    let change = ConfChange { id: raft_thread.shared.ids.next(), kind, node_id, context };
+    let change = ConfChange { id: raft_thread.shared.raft.ids.next(), kind, node_id, context };
     let (sender, answer) = oneshot::channel();
     let waiter = Waiter { thread: 0, sender };
     raft_thread.on_event(Event::Reconfigure { change, waiter }).expect("a working disk");
@@ -59,7 +59,7 @@ fn call(
 fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
     let mut events = Vec::new();
     raft_thread.log.turn().expect("a working disk");
-    raft_thread.shared.inbox.take(&mut events);
+    raft_thread.shared.raft.inbox.take(&mut events);
     events
         .into_iter()
         .rfind(|event| matches!(event, Event::Persisted(_)))
@@ -102,8 +102,8 @@ fn leases_do_not_outlive_their_time_because_a_disk_stalled_before_its_member_led
     }
     assert!(!raft_thread.node.is_leader(), "nobody answers it");
     assert!(raft_thread.node.disk_waits() > MINUTE / 2);
-    let mut lessor = raft_thread.shared.lessor.lock();
-    let now = now.duration_since(raft_thread.shared.started);
+    let mut lessor = raft_thread.shared.leases.lessor.lock();
+    let now = now.duration_since(raft_thread.shared.lifecycle.started);
     lessor.promote(now, Duration::ZERO);
     assert_eq!(lessor.expired(now + Duration::from_secs(4), 10), [0; 0]);
     assert_eq!(lessor.expired(now + Duration::from_secs(6), 10), [7]);
@@ -128,12 +128,12 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     raft_thread.advance(now).expect("a working disk");
     // Both leases expire before these requests are on disk.
     let later = raft_thread.shared.now() + Duration::from_millis(2500);
-    assert_eq!(raft_thread.shared.lessor.lock().expired(later, 0), [0; 0]);
+    assert_eq!(raft_thread.shared.leases.lessor.lock().expired(later, 0), [0; 0]);
     raft_thread.propose_due_leases(now);
     raft_thread.advance(now).expect("a working disk");
     let last = raft_thread.node.last_index();
     write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
-    raft_thread.shared.lessor.lock().leases()
+    raft_thread.shared.leases.lessor.lock().leases()
 }
 
 #[test]
@@ -160,13 +160,13 @@ fn the_checkpoint_of_a_revoked_lease_does_not_shorten_a_new_one_with_its_id() {
     propose(&mut raft_thread, Field::LeaseGrant, &grant);
     raft_thread.advance(now).expect("a working disk");
     // The old lease has 100 seconds left, and is due for a checkpoint before these requests are on disk.
-    shared.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
-    shared.lessor.lock().promote(Duration::ZERO, Duration::ZERO);
+    shared.leases.lessor.lock().checkpoint(7, 100, false, Duration::ZERO);
+    shared.leases.lessor.lock().promote(Duration::ZERO, Duration::ZERO);
     raft_thread.propose_due_leases(now);
     raft_thread.advance(now).expect("a working disk");
     let last = raft_thread.node.last_index();
     write_until(&mut raft_thread, now, |raft_thread| raft_thread.applied >= last);
-    let mut lessor = shared.lessor.lock();
+    let mut lessor = shared.leases.lessor.lock();
     lessor.promote(Duration::ZERO, Duration::ZERO);
     let lease = lessor.time_to_live(7, Duration::ZERO, false).expect("the new lease");
     assert!(lease.remaining > Some(500), "{:?}", lease.remaining);
@@ -232,8 +232,8 @@ async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     raft_thread.advance(clock::now()).expect("a working disk");
     drop(raft_thread.apply.drain().expect("a working disk"));
     let shared = Arc::clone(&raft_thread.shared);
-    shared.lessor.lock().promote(shared.now(), Duration::ZERO);
-    let runs_out = shared.lessor.lock().next_due().expect("it has a second");
+    shared.leases.lessor.lock().promote(shared.now(), Duration::ZERO);
+    let runs_out = shared.leases.lessor.lock().next_due().expect("it has a second");
     tokio::time::advance(runs_out + shared.config.election_timeout).await;
     raft_thread.handle_events(&mut Vec::new()).expect("a working disk");
     assert!(raft_thread.node.is_leader() && raft_thread.leadership_check.is_some());
@@ -251,12 +251,12 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     let MemberParts { mut raft_thread, .. } =
         testing::start_as(&SimDisk::new(), config).expect("an empty disk");
     let mut raises_with = |field, message: &dyn Fn() -> Vec<u8>| {
-        let (id, body) = (raft_thread.shared.ids.next(), message());
+        let (id, body) = (raft_thread.shared.raft.ids.next(), message());
         let data = raft_request::encode(id, field, &body);
         let mut events = vec![Event::Propose { id, data, waiter: None }];
         raft_thread.handle_events(&mut events).expect("a working disk");
         // Its alarm comes back through its own inbox.
-        raft_thread.shared.inbox.take(&mut events);
+        raft_thread.shared.raft.inbox.take(&mut events);
         raft_thread.handle_events(&mut events).expect("a working disk");
         raft_thread.shared.cluster.read().has_alarm(pb::AlarmType::Nospace)
     };
@@ -309,7 +309,7 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
 async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_removed() {
     let (mut raft_thread, now) = (member(), clock::now());
     let shared = Arc::clone(&raft_thread.shared);
-    tokio::spawn(Arc::clone(&shared.mailboxes[0]).complete_requests());
+    tokio::spawn(Arc::clone(&shared.raft.mailboxes[0]).complete_requests());
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
     raft_thread.advance(now).expect("a working disk");
     let _other = call(&mut raft_thread, ConfChangeKind::AddNode, 10);
@@ -388,7 +388,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
         propose(&mut raft_thread, Field::Put, &put);
         raft_thread.advance(now).expect("a working disk");
         raft_thread.log.turn().expect("a working disk");
-        if raft_thread.shared.disk.log_is_full() {
+        if raft_thread.shared.store.disk.log_is_full() {
             break;
         }
         assert!(megabytes < 20, "the second file has less than 16 MiB left");

@@ -5,10 +5,13 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_apply::raft_request::{self, Field};
 use etched_lease::{CHECKPOINTS_PER_PROPOSAL, Lessor, RenewError};
+use etched_metrics::Metrics;
 use etched_proto::etcdserverpb as pb;
 use parking_lot::MutexGuard;
 
 use super::RenewedTtl;
+use crate::state::leases::Leases;
+use crate::state::lifecycle::Lifecycle;
 use crate::state::member::MemberState;
 use crate::state::raft::event::Event;
 
@@ -22,7 +25,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(100);
 pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
     let mut with_checkpoint = Vec::new();
     for part in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        let (mut lessor, now) = (lessor(shared).await, shared.now());
+        let (mut lessor, now) = (lessor(&shared.leases).await, shared.now());
         for id in part {
             match lessor.renew(*id, now) {
                 Ok(renewed) if renewed.clear_checkpoint => with_checkpoint.push(*id),
@@ -37,9 +40,9 @@ pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
     // A former leader must not confirm that a lease still exists.
     let changing = shared.confirm_leader().await?;
     // The TTL in an answer counts from now, so the leases are renewed once more.
-    let mut lessor = lessor(shared).await;
+    let mut lessor = lessor(&shared.leases).await;
     let renew = |id: &i64| {
-        let renewed = renew_confirmed(shared, &mut lessor, *id)?;
+        let renewed = renew_confirmed(&shared.lifecycle, &shared.metrics, &mut lessor, *id)?;
         Ok(renewed.filter(|_| changing.binary_search(id).is_err()))
     };
     ids.iter().map(renew).collect()
@@ -50,13 +53,14 @@ pub async fn renew(shared: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
 /// # Errors
 /// [`Error::NotLeader`].
 pub(super) fn renew_confirmed(
-    shared: &MemberState,
+    lifecycle: &Lifecycle,
+    metrics: &Metrics,
     lessor: &mut Lessor,
     id: i64,
 ) -> Result<RenewedTtl, Error> {
-    match lessor.renew(id, shared.now()) {
+    match lessor.renew(id, lifecycle.now()) {
         Ok(renewed) if !renewed.clear_checkpoint => {
-            shared.metrics.lease_renewed.inc();
+            metrics.lease_renewed.inc();
             Ok(Some(renewed.ttl))
         }
         // The revocation of an expired lease may still fail. After it is applied, the answer is certain.
@@ -72,7 +76,7 @@ pub(super) fn renew_confirmed(
 /// As [`renew`].
 pub async fn renew_one(shared: &MemberState, id: i64) -> Result<i64, Error> {
     loop {
-        let revoked = shared.revoked.notified();
+        let revoked = shared.leases.revoked.notified();
         if let [Some(ttl)] = renew(shared, &[id]).await?[..] {
             return Ok(ttl);
         }
@@ -83,10 +87,10 @@ pub async fn renew_one(shared: &MemberState, id: i64) -> Result<i64, Error> {
 
 /// Locks the lessor without blocking this thread for long, because it may have to send heartbeats. Apply holds the
 /// lessor for long while it revokes a lease with very many keys.
-pub(super) async fn lessor(shared: &MemberState) -> MutexGuard<'_, Lessor> {
+pub(super) async fn lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
     const WAIT: Duration = Duration::from_millis(1);
     loop {
-        if let Some(lessor) = shared.lessor.try_lock_for(WAIT) {
+        if let Some(lessor) = leases.lessor.try_lock_for(WAIT) {
             return lessor;
         }
         tokio::time::sleep(WAIT).await;
@@ -98,7 +102,7 @@ pub(super) async fn lessor(shared: &MemberState) -> MutexGuard<'_, Lessor> {
 fn clear_checkpoints(shared: &MemberState, ids: &[i64]) {
     let cleared = ids.iter().map(|id| pb::LeaseCheckpoint { id: *id, remaining_ttl: 0 });
     let (id, request) =
-        (shared.ids.next(), pb::LeaseCheckpointRequest { checkpoints: cleared.collect() });
+        (shared.raft.ids.next(), pb::LeaseCheckpointRequest { checkpoints: cleared.collect() });
     let data = raft_request::encode_message(id, Field::LeaseCheckpoint, &request);
     shared.mailbox().send(Event::Propose { id, data, waiter: None });
 }

@@ -21,12 +21,12 @@ pub async fn run(shared: Arc<MemberState>, number: usize) {
     loop {
         let now = shared.now();
         let has_leases = {
-            let mut lessor = here::lessor(&shared).await;
+            let mut lessor = here::lessor(&shared.leases).await;
             lessor.note_running(shared.now());
             let has_leases = lessor.is_primary() && lessor.lease_count() > 0;
             // The thread has read what arrived before its last pulse. That is two intervals old at the next pulse. With
             // a third one, a timer that is a little late delays no lease.
-            let mut limits = shared.expiry_limits.lock();
+            let mut limits = shared.leases.expiry_limits.lock();
             limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
             // Without leases there is a limit too, because a grant and a pause may come before the next pulse.
             let idle = now + EXPIRY_PASS_INTERVAL + 3 * INTERVAL;

@@ -9,7 +9,9 @@ use etched_apply::error::Error;
 use tokio::time::Instant;
 
 use super::{RenewedTtl, forward, here};
+use crate::state::leases::Leases;
 use crate::state::member::MemberState;
+use crate::state::raft::handle::RaftHandle;
 use crate::state::renewal_queue::{Renewal, RenewalQueue};
 
 /// Most renewals in a round. Their request stays below the 64 KiB that etcd reads.
@@ -25,13 +27,13 @@ pub(super) fn submit(
     renewals: impl DoubleEndedIterator<Item = Renewal>,
     are_repeated: bool,
 ) {
-    let mut queue = shared.renewals.lock();
+    let mut queue = shared.leases.renewals.lock();
     if are_repeated {
         renewals.rev().for_each(|renewal| queue.waiting.push_front(renewal));
     } else {
         queue.waiting.extend(renewals);
     }
-    let (batch, rounds) = limits(shared, &queue);
+    let (batch, rounds) = limits(&shared.raft, &queue);
     let wanted = queue.waiting.len().div_ceil(batch).min(rounds.saturating_sub(queue.tasks));
     queue.tasks += wanted;
     for _ in 0..wanted {
@@ -40,8 +42,8 @@ pub(super) fn submit(
 }
 
 /// The most renewals in a round, and the most rounds, with the present leader.
-fn limits(shared: &MemberState, queue: &RenewalQueue) -> (usize, usize) {
-    match queue.single_leader == Some(shared.leader()) {
+fn limits(raft: &RaftHandle, queue: &RenewalQueue) -> (usize, usize) {
+    match queue.single_leader == Some(raft.leader()) {
         true => (1, SINGLE_ROUNDS_MAX),
         false => (BATCH_MAX, ROUNDS_MAX),
     }
@@ -49,7 +51,7 @@ fn limits(shared: &MemberState, queue: &RenewalQueue) -> (usize, usize) {
 
 /// Makes rounds until no renewal waits.
 async fn run(shared: Arc<MemberState>) {
-    while let Some((ids, mut batch)) = next_batch(&shared) {
+    while let Some((ids, mut batch)) = next_batch(&shared.leases, &shared.raft) {
         // A renewal that has waited in the queue still gets a fair try.
         let deadline = batch[0].deadline.max(Instant::now() + shared.config.election_timeout);
         // The deadline of a renewal that arrives now.
@@ -58,7 +60,7 @@ async fn run(shared: Arc<MemberState>) {
         if let (Ok(_), &[id]) = (&result, &ids[..]) {
             // Older renewals of this lease may have come back from a round that renewed only its first lease.
             let is_older = |renewal: &Renewal| renewal.id == id && renewal.deadline <= latest;
-            batch.extend(shared.renewals.lock().take(is_older));
+            batch.extend(shared.leases.renewals.lock().take(is_older));
         }
         let mut batch = batch.into_iter();
         // A stream may be gone, and needs no result then.
@@ -85,9 +87,9 @@ async fn run(shared: Arc<MemberState>) {
 }
 
 /// Takes the leases for the next round, and their renewals. None if there are none: then the task must end.
-fn next_batch(shared: &MemberState) -> Option<(Vec<i64>, Vec<Renewal>)> {
-    let mut queue = shared.renewals.lock();
-    let (most, _) = limits(shared, &queue);
+fn next_batch(leases: &Leases, raft: &RaftHandle) -> Option<(Vec<i64>, Vec<Renewal>)> {
+    let mut queue = leases.renewals.lock();
+    let (most, _) = limits(raft, &queue);
     let waiting = std::iter::from_fn(|| queue.waiting.pop_front());
     let mut batch: Vec<_> =
         waiting.filter(|renewal| !renewal.results.is_closed()).take(most).collect();
@@ -114,7 +116,8 @@ async fn round(
     }
     let answer = forward::ask(shared, ids, deadline).await?;
     if answer.takes_batches || ids.len() > 1 {
-        shared.renewals.lock().single_leader = (!answer.takes_batches).then(|| shared.leader());
+        shared.leases.renewals.lock().single_leader =
+            (!answer.takes_batches).then(|| shared.leader());
     }
     Ok(answer.renewed)
 }

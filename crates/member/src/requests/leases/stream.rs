@@ -118,13 +118,15 @@ impl Renewals {
         let (shared, arrived, from) =
             (Arc::clone(&self.shared), Instant::now(), self.waiting.len());
         let revision = shared.reader.current_revision();
-        let is_alone = shared.raft_status.is_sole_leader.load(Ordering::Acquire);
-        let mut lessor = shared.is_leader().then(|| shared.lessor.lock());
+        let is_alone = shared.raft.status.is_sole_leader.load(Ordering::Acquire);
+        let mut lessor = shared.is_leader().then(|| shared.leases.lessor.lock());
         for id in ids {
             let renewed = match &mut lessor {
                 // No other member can lead, so this needs no round.
                 Some(lessor) if is_alone => {
-                    here::renew_confirmed(&shared, lessor, *id).ok().flatten()
+                    here::renew_confirmed(&shared.lifecycle, &shared.metrics, lessor, *id)
+                        .ok()
+                        .flatten()
                 }
                 Some(lessor) => {
                     // The lease must not expire while its renewal waits for a round. The round has the result.

@@ -109,23 +109,32 @@ fn own<'m>(config: &Config, members: &'m [Member]) -> Result<&'m Member, StartEr
     })
 }
 
+/// Why the configured members are not those of the cluster.
+#[derive(Debug, thiserror::Error)]
+enum Mismatch {
+    #[error("member count is unequal")]
+    Count,
+    #[error("PeerURLs: no match found for existing member ({id:x}, [{urls}])")]
+    Unknown { id: u64, urls: String },
+    #[error("two members have the same peer URLs")]
+    SameUrls,
+}
+
 /// Gives each configured member (`here`) the id of the existing member (`there`) that has the same URLs.
-fn match_by_urls(here: &mut [Member], there: &[Member]) -> Result<(), String> {
+fn match_by_urls(here: &mut [Member], there: &[Member]) -> Result<(), Mismatch> {
     if here.len() != there.len() {
-        return Err("member count is unequal".to_owned());
+        return Err(Mismatch::Count);
     }
     let mut matched = vec![false; here.len()];
     for member in there {
         let urls: Vec<&[String]> = here.iter().map(|own| &own.peer_urls[..]).collect();
-        let place = same_urls::position(&urls, &member.peer_urls).ok_or_else(|| {
-            let (id, urls) = (member.id, member.peer_urls.join(" "));
-            format!("PeerURLs: no match found for existing member ({id:x}, [{urls}])")
-        })?;
+        let place = same_urls::position(&urls, &member.peer_urls)
+            .ok_or_else(|| Mismatch::Unknown { id: member.id, urls: member.peer_urls.join(" ") })?;
         here[place].id = member.id;
         matched[place] = true;
     }
     if matched.contains(&false) {
-        return Err("two members have the same peer URLs".to_owned());
+        return Err(Mismatch::SameUrls);
     }
     Ok(())
 }
@@ -235,7 +244,10 @@ mod tests {
         let with_others = Config { data_dir: "/data".into(), ..config("b") };
         let booted = testing::start_as(&disk, with_others.clone()).expect("a first start");
         assert_eq!(booted.shared.cluster.read().members.len(), 3);
-        assert!(!*booted.shared.published.borrow(), "without the others there is no leader");
+        assert!(
+            !*booted.shared.lifecycle.published.borrow(),
+            "without the others there is no leader"
+        );
         let own = booted.shared.member_id;
         drop(booted);
         // What --force-new-cluster says.
@@ -244,7 +256,7 @@ mod tests {
         let shared = Arc::clone(&booted.shared);
         let members: Vec<u64> = shared.cluster.read().members.keys().copied().collect();
         assert_eq!((members, shared.cluster.read().removed.len()), (vec![own], 2));
-        assert!(*shared.published.borrow() && shared.is_leader());
+        assert!(*shared.lifecycle.published.borrow() && shared.is_leader());
         drop((booted, shared));
         let again = testing::start_as(&disk, forced).expect("it may be asked for again");
         assert_eq!(again.shared.cluster.read().members.len(), 1);

@@ -6,7 +6,7 @@ mod passed_versions;
 pub mod running_cluster;
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use etched_apply::applier::{self, Applier};
@@ -34,27 +34,33 @@ use etched_watch::{CatchUp, Hub};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
+use crate::integrity::corruption::PEER_HASHES_MAX;
 use crate::pipeline::flush::Flusher;
+use crate::pipeline::peers::Links;
 use crate::pipeline::raft::RaftThread;
+use crate::pipeline::raft::log::Log;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::OpenedStorage;
-use crate::state::clock;
 use crate::state::config::{Config, wal_options};
 use crate::state::file_sizes::{self, FileSizes};
 use crate::state::gate::Gate;
+use crate::state::leases::Leases;
+use crate::state::lifecycle::Lifecycle;
 use crate::state::member::MemberState;
 use crate::state::network_thread::wakes::StreamWakers;
+use crate::state::peers::PeerHandles;
 use crate::state::peers::ask::PeerClient;
-use crate::state::peers::message_budget::MessageBudget;
-use crate::state::raft::inbox::Inbox;
+use crate::state::peers::network::NoNetwork;
+use crate::state::raft::handle::RaftHandle;
 use crate::state::raft::lost_entries;
-use crate::state::raft::status::RaftStatus;
 use crate::state::repair::files::{Peers, RepairFiles};
 use crate::state::repair::history::{EMPTY, FIRST_TERM};
+use crate::state::repair::protocol::Caller;
 use crate::state::repair::repair_state::RepairState;
 use crate::state::repair::ticket::JoinSecret;
 use crate::state::request_id::IdGenerator;
 use crate::state::spans::Tracer;
+use crate::state::store::Store;
 
 /// The parts of a member that is about to run. Each of them gets its own thread.
 pub struct MemberParts<D: Disk> {
@@ -68,6 +74,7 @@ pub struct MemberParts<D: Disk> {
 /// What a member gets from the process in which it runs.
 pub struct Process {
     pub peer_client: PeerClient,
+    pub links: Links,
     /// The network threads, with the one for other members.
     pub network_threads: usize,
     /// The time of this start since 1970. The ids of requests and reads begin with it.
@@ -80,11 +87,12 @@ pub struct Process {
 }
 
 impl Process {
-    /// For a start at the present time.
+    /// For a start at the present time, without links to other members.
     pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
             peer_client,
+            links: Links::Other(Box::new(NoNetwork)),
             network_threads,
             unix_time,
             seed: None,
@@ -107,8 +115,16 @@ pub fn boot<D: Disk>(
     found: OpenedStorage,
     tokens: TokenProvider,
 ) -> Result<MemberParts<D>, StartError> {
-    let Process { peer_client, network_threads, unix_time: now, seed, audit, tracer, join_secret } =
-        process;
+    let Process {
+        peer_client,
+        links,
+        network_threads,
+        unix_time: now,
+        seed,
+        audit,
+        tracer,
+        join_secret,
+    } = process;
     let paths = config.paths();
     let OpenedStorage { storage, boot: found, indexing } = found;
     let storage = Arc::new(storage);
@@ -162,56 +178,42 @@ pub fn boot<D: Disk>(
     let founds = log.begins && !log.start.entries.is_empty();
     let counts_rows = file_sizes::counts_rows(&disk, &paths, found.format, founds);
     let file_sizes = FileSizes::new(storage.sizes()?, counts_rows);
-    let shared = Arc::new(MemberState {
-        member_id: log.member_id,
-        cluster_id: log.cluster_id,
-        reader: state.reader.clone(),
-        hub: Arc::clone(&state.hub),
-        lessor: Arc::clone(&state.lessor),
-        auth: Auth::new(tokens, &config.auth, Arc::clone(&state.users)),
-        cluster: Arc::clone(&state.cluster),
-        storage,
-        flush: crate::state::flush_queue::FlushQueue::new(config.commit_bytes),
-        serving: tokio::sync::watch::Sender::new(true),
-        peer_hash_turns: Arc::new(tokio::sync::Semaphore::new(
-            crate::integrity::corruption::PEER_HASHES_MAX,
-        )),
-        inbox: Inbox::new(),
-        mailboxes: (0..network_threads).map(|_| Arc::default()).collect(),
-        log: OnceLock::new(),
-        renewals: Mutex::default(),
-        expiry_limits: Mutex::new(vec![None; network_threads]),
-        wakes: StreamWakers::new(network_threads),
-        raft_status: RaftStatus::default(),
-        disk: crate::state::disk_state::DiskState::default(),
-        file_sizes,
-        own_alarm: crate::state::own_alarm::OwnAlarm::default(),
-        metrics: Metrics::new(log.member_id),
-        ids: IdGenerator::new(log.member_id, now.as_millis() as u64),
-        audit,
-        tracer,
-        timings: Arc::default(),
-        threads: crate::state::background::Threads::default(),
-        peer_client,
-        transport: OnceLock::new(),
-        peers_runtime: OnceLock::new(),
-        network: OnceLock::new(),
-        incoming: MessageBudget::default(),
-        repair: RepairState::new(saved, files.past_repairs(), join_secret, now),
-        received: crate::state::peers::received_snapshots::ReceivedSnapshots::default(),
-        published: tokio::sync::watch::Sender::new(false),
-        serves_early: false.into(),
-        removed: tokio::sync::watch::Sender::new(false),
-        restart_on_snapshot: tokio::sync::watch::Sender::new(false),
-        leaderless: tokio::sync::watch::Sender::new(false),
-        became_leader: tokio::sync::Notify::new(),
-        revoked: tokio::sync::Notify::new(),
-        alarm_raised: tokio::sync::Notify::new(),
-        leader_changed: tokio::sync::Notify::new(),
-        started: clock::now(),
-        replayed,
-        config,
+    let OpenLog { cluster_id, member_id, .. } = log;
+    let ids = IdGenerator::new(member_id, now.as_millis() as u64);
+    // The closure of `new_cyclic` cannot return an error.
+    let mut linked = Ok(());
+    let raft_log = Log::new(Writer::new(log.wal, log.start.hard_state), |checkpoint_log| {
+        Arc::new_cyclic(|shared| {
+            let network = links
+                .open(&config, Caller { cluster_id, member_id }, shared)
+                .unwrap_or_else(|error| {
+                    linked = Err(error);
+                    Box::new(NoNetwork)
+                });
+            MemberState {
+                member_id,
+                cluster_id,
+                reader: state.reader.clone(),
+                hub: Arc::clone(&state.hub),
+                wakes: StreamWakers::new(network_threads),
+                auth: Auth::new(tokens, &config.auth, Arc::clone(&state.users)),
+                cluster: Arc::clone(&state.cluster),
+                leases: Leases::new(Arc::clone(&state.lessor), network_threads),
+                store: Store::new(storage, file_sizes, config.commit_bytes, checkpoint_log),
+                raft: RaftHandle::new(network_threads, ids, replayed),
+                peers: PeerHandles::new(peer_client, network, PEER_HASHES_MAX),
+                lifecycle: Lifecycle::begin(),
+                repair: RepairState::new(saved, files.past_repairs(), join_secret, now),
+                metrics: Metrics::new(member_id),
+                audit,
+                tracer,
+                timings: Arc::default(),
+                config,
+            }
+        })
     });
+    linked?;
+    let shared = raft_log.state();
     shared.update_is_learner();
     for feature in &shared.config.features {
         shared.metrics.feature_gate(feature.name, feature.beta, feature.enabled);
@@ -231,7 +233,6 @@ pub fn boot<D: Disk>(
         seed,
     };
     let conf_state = log.start.conf_state.clone();
-    let writer = Writer::new(log.wal, log.start.hard_state);
     let mut node = Node::new(&raft_config, log.start)?;
     node.keep_lacked_entries(shared.config.lacked_bytes_max());
     let options = applier::Options {
@@ -239,8 +240,7 @@ pub fn boot<D: Disk>(
         max_learners: shared.config.max_learners,
     };
     let applier = Applier::new(store, state, options, unswept, first_rows);
-    let raft_thread =
-        RaftThread::new(node, disk, writer, applier, Arc::clone(&shared), found.applied);
+    let raft_thread = RaftThread::new(node, disk, raft_log, applier, found.applied);
     let flusher = Flusher::new(Arc::clone(&shared), found.applied, Some(conf_state));
     Ok(MemberParts { shared, raft_thread, flusher: Some(flusher), catch_up })
 }
@@ -503,7 +503,7 @@ mod tests {
     #[test]
     fn the_size_of_the_file_is_known_before_its_first_commit() {
         let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
-        assert!(booted.shared.file_sizes.in_use(0) > 0);
+        assert!(booted.shared.store.file_sizes.in_use(0) > 0);
     }
 
     /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries
@@ -533,7 +533,7 @@ mod tests {
                 let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
                 propose(&shared, Field::Put, &put).await.expect("a working disk");
             }
-            shared.flush.commit_now().await.expect("the flusher writes all");
+            shared.store.flush.commit_now().await.expect("the flusher writes all");
             crate::pipeline::flush::defragment::run(Arc::clone(&shared))
                 .await
                 .expect("there is room");

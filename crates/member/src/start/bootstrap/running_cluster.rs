@@ -115,8 +115,7 @@ async fn cluster_of(
 ) -> Result<ExistingCluster, &'static str> {
     for url in urls {
         let answer = peer_client.ask(url, PeerRequest::get("/members"), wait).await;
-        let joined = answer.map_err(|error| error.to_string());
-        let joined = joined.and_then(|told| read_members(&told));
+        let joined = answer.map_err(NoMembers::Request).and_then(|told| read_members(&told));
         match joined {
             Ok(joined) if joined.members.is_empty() => {
                 return Err("failed to get raft cluster member(s) from the given URLs");
@@ -124,7 +123,7 @@ async fn cluster_of(
             Ok(joined) => return Ok(joined),
             Err(error) if says_why => {
                 let address = format!("{url}/members");
-                tracing::warn!(address, error, "failed to get cluster response");
+                tracing::warn!(address, %error, "failed to get cluster response");
             }
             Err(_) => {}
         }
@@ -132,12 +131,21 @@ async fn cluster_of(
     Err("could not retrieve cluster information from the given URLs")
 }
 
-fn read_members(told: &PeerResponse) -> Result<ExistingCluster, String> {
-    let members: Vec<Member> =
-        serde_json::from_slice(&told.body).map_err(|error| error.to_string())?;
+/// Why another member has not told its cluster.
+#[derive(Debug, thiserror::Error)]
+enum NoMembers {
+    #[error(transparent)]
+    Request(etched_transport::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("failed to parse cluster ID: {0}")]
+    ClusterId(#[from] std::num::ParseIntError),
+}
+
+fn read_members(told: &PeerResponse) -> Result<ExistingCluster, NoMembers> {
+    let members: Vec<Member> = serde_json::from_slice(&told.body)?;
     let id = told.headers.get("x-etcd-cluster-id").and_then(|value| value.to_str().ok());
-    let cluster_id = u64::from_str_radix(id.unwrap_or_default(), 16)
-        .map_err(|error| format!("failed to parse cluster ID: {error}"))?;
+    let cluster_id = u64::from_str_radix(id.unwrap_or_default(), 16)?;
     Ok(ExistingCluster { cluster_id, members })
 }
 

@@ -190,7 +190,8 @@ pub fn can_wait<D: Disk>(config: &Config, files: &RepairFiles<D>, finding: &Find
 pub async fn was_replaced(shared: &MemberState) -> bool {
     let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| shared.config.has(Gate::AutoJoin)) else { return false };
-    let survey = monitor::ask(shared, &monitor::urls_of_others(shared)).await;
+    let survey =
+        monitor::ask(&shared.config, &shared.peers, &monitor::urls_of_others(shared)).await;
     survey.has_replaced(shared.as_caller(), &urls, &shared.history())
 }
 

@@ -11,9 +11,11 @@ use crate::state::member::MemberState;
 pub fn enter(local: &LocalSet, shared: &Arc<MemberState>, number: usize) {
     NUMBER.set(number);
     local.spawn_local(deadlines::run());
-    local.spawn_local(Arc::clone(&shared.mailboxes[number]).complete_requests());
+    local.spawn_local(Arc::clone(&shared.raft.mailboxes[number]).complete_requests());
     let woken = Arc::clone(shared);
     local.spawn_local(async move { woken.wakes.run(number).await });
     let shared = Arc::clone(shared);
-    local.spawn_local(async move { shared.mailboxes[number].send_events(&shared.inbox).await });
+    local.spawn_local(async move {
+        shared.raft.mailboxes[number].send_events(&shared.raft.inbox).await
+    });
 }

@@ -5,3 +5,37 @@ pub mod calls;
 pub mod message_budget;
 pub mod network;
 pub mod received_snapshots;
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use ask::PeerClient;
+use message_budget::MessageBudget;
+use network::Network;
+use received_snapshots::ReceivedSnapshots;
+
+pub(crate) struct PeerHandles {
+    /// Sends requests, except raft's messages.
+    pub(crate) client: PeerClient,
+    /// Sends raft's messages.
+    pub(crate) network: Box<dyn Network>,
+    /// Limits the messages of other members that wait for the raft thread.
+    pub(crate) incoming: MessageBudget,
+    /// Received snapshots that raft may install.
+    pub(crate) received: ReceivedSnapshots,
+    /// Limits the hashes that are computed at the same time for other members.
+    pub(crate) hash_turns: Arc<Semaphore>,
+}
+
+impl PeerHandles {
+    pub(crate) fn new(client: PeerClient, network: Box<dyn Network>, hashes_max: usize) -> Self {
+        Self {
+            client,
+            network,
+            incoming: MessageBudget::default(),
+            received: ReceivedSnapshots::default(),
+            hash_turns: Arc::new(Semaphore::new(hashes_max)),
+        }
+    }
+}

@@ -5,6 +5,8 @@ use std::time::Instant;
 
 use etched_proto::raftpb::Message;
 use etched_storage::View;
+use etched_transport::Transport;
+use tokio::runtime::Handle;
 
 /// Sends to other members. No call blocks.
 pub trait Network: Send + Sync {
@@ -17,4 +19,29 @@ pub trait Network: Send + Sync {
 
     /// The time since which a member is connected without a break.
     fn active_since(&self, id: u64) -> Option<Instant>;
+
+    /// The connections to other members, if this network has sockets.
+    fn transport(&self) -> Option<&Transport> {
+        None
+    }
+
+    /// The runtime of these connections.
+    fn runtime(&self) -> Option<&Handle> {
+        None
+    }
+}
+
+/// A network that reaches nobody.
+pub struct NoNetwork;
+
+impl Network for NoNetwork {
+    fn send(&self, _: Vec<Message>) {}
+
+    fn send_snapshot(&self, _: Message, _: Arc<View>) -> bool {
+        false
+    }
+
+    fn active_since(&self, _: u64) -> Option<Instant> {
+        None
+    }
 }

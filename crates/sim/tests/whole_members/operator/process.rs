@@ -9,6 +9,7 @@ use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
+use etched_member::pipeline::peers::Links;
 use etched_member::pipeline::raft::stepped::{SteppedMember, Thread};
 use etched_member::requests::leases;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
@@ -75,9 +76,9 @@ impl Process {
         let mut finding = None;
         while !self.gives_up() {
             let exit = match self.start(finding.take()).await {
-                Ok(member) => {
+                Ok((member, streams)) => {
                     let shared = Arc::clone(&member.shared);
-                    let exit = self.run(member).await.err().map(|error| error.to_string());
+                    let exit = self.run(member, streams).await.err().map(|error| error.to_string());
                     let files = RepairFiles::new(self.disk.clone(), &self.config);
                     finding = exit
                         .as_ref()
@@ -100,7 +101,7 @@ impl Process {
         &self.config.advertise_peer_urls[0]
     }
 
-    async fn start(&self, finding: Option<Finding>) -> Result<Member, StartError> {
+    async fn start(&self, finding: Option<Finding>) -> Result<(Member, Streams), StartError> {
         let mut start = Start::new(&self.config, None, self.disk.clone(), finding, false)?;
         loop {
             let briefing = if start.needs_others() {
@@ -116,7 +117,10 @@ impl Process {
         }
     }
 
-    async fn open(&self, Briefing { joined, survey }: Briefing) -> Result<Member, StartError> {
+    async fn open(
+        &self,
+        Briefing { joined, survey }: Briefing,
+    ) -> Result<(Member, Streams), StartError> {
         let Self { config, disk, client, .. } = self;
         let begins = if etched_wal::exists(disk, &config.paths().wal)? || joined.is_some() {
             joined.or_else(|| InitialCluster::for_restart(config))
@@ -128,7 +132,9 @@ impl Process {
         };
         let (storage, _) = open_storage(config, disk, &self.open_store(), &Default::default())?;
         let unix_time = Duration::from_hours(1) + clock::since(self.wires.began);
+        let streams = Streams::default();
         let process = bootstrap::Process {
+            links: Links::Other(Box::new(streams.clone())),
             unix_time,
             seed: Some(self.seed),
             ..bootstrap::Process::new(client.clone(), 1)
@@ -143,13 +149,12 @@ impl Process {
             tokens,
         )?;
         parts.raft_thread.check_log_reaches(&survey)?;
-        Ok(SteppedMember::start(parts).expect("a log that can be applied"))
+        Ok((SteppedMember::start(parts).expect("a log that can be applied"), streams))
     }
 
     /// Returns when the member is stopped or removed, has got a snapshot, or fails.
-    async fn run(&self, mut member: Member) -> Result<(), Failed> {
-        let (shared, streams) = (Arc::clone(&member.shared), Streams::default());
-        shared.internals().network.get_or_init(|| Box::new(streams.clone()));
+    async fn run(&self, mut member: Member, streams: Streams) -> Result<(), Failed> {
+        let shared = Arc::clone(&member.shared);
         let local = LocalSet::new();
         network_thread::enter::enter(&local, &shared, 0);
         local.spawn_local(leases::pulse::run(Arc::clone(&shared), 0));
