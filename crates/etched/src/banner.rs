@@ -94,26 +94,26 @@ impl Subscriber for Greeter {
 
 /// Where the server listens, where its data lies, and how to end it.
 pub fn text(settings: &Settings) -> String {
-    let member = &settings.member;
-    let data_dir = std::path::absolute(&member.data_dir);
-    let data_dir = data_dir.as_ref().unwrap_or(&member.data_dir).display().to_string();
+    let Settings { config, urls, .. } = settings;
+    let data_dir = std::path::absolute(&config.data_dir);
+    let data_dir = data_dir.as_ref().unwrap_or(&config.data_dir).display().to_string();
     let mut text = format!("\n  etched {ETCHED_VERSION}, speaks etcd {ETCD_VERSION}\n\n");
     let mut line = |name: &str, value: &str| {
         if !value.is_empty() {
             let _ = writeln!(text, "  {name:<9} {value}");
         }
     };
-    line("clients", &join(&member.listen_client_urls));
-    line("http", &join(&member.listen_client_http_urls));
-    line("metrics", &join(&settings.monitoring.listen_metrics_urls));
+    line("clients", &join(&urls.listen_client));
+    line("http", &join(&urls.listen_client_http));
+    line("metrics", &join(&settings.urls.listen_metrics));
     line("data", &data_dir);
-    if let Some(wal_dir) = &member.wal_dir {
+    if let Some(wal_dir) = &config.wal_dir {
         line("log", &wal_dir.display().to_string());
     }
-    if settings.unsafe_features.no_fsync {
+    if settings.config.unsafe_no_fsync {
         line("UNSAFE", "never waits for the disk: a power failure loses data");
     }
-    if let Some(url) = member.listen_client_urls.first() {
+    if let Some(url) = urls.listen_client.first() {
         line("try", &try_it(url));
     }
     text.push_str("  end       Ctrl-C\n\n");

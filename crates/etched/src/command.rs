@@ -188,10 +188,10 @@ fn plan_start(arguments: &[String], values: &Values, environment: &Environment) 
             warn_of_deprecated(values);
             info!(args = ?arguments::without_secrets(arguments), "Running: ");
             if values.text("data-dir").is_empty() {
-                let data_dir = settings.member.data_dir.display().to_string();
+                let data_dir = settings.config.data_dir.display().to_string();
                 warn!("data-dir" = data_dir, "'data-dir' was empty; using default");
             }
-            let initialized = start::has_log(&settings.member.effective_wal_dir());
+            let initialized = start::has_log(&settings.config.paths().wal);
             starting::report(&settings, values, initialized);
             Plan::Start { settings: Box::new(settings), log }
         }
@@ -205,7 +205,7 @@ fn settings(
     environment: &Environment,
 ) -> Result<Settings, Failure> {
     let mut settings = Settings::new(values, logging).map_err(Failure::Settings)?;
-    settings.auth.root_password = environment::root_password(environment);
+    settings.config.root_password = environment::root_password(environment);
     Ok(settings)
 }
 

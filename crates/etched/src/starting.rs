@@ -11,11 +11,11 @@ use tracing::info;
 
 use crate::flags::{self, Group};
 use crate::help::{ETCD_VERSION, ETCHED_VERSION, GIT_SHA, GO_VERSION, platform};
-use crate::settings::{AutoCompaction, Settings};
+use crate::settings::Settings;
 use crate::values::{Allowed, Value, Values};
 use etched_cli::go_values::GoDuration;
 use etched_cli::urls::Url;
-use etched_server::Gate;
+use etched_server::{AutoCompaction, Gate};
 
 /// Flags whose value stands in a field of another name.
 const OTHERWISE_NAMED: [(&str, &str); 3] = [
@@ -95,18 +95,18 @@ impl Fields {
     }
 
     fn of_member(&mut self, settings: &Settings, values: &Values, initialized: bool) {
-        let member = &settings.member;
+        let Settings { config, urls, .. } = settings;
         let text = |path: &Path| path.display().to_string();
-        let wal_dir = member.wal_dir.as_deref().map(text).unwrap_or_default();
+        let wal_dir = config.wal_dir.as_deref().map(text).unwrap_or_default();
         self.add("member-initialized", initialized);
-        self.add("name", &member.name);
-        self.add("data-dir", text(&member.data_dir));
+        self.add("name", &config.name);
+        self.add("data-dir", text(&config.data_dir));
         self.add("wal-dir", &wal_dir);
         self.add("wal-dir-dedicated", &wal_dir);
-        self.add("member-dir", text(&member.data_dir.join("member")));
+        self.add("member-dir", text(&config.data_dir.join("member")));
         self.flags(values, ["force-new-cluster"]);
-        self.add("heartbeat-interval", in_gos_words(member.heartbeat_interval));
-        self.add("election-timeout", in_gos_words(member.election_timeout));
+        self.add("heartbeat-interval", in_gos_words(config.heartbeat_interval));
+        self.add("election-timeout", in_gos_words(config.election_timeout));
         self.flags(
             values,
             [
@@ -117,13 +117,10 @@ impl Fields {
                 "snapshot-catchup-entries",
             ],
         );
-        self.add(
-            "initial-advertise-peer-urls",
-            texts(&settings.clustering.initial_advertise_peer_urls),
-        );
-        self.add("listen-peer-urls", texts(&member.listen_peer_urls));
-        self.add("advertise-client-urls", texts(&settings.clustering.advertise_client_urls));
-        self.add("listen-client-urls", texts(&member.listen_client_urls));
+        self.add("initial-advertise-peer-urls", texts(&settings.urls.advertise_peer));
+        self.add("listen-peer-urls", texts(&urls.listen_peer));
+        self.add("advertise-client-urls", texts(&settings.urls.advertise_client));
+        self.add("listen-client-urls", texts(&urls.listen_client));
         self.flags(values, ["listen-metrics-urls"]);
         // Members are dialed from whatever address the system chooses.
         self.add("local-address", "");
@@ -131,13 +128,12 @@ impl Fields {
     }
 
     fn of_cluster(&mut self, settings: &Settings, values: &Values, initialized: bool) {
-        let clustering = &settings.clustering;
         // A member that has a log finds its cluster there.
         let only_new = |text: &str| if initialized { String::new() } else { text.to_owned() };
-        let quota = settings.member.quota_backend_bytes;
-        self.add("initial-cluster", only_new(&clustering.initial_cluster));
+        let quota = settings.config.quota_bytes;
+        self.add("initial-cluster", only_new(&settings.initial_cluster));
         self.flags(values, ["initial-cluster-state"]);
-        self.add("initial-cluster-token", only_new(&clustering.initial_cluster_token));
+        self.add("initial-cluster-token", only_new(values.text("initial-cluster-token")));
         self.add(
             "quota-backend-bytes",
             quota.map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX)),
@@ -149,8 +145,8 @@ impl Fields {
     }
 
     fn of_checks(&mut self, settings: &Settings, values: &Values) {
-        let gates = &settings.member.feature_gates;
-        let keep = match settings.clustering.auto_compaction {
+        let gates = values.gates();
+        let keep = match settings.config.auto_compaction {
             AutoCompaction::Off => "0s".to_owned(),
             AutoCompaction::Periodic(period) => in_gos_words(period),
             AutoCompaction::Revision(keep) => keep.to_string(),
@@ -163,7 +159,7 @@ impl Fields {
         self.add("auto-compaction-retention", &keep);
         self.add("auto-compaction-interval", &keep);
         self.flags(values, ["discovery-token"]);
-        self.add("discovery-endpoints", settings.clustering.discovery.endpoints.join(","));
+        self.add("discovery-endpoints", values.texts("discovery-endpoints").join(","));
         self.flags(
             values,
             [
@@ -179,7 +175,7 @@ impl Fields {
             ],
         );
         // A password may stand behind it.
-        let user = settings.clustering.discovery.user.split(':').next();
+        let user = values.text("discovery-user").split(':').next();
         self.add("discovery-user", user.unwrap_or_default());
         self.flags(values, ["downgrade-check-time", "max-learners"]);
         // The stage that is in effect, whatever the flag says.

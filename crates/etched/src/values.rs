@@ -42,16 +42,6 @@ pub enum Allowed {
     Only(BTreeSet<String>),
 }
 
-impl Allowed {
-    /// Whether `name` is among them.
-    pub fn allows(&self, name: &str) -> bool {
-        match self {
-            Self::Any => true,
-            Self::Only(names) => names.contains(name),
-        }
-    }
-}
-
 /// Who said it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueOrigin {

@@ -16,7 +16,7 @@ const FOLDER: &str = env!("CARGO_MANIFEST_DIR");
 fn settled(values: &Values) -> u64 {
     match logging(values).and_then(|logging| Settings::new(values, logging)) {
         Ok(settings) => {
-            assert!(settings.member.election_ticks() > 0);
+            assert!(settings.config.election_ticks() > 0);
             shape(&[1, values.changed().count()])
         }
         Err(refused) => outcome(&refused.to_string()),

@@ -17,7 +17,7 @@ use crate::flags::{self, Group};
 use crate::old_settings::{self, Data};
 use crate::settings::{Settings, logging};
 use crate::values::Values;
-use crate::{arguments, command, feature_gates, start};
+use crate::{arguments, command, feature_gates};
 use file::Invocation;
 
 /// The functions for [`etched_cli::settings_review::REVIEWER`].
@@ -44,7 +44,7 @@ fn check(invocation: &Invocation, review: &mut Review) -> Result<(), String> {
     review.own = own_settings(Some(&values));
     old_settings::translate(&mut values, Data::Etcd)?;
     let settings = logging(&values).and_then(|logging| Settings::new(&values, logging));
-    let config = start::config(settings.map_err(|error| error.to_string())?);
+    let config = settings.map_err(|error| error.to_string())?.config;
     review.refused.extend(etched_server::refused_certificates(&config));
     review.member = Some(MemberSettings {
         quota_bytes: config.quota_bytes,

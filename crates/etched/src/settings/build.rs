@@ -4,20 +4,19 @@ use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use etched_cli::initial_cluster::InitialCluster;
+use etched_server::{
+    AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DnsDiscovery, Feature,
+    InitialMember, Listen, ListenAddress, Tls, TlsInfo, TlsVersion, TokenKind, TracingConfig,
+};
 use tracing::{info, warn};
 
-use super::token;
-use super::{
-    Auth, AutoCompaction, ClusterState, Clustering, Discovery, Features, Logging, Member,
-    Monitoring, Refused, Security, Settings, Tls, TlsVersion, Tracing, UnsafeFeatures,
-};
+use super::{Logging, Refused, Settings, Urls};
 use crate::logging::{AuditOptions, Format, Level, Output, Rotation};
 use crate::values::{Allowed, ValueOrigin, Values};
 use etched_cli::go_values::GoDuration;
 use etched_cli::urls::{Url, join};
 
-const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
-const WATCH_PROGRESS_DEFAULT: Duration = Duration::from_secs(600);
 const WATCH_PROGRESS_MIN: Duration = Duration::from_millis(100);
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
@@ -99,69 +98,170 @@ fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, Ref
 
 /// The settings that the values mean. Nothing is checked yet: what has no meaning gets a default
 /// here and is refused by `validate`, which goes in etcd's order.
-pub(super) fn settings(values: &Values, logging: Logging) -> Settings {
-    let member = member(values);
-    Settings {
-        clustering: clustering(values, &member),
-        member,
-        security: security(values),
-        auth: Auth {
-            token: token::parse(values.text("auth-token")),
-            bcrypt_cost: values.unsigned("bcrypt-cost"),
-            token_ttl: Duration::from_secs(values.unsigned("auth-token-ttl")),
-            root_password: None,
+pub(super) fn settings(values: &Values, logging: Logging, token: TokenKind) -> Settings {
+    let urls = urls(values);
+    let config = config(values, &urls, token);
+    let domain = values.text("discovery-srv");
+    let dns = (!domain.is_empty()).then(|| DnsDiscovery {
+        domain: domain.to_owned(),
+        service_suffix: values.text("discovery-srv-name").to_owned(),
+        name: config.name.clone(),
+        peer_urls: config.advertise_peer_urls.clone(),
+        joins: config.initial_cluster_state == ClusterState::Existing,
+    });
+    let text = initial_cluster(values, &config.name, &urls.advertise_peer);
+    let mut settings = Settings { config, logging, urls, initial_cluster: String::new(), dns };
+    settings.set_initial_cluster(text);
+    settings
+}
+
+/// Everything except the initial cluster and the password of root.
+fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
+    let (default, name, discovery) = (Config::default(), values.text("name"), discovery(values));
+    let span_or = |flag, default| match values.duration(flag).0 {
+        0 => default,
+        _ => span(values, flag),
+    };
+    let cluster_token =
+        if discovery.is_some() { "discovery-token" } else { "initial-cluster-token" };
+    let keepalive_timeout = span(values, "grpc-keepalive-timeout");
+    Config {
+        name: name.to_owned(),
+        data_dir: data_dir(values, name),
+        wal_dir: path(values, "wal-dir"),
+        client: listen(&urls.listen_client),
+        client_http: listen(&urls.listen_client_http),
+        // As in etcd, the unix sockets of these two never have TLS.
+        metrics: without_unixs(listen(&urls.listen_metrics)),
+        peer: without_unixs(listen(&urls.listen_peer)),
+        client_tls: tls(values, "auto-tls", client_tls(values)),
+        peer_tls: tls(values, "peer-auto-tls", peer_tls(values)),
+        advertise_client_urls: texts(&urls.advertise_client),
+        advertise_peer_urls: texts(&urls.advertise_peer),
+        initial_cluster_state: match values.text("initial-cluster-state") {
+            "existing" => ClusterState::Existing,
+            _ => ClusterState::New,
         },
-        logging,
-        monitoring: Monitoring {
-            // As etcd: whoever looks for a fault wants to see this too.
-            enable_pprof: values.bool("enable-pprof") || values.text("log-level") == "debug",
-            extensive_metrics: values.text("metrics") == "extensive",
-            listen_metrics_urls: values.urls("listen-metrics-urls").to_vec(),
+        initial_cluster_token: values.text(cluster_token).to_owned(),
+        discovery,
+        strict_reconfig_check: values.bool("strict-reconfig-check"),
+        max_learners: usize::try_from(values.signed("max-learners")).unwrap_or(0),
+        force_new_cluster: values.bool("force-new-cluster"),
+        initial_election_tick_advance: values.bool("initial-election-tick-advance"),
+        heartbeat_interval: Duration::from_millis(values.unsigned("heartbeat-interval")),
+        election_timeout: Duration::from_millis(values.unsigned("election-timeout")),
+        raft_read_timeout: raft_timeout(values, "raft-read-timeout"),
+        raft_write_timeout: raft_timeout(values, "raft-write-timeout"),
+        snapshot_catch_up_entries: match values.unsigned("snapshot-catchup-entries") {
+            0 => default.snapshot_catch_up_entries,
+            entries => size(entries),
         },
-        tracing: tracing_settings(values),
-        features: features(values),
-        unsafe_features: UnsafeFeatures {
-            force_new_cluster: values.bool("force-new-cluster"),
-            no_fsync: values.bool("unsafe-no-fsync"),
+        pre_vote: values.bool("pre-vote"),
+        max_request_bytes: size(values.unsigned("max-request-bytes")),
+        max_txn_ops: size(values.unsigned("max-txn-ops")),
+        max_concurrent_streams: u32::try_from(values.unsigned("max-concurrent-streams"))
+            .expect("a number of 32 bits by its kind"),
+        keepalive_interval: Some(span(values, "grpc-keepalive-interval"))
+            .filter(|interval| !interval.is_zero() && !keepalive_timeout.is_zero()),
+        keepalive_timeout,
+        quota_bytes: match values.signed("quota-backend-bytes") {
+            0 => default.quota_bytes,
+            bytes => u64::try_from(bytes).ok(),
         },
+        compaction_batch: match values.signed("compaction-batch-limit") {
+            ..=0 => default.compaction_batch,
+            limit => size(limit.unsigned_abs()),
+        },
+        compaction_pause: span_or("compaction-sleep-interval", default.compaction_pause),
+        auto_compaction: auto_compaction(values).unwrap_or(AutoCompaction::Off),
+        watch_progress_interval: span_or(
+            "watch-progress-notify-interval",
+            default.watch_progress_interval,
+        )
+        .max(WATCH_PROGRESS_MIN),
+        memory_lock: values.bool("memory-mlock"),
+        defragment_at_start_bytes: values
+            .unsigned("bootstrap-defrag-threshold-megabytes")
+            .saturating_mul(1 << 20),
+        downgrade_check_time: span(values, "downgrade-check-time"),
+        // etcd exits at the start for a negative one. Here nothing is checked, as with zero.
+        corrupt_check_time: span(values, "corrupt-check-time"),
+        compact_hash_check_time: span(values, "compact-hash-check-time"),
+        warning_apply: span(values, "warning-apply-duration"),
+        warning_request: span_or("warning-unary-request-duration", default.warning_request),
+        features: values
+            .gates()
+            .all()
+            .map(|(name, beta, enabled)| Feature { name, beta, enabled })
+            .collect(),
+        extensive_metrics: values.text("metrics") == "extensive",
+        tracing: tracing_config(values),
+        unsafe_no_fsync: values.bool("unsafe-no-fsync"),
+        reuse_port: values.bool("socket-reuse-port"),
+        grpc_gateway: values.bool("enable-grpc-gateway"),
+        // As in etcd, the log level debug switches it on too.
+        pprof: values.bool("enable-pprof") || values.text("log-level") == "debug",
+        cors: match values.origins("cors") {
+            Allowed::Any => None,
+            Allowed::Only(names) => Some(names.iter().cloned().collect()),
+        },
+        host_whitelist: host_whitelist(values),
+        auth: auth(values, token),
+        ..default
     }
 }
 
-fn member(values: &Values) -> Member {
-    let name = values.text("name").to_owned();
-    let keep = |flag| Some(values.unsigned(flag)).filter(|count| *count > 0);
-    Member {
-        data_dir: data_dir(values, &name),
-        wal_dir: path(values, "wal-dir"),
-        snapshot_count: non_zero_or(values.unsigned("snapshot-count"), 10_000),
-        heartbeat_interval: Duration::from_millis(values.unsigned("heartbeat-interval")),
-        election_timeout: Duration::from_millis(values.unsigned("election-timeout")),
-        initial_election_tick_advance: values.bool("initial-election-tick-advance"),
-        listen_peer_urls: values.urls("listen-peer-urls").to_vec(),
-        listen_client_urls: values.urls("listen-client-urls").to_vec(),
-        listen_client_http_urls: values.urls("listen-client-http-urls").to_vec(),
-        max_wals: keep("max-wals"),
-        max_snapshots: keep("max-snapshots"),
-        memory_mlock: values.bool("memory-mlock"),
-        quota_backend_bytes: match values.signed("quota-backend-bytes") {
-            0 => Some(QUOTA_DEFAULT_BYTES),
-            bytes => u64::try_from(bytes).ok(),
-        },
-        max_txn_ops: values.unsigned("max-txn-ops"),
-        max_request_bytes: values.unsigned("max-request-bytes"),
-        max_concurrent_streams: u32::try_from(values.unsigned("max-concurrent-streams"))
-            .expect("a number of 32 bits by its kind"),
-        grpc_keepalive_min_time: span(values, "grpc-keepalive-min-time"),
-        grpc_keepalive_interval: span(values, "grpc-keepalive-interval"),
-        grpc_keepalive_timeout: span(values, "grpc-keepalive-timeout"),
-        socket_reuse_port: values.bool("socket-reuse-port"),
-        socket_reuse_address: values.bool("socket-reuse-address"),
-        enable_grpc_gateway: values.bool("enable-grpc-gateway"),
-        raft_read_timeout: raft_timeout(values, "raft-read-timeout"),
-        raft_write_timeout: raft_timeout(values, "raft-write-timeout"),
-        feature_gates: values.gates(),
-        name,
+fn auth(values: &Values, token: TokenKind) -> AuthConfig {
+    let token_ttl = match values.unsigned("auth-token-ttl") {
+        0 => AuthConfig::default().token_ttl,
+        seconds => Duration::from_secs(seconds),
+    };
+    AuthConfig { token, token_ttl, bcrypt_cost: values.unsigned("bcrypt-cost") }
+}
+
+fn urls(values: &Values) -> Urls {
+    let of = |flag| values.urls(flag).to_vec();
+    let (listen_peer, listen_client) = (of("listen-peer-urls"), of("listen-client-urls"));
+    let mut clients = of("advertise-client-urls");
+    // On the command line, own client URLs need own advertised ones; a file keeps the default.
+    let given = values.source("listen-client-urls") == ValueOrigin::Given;
+    if given && !values.is_set("advertise-client-urls") {
+        clients.clear();
     }
+    let advertised = |listen: &[Url], urls: Vec<Url>, untouched| {
+        default_host(listen, &urls, untouched).map_or(urls, |host| vec![host])
+    };
+    Urls {
+        advertise_peer: advertised(
+            &listen_peer,
+            of("initial-advertise-peer-urls"),
+            "http://localhost:2380",
+        ),
+        advertise_client: advertised(&listen_client, clients, "http://localhost:2379"),
+        listen_peer,
+        listen_client,
+        listen_client_http: of("listen-client-http-urls"),
+        listen_metrics: of("listen-metrics-urls"),
+    }
+}
+
+/// The service that knows the other members, if there is one.
+fn discovery(values: &Values) -> Option<Discovery> {
+    let (user, password) = (values.text("discovery-user"), values.text("discovery-password"));
+    let endpoints = values.texts("discovery-endpoints");
+    (!endpoints.is_empty()).then(|| Discovery {
+        endpoints: endpoints.to_vec(),
+        dial_timeout: span(values, "discovery-dial-timeout"),
+        request_timeout: span(values, "discovery-request-timeout"),
+        insecure: values.bool("discovery-insecure-transport"),
+        skip_verify: values.bool("discovery-insecure-skip-tls-verify"),
+        cert_file: path(values, "discovery-cert"),
+        key_file: path(values, "discovery-key"),
+        ca_file: path(values, "discovery-cacert"),
+        // etcd's client does not log in with one of the two alone.
+        user: (!user.is_empty() && !password.is_empty())
+            .then(|| (user.to_owned(), password.to_owned())),
+    })
 }
 
 fn data_dir(values: &Values, name: &str) -> PathBuf {
@@ -176,54 +276,8 @@ fn raft_timeout(values: &Values, flag: &'static str) -> Duration {
     timeout.max(RAFT_TIMEOUT_MIN)
 }
 
-fn clustering(values: &Values, member: &Member) -> Clustering {
-    let mut peers = values.urls("initial-advertise-peer-urls").to_vec();
-    let mut clients = values.urls("advertise-client-urls").to_vec();
-    // On the command line, own client URLs need own advertised ones; a file keeps the default.
-    let given = values.source("listen-client-urls") == ValueOrigin::Given;
-    if given && !values.is_set("advertise-client-urls") {
-        clients.clear();
-    }
-    if let Some(host) = default_host(&member.listen_peer_urls, &peers, "http://localhost:2380") {
-        peers = vec![host];
-    }
-    let initial_cluster = initial_cluster(values, member, &peers);
-    if let Some(host) = default_host(&member.listen_client_urls, &clients, "http://localhost:2379")
-    {
-        clients = vec![host];
-    }
-    Clustering {
-        initial_advertise_peer_urls: peers,
-        advertise_client_urls: clients,
-        initial_cluster,
-        initial_cluster_state: match values.text("initial-cluster-state") {
-            "existing" => ClusterState::Existing,
-            _ => ClusterState::New,
-        },
-        initial_cluster_token: values.text("initial-cluster-token").to_owned(),
-        strict_reconfig_check: values.bool("strict-reconfig-check"),
-        pre_vote: values.bool("pre-vote"),
-        auto_compaction: auto_compaction(values).unwrap_or(AutoCompaction::Off),
-        discovery: Discovery {
-            endpoints: values.texts("discovery-endpoints").to_vec(),
-            token: values.text("discovery-token").to_owned(),
-            dial_timeout: span(values, "discovery-dial-timeout"),
-            request_timeout: span(values, "discovery-request-timeout"),
-            insecure_transport: values.bool("discovery-insecure-transport"),
-            insecure_skip_tls_verify: values.bool("discovery-insecure-skip-tls-verify"),
-            cert: path(values, "discovery-cert"),
-            key: path(values, "discovery-key"),
-            cacert: path(values, "discovery-cacert"),
-            user: values.text("discovery-user").to_owned(),
-            password: values.text("discovery-password").to_owned(),
-            srv: values.text("discovery-srv").to_owned(),
-            srv_name: values.text("discovery-srv-name").to_owned(),
-        },
-    }
-}
-
 /// The flag's text; this member alone when it was not touched, or nothing when discovery tells.
-fn initial_cluster(values: &Values, member: &Member, peers: &[Url]) -> String {
+fn initial_cluster(values: &Values, name: &str, peers: &[Url]) -> String {
     let given = values.text("initial-cluster");
     let default = crate::flags::find("initial-cluster").expect("a flag of the table").default;
     let discovers = !values.text("discovery-srv").is_empty()
@@ -235,10 +289,10 @@ fn initial_cluster(values: &Values, member: &Member, peers: &[Url]) -> String {
     if discovers && values.source("initial-cluster") != ValueOrigin::Given {
         return String::new();
     }
-    if member.name == "default" {
+    if name == "default" {
         return given.to_owned();
     }
-    let name = if member.name.is_empty() { "default" } else { &member.name };
+    let name = if name.is_empty() { "default" } else { name };
     peers.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
@@ -296,30 +350,33 @@ pub(super) fn tls_version(values: &Values, flag: &str) -> Result<Option<TlsVersi
     }
 }
 
-fn security(values: &Values) -> Security {
+/// None allows each name.
+fn host_whitelist(values: &Values) -> Option<Vec<String>> {
+    match values.texts("host-whitelist") {
+        [] => None,
+        [name] if name.is_empty() => None,
+        names => names.iter().all(|name| name != "*").then(|| names.to_vec()),
+    }
+}
+
+/// Adds the settings that clients and members have in common to those of one `side`.
+fn tls(values: &Values, auto_flag: &str, side: TlsInfo) -> Tls {
     let version = |flag| tls_version(values, flag).unwrap_or_default();
-    Security {
-        client: client_tls(values),
-        peer: peer_tls(values),
-        cipher_suites: values.texts("cipher-suites").to_vec(),
-        tls_min_version: version("tls-min-version").unwrap_or(TlsVersion::Tls12),
-        tls_max_version: version("tls-max-version"),
-        self_signed_cert_validity_years: non_zero_or(
-            values.unsigned("self-signed-cert-validity"),
-            1,
-        ),
-        cors: values.origins("cors").clone(),
-        host_whitelist: match values.texts("host-whitelist") {
-            [] => Allowed::Any,
-            names if names.iter().any(|name| name == "*") => Allowed::Any,
-            [name] if name.is_empty() => Allowed::Any,
-            names => Allowed::Only(names.iter().cloned().collect()),
+    Tls {
+        auto_years: values
+            .bool(auto_flag)
+            .then(|| values.unsigned("self-signed-cert-validity").max(1)),
+        info: TlsInfo {
+            cipher_suites: values.texts("cipher-suites").to_vec(),
+            min_version: version("tls-min-version").or(Some(TlsVersion::Tls12)),
+            max_version: version("tls-max-version"),
+            ..side
         },
     }
 }
 
-fn client_tls(values: &Values) -> Tls {
-    Tls {
+fn client_tls(values: &Values) -> TlsInfo {
+    TlsInfo {
         cert_file: path(values, "cert-file"),
         key_file: path(values, "key-file"),
         client_cert_file: path(values, "client-cert-file"),
@@ -327,15 +384,13 @@ fn client_tls(values: &Values) -> Tls {
         client_cert_auth: values.bool("client-cert-auth"),
         trusted_ca_file: path(values, "trusted-ca-file"),
         crl_file: path(values, "client-crl-file"),
-        allowed_cn: Vec::new(),
         allowed_hostname: values.texts("client-cert-allowed-hostname").to_vec(),
-        auto: values.bool("auto-tls"),
-        skip_client_san_verification: false,
+        ..TlsInfo::default()
     }
 }
 
-fn peer_tls(values: &Values) -> Tls {
-    Tls {
+fn peer_tls(values: &Values) -> TlsInfo {
+    TlsInfo {
         cert_file: path(values, "peer-cert-file"),
         key_file: path(values, "peer-key-file"),
         client_cert_file: path(values, "peer-client-cert-file"),
@@ -345,55 +400,56 @@ fn peer_tls(values: &Values) -> Tls {
         crl_file: path(values, "peer-crl-file"),
         allowed_cn: values.texts("peer-cert-allowed-cn").to_vec(),
         allowed_hostname: values.texts("peer-cert-allowed-hostname").to_vec(),
-        auto: values.bool("peer-auto-tls"),
         skip_client_san_verification: values.bool("peer-skip-client-san-verification"),
+        ..TlsInfo::default()
     }
 }
 
-fn tracing_settings(values: &Values) -> Tracing {
+fn tracing_config(values: &Values) -> Option<TracingConfig> {
     let rate = values.signed("distributed-tracing-sampling-rate");
-    Tracing {
-        enabled: values.bool("enable-distributed-tracing"),
+    values.bool("enable-distributed-tracing").then(|| TracingConfig {
         address: values.text("distributed-tracing-address").to_owned(),
         service_name: values.text("distributed-tracing-service-name").to_owned(),
         instance_id: values.text("distributed-tracing-instance-id").to_owned(),
-        sampling_rate_per_million: u32::try_from(rate).unwrap_or_default(),
-    }
+        samples_per_million: u32::try_from(rate).unwrap_or_default(),
+    })
 }
 
-fn features(values: &Values) -> Features {
-    let or_default = |flag, default| match values.duration(flag).0 {
-        0 => default,
-        _ => span(values, flag),
-    };
-    Features {
-        // A negative one ends etcd at the start, in Go's ticker; here nothing is checked, as with zero.
-        corrupt_check_time: span(values, "corrupt-check-time"),
-        compact_hash_check_time: span(values, "compact-hash-check-time"),
-        compaction_batch_limit: u64::try_from(values.signed("compaction-batch-limit"))
-            .ok()
-            .filter(|limit| *limit > 0)
-            .unwrap_or(1_000),
-        compaction_sleep_interval: or_default(
-            "compaction-sleep-interval",
-            Duration::from_millis(10),
-        ),
-        watch_progress_notify_interval: or_default(
-            "watch-progress-notify-interval",
-            WATCH_PROGRESS_DEFAULT,
-        )
-        .max(WATCH_PROGRESS_MIN),
-        downgrade_check_time: span(values, "downgrade-check-time"),
-        warning_apply_duration: span(values, "warning-apply-duration"),
-        warning_unary_request_duration: or_default(
-            "warning-unary-request-duration",
-            Duration::from_millis(300),
-        ),
-        bootstrap_defrag_threshold_megabytes: values
-            .unsigned("bootstrap-defrag-threshold-megabytes"),
-        max_learners: values.signed("max-learners"),
-        snapshot_catchup_entries: non_zero_or(values.unsigned("snapshot-catchup-entries"), 5_000),
+/// What does not read is refused where it counts, at a first start.
+pub(super) fn initial_members(text: &str) -> Vec<InitialMember> {
+    let members = InitialCluster::parse(text).map(|cluster| cluster.members).unwrap_or_default();
+    members
+        .into_iter()
+        .map(|(name, urls)| InitialMember { name, peer_urls: texts(&urls) })
+        .collect()
+}
+
+fn listen(urls: &[Url]) -> Vec<Listen> {
+    urls.iter()
+        .map(|url| Listen {
+            place: match url.socket_path() {
+                Some(path) => ListenAddress::Unix(path),
+                None => ListenAddress::Tcp(url.authority().to_owned()),
+            },
+            secure: url.scheme().is_tls(),
+        })
+        .collect()
+}
+
+fn without_unixs(mut addresses: Vec<Listen>) -> Vec<Listen> {
+    for address in &mut addresses {
+        address.secure &= matches!(address.place, ListenAddress::Tcp(_));
     }
+    addresses
+}
+
+fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.as_str().to_owned()).collect()
+}
+
+/// A limit that the machine's memory could never reach is as good as none.
+fn size(value: u64) -> usize {
+    usize::try_from(value).unwrap_or(usize::MAX)
 }
 
 /// A span of time; a negative one is none.
@@ -403,8 +459,4 @@ fn span(values: &Values, flag: &str) -> Duration {
 
 fn path(values: &Values, flag: &str) -> Option<PathBuf> {
     Some(values.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from)
-}
-
-fn non_zero_or(number: u64, default: u64) -> u64 {
-    if number == 0 { default } else { number }
 }

@@ -5,33 +5,33 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::Token;
 use etched_cli::go_values::GoDuration;
+use etched_server::{JwtOptions, TokenKind};
 
 /// How long a signed token is good when nobody says.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
 
-/// What the flag's value means.
-pub(super) fn parse(text: &str) -> Token {
+/// What the flag's value means. None if it cannot be read.
+pub(super) fn parse(text: &str) -> Option<TokenKind> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options = Vec::new();
     for part in parts {
-        let Some((name, value)) = part.split_once('=') else { return Token::Invalid };
+        let (name, value) = part.split_once('=')?;
         if value.contains('=') || options.iter().any(|(known, _)| *known == name) {
-            return Token::Invalid;
+            return None;
         }
         options.push((name, value));
     }
     match kind {
-        "" => Token::Off,
-        "simple" => Token::Simple,
+        "" => Some(TokenKind::Off),
+        "simple" => Some(TokenKind::Simple),
         "jwt" => jwt(&options),
-        _ => Token::Invalid,
+        _ => None,
     }
 }
 
-fn jwt(options: &[(&str, &str)]) -> Token {
+fn jwt(options: &[(&str, &str)]) -> Option<TokenKind> {
     let option = |name| {
         let found = options.iter().find(|(known, _)| *known == name);
         found.map(|(_, value)| *value).filter(|value| !value.is_empty())
@@ -45,14 +45,14 @@ fn jwt(options: &[(&str, &str)]) -> Token {
     let ttl = match option("ttl").map(GoDuration::parse) {
         None => TTL_DEFAULT,
         Some(Ok(ttl)) => ttl.saturating(),
-        Some(Err(_)) => return Token::Invalid,
+        Some(Err(_)) => return None,
     };
-    Token::Jwt {
+    Some(TokenKind::Jwt(JwtOptions {
         sign_method: option("sign-method").unwrap_or_default().to_owned(),
         public_key: option("pub-key").map(PathBuf::from),
         private_key: option("priv-key").map(PathBuf::from),
         ttl,
-    }
+    }))
 }
 
 #[cfg(test)]
@@ -61,18 +61,19 @@ mod tests {
 
     #[test]
     fn kinds_and_options_are_read_as_etcd_reads_them() {
-        assert_eq!(parse(""), Token::Off);
-        assert_eq!(parse("simple"), Token::Simple);
-        assert_eq!(parse("simple,x=y"), Token::Simple);
+        assert_eq!(parse(""), Some(TokenKind::Off));
+        assert_eq!(parse("simple"), Some(TokenKind::Simple));
+        assert_eq!(parse("simple,x=y"), Some(TokenKind::Simple));
         let all = "jwt,pub-key=/a,priv-key=/b,sign-method=RS256,ttl=1h30m";
-        let expected = Token::Jwt {
+        let expected = Some(TokenKind::Jwt(JwtOptions {
             sign_method: "RS256".to_owned(),
             public_key: Some("/a".into()),
             private_key: Some("/b".into()),
             ttl: Duration::from_secs(5400),
-        };
+        }));
         assert_eq!(parse(all), expected);
-        let Token::Jwt { ttl, public_key, .. } = parse("jwt,sign-method=HS256,pub-key=,ttl=")
+        let Some(TokenKind::Jwt(JwtOptions { ttl, public_key, .. })) =
+            parse("jwt,sign-method=HS256,pub-key=,ttl=")
         else {
             panic!("no jwt")
         };
@@ -90,7 +91,7 @@ mod tests {
             "jwt,",
             " simple",
         ] {
-            assert_eq!(parse(text), Token::Invalid, "{text:?}");
+            assert_eq!(parse(text), None, "{text:?}");
         }
     }
 }

@@ -4,22 +4,26 @@ use std::collections::BTreeSet;
 
 use tracing::warn;
 
+use super::Settings;
 use super::build::{auto_compaction, tls_version};
 use super::refused::Refused;
-use super::{Security, Settings, Tls, TlsVersion, Token};
 use crate::flags::FlagSupport;
 use crate::values::Values;
 use etched_cli::urls::{Scheme, Url};
-use etched_server::Gate;
+use etched_server::{Gate, Tls, TlsVersion};
 
 const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
 
 /// Checks what etcd checks.
-pub(super) fn combinations(values: &Values, settings: &Settings) -> Result<(), Refused> {
+pub(super) fn combinations(
+    values: &Values,
+    settings: &Settings,
+    has_valid_token: bool,
+) -> Result<(), Refused> {
     check_urls(settings)?;
-    check_bootstrap(settings)?;
+    check_bootstrap(values, settings)?;
     check_timing(values)?;
-    if settings.clustering.advertise_client_urls.is_empty() {
+    if settings.urls.advertise_client.is_empty() {
         return Err(Refused::AdvertiseClientMissing);
     }
     match values.text("auto-compaction-mode") {
@@ -28,10 +32,10 @@ pub(super) fn combinations(values: &Values, settings: &Settings) -> Result<(), R
         other => return Err(Refused::CompactionMode(other.to_owned())),
     }
     let rate = values.signed("distributed-tracing-sampling-rate");
-    if settings.tracing.enabled && !(0..=1_000_000).contains(&rate) {
+    if settings.config.tracing.is_some() && !(0..=1_000_000).contains(&rate) {
         return Err(Refused::SamplingRate(rate));
     }
-    let gates = settings.member.feature_gates;
+    let gates = values.gates();
     if gates.is_on(Gate::LeaseCheckpoint) && !gates.is_on(Gate::LeaseCheckpointPersist) {
         warn!(
             "Detected that checkpointing is enabled without persistence. Consider enabling feature gate \
@@ -45,30 +49,30 @@ pub(super) fn combinations(values: &Values, settings: &Settings) -> Result<(), R
     if check_time.0 <= 0 {
         return Err(Refused::CompactHashCheckTime(check_time));
     }
-    if settings.member.name == "default" {
+    if settings.config.name == "default" {
         warn!(
-            name = settings.member.name,
+            name = settings.config.name,
             "it isn't recommended to use default name, please set a value for --name. Note that \
              etcd might run into issue when multiple members have the same default name"
         );
     }
-    if settings.auth.token == Token::Invalid {
+    if !has_valid_token {
         return Err(Refused::AuthToken);
     }
-    check_tls(values, settings)?;
+    check_tls(values)?;
     check_same_url(settings)?;
     check_certificates(settings)?;
     auto_compaction(values).map(|_| ())
 }
 
 /// Warns about changed settings that have no effect.
-pub(super) fn warn_without_effect(values: &Values, settings: &Settings) {
+pub(super) fn warn_without_effect(values: &Values) {
     for (flag, _) in values.changed() {
         if let FlagSupport::NoEffect(reason) = flag.scope {
             warn!(flag = flag.name, reason, "a setting has no effect in etched");
         }
     }
-    for (gate, _) in settings.member.feature_gates.changed() {
+    for (gate, _) in values.gates().changed() {
         if let Some(reason) = gate.why_without_effect() {
             warn!("feature-gate" = gate.name(), reason, "a setting has no effect in etched");
         }
@@ -76,13 +80,12 @@ pub(super) fn warn_without_effect(values: &Values, settings: &Settings) {
 }
 
 fn listened(settings: &Settings) -> impl Iterator<Item = &Url> {
-    let member = &settings.member;
-    member
-        .listen_peer_urls
+    let urls = &settings.urls;
+    urls.listen_peer
         .iter()
-        .chain(&member.listen_client_urls)
-        .chain(&member.listen_client_http_urls)
-        .chain(&settings.monitoring.listen_metrics_urls)
+        .chain(&urls.listen_client)
+        .chain(&urls.listen_client_http)
+        .chain(&settings.urls.listen_metrics)
 }
 
 fn check_urls(settings: &Settings) -> Result<(), Refused> {
@@ -95,7 +98,7 @@ fn check_urls(settings: &Settings) -> Result<(), Refused> {
             return Err(Refused::BindPort(url.clone()));
         }
     }
-    if settings.member.listen_client_http_urls.is_empty() {
+    if settings.urls.listen_client_http.is_empty() {
         warn!(
             "Running http and grpc server on single port. This is not recommended for production."
         );
@@ -103,31 +106,28 @@ fn check_urls(settings: &Settings) -> Result<(), Refused> {
     let no_host = |urls: &[Url]| {
         urls.iter().find(|url| !url.scheme().is_unix() && url.host().is_empty()).cloned()
     };
-    let peers = &settings.clustering.initial_advertise_peer_urls;
+    let peers = &settings.urls.advertise_peer;
     if let Some(url) = no_host(peers) {
         return Err(Refused::AdvertisePeerHost(peers.clone(), url));
     }
-    let clients = &settings.clustering.advertise_client_urls;
+    let clients = &settings.urls.advertise_client;
     match no_host(clients) {
         Some(url) => Err(Refused::AdvertiseClientHost(clients.clone(), url)),
         None => Ok(()),
     }
 }
 
-fn check_bootstrap(settings: &Settings) -> Result<(), Refused> {
-    let discovery = &settings.clustering.discovery;
-    let ways = [
-        !settings.clustering.initial_cluster.is_empty(),
-        !discovery.srv.is_empty(),
-        !discovery.endpoints.is_empty(),
-    ];
+fn check_bootstrap(values: &Values, settings: &Settings) -> Result<(), Refused> {
+    let endpoints = values.texts("discovery-endpoints");
+    let ways =
+        [!settings.initial_cluster.is_empty(), settings.dns.is_some(), !endpoints.is_empty()];
     if ways.into_iter().filter(|way| *way).count() > 1 {
         return Err(Refused::ConflictingBootstrap);
     }
-    if discovery.token.is_empty() != discovery.endpoints.is_empty() {
+    if values.text("discovery-token").is_empty() != endpoints.is_empty() {
         return Err(Refused::DiscoveryHalf);
     }
-    if discovery.endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
+    if endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
         return Err(Refused::DiscoveryEndpoint);
     }
     Ok(())
@@ -149,15 +149,15 @@ fn check_timing(values: &Values) -> Result<(), Refused> {
     }
 }
 
-fn check_tls(values: &Values, settings: &Settings) -> Result<(), Refused> {
+fn check_tls(values: &Values) -> Result<(), Refused> {
     let min = tls_version(values, "tls-min-version")?;
     let max = tls_version(values, "tls-max-version")?;
-    if max.is_some() && min > max {
+    if (min, max) == (Some(TlsVersion::Tls13), Some(TlsVersion::Tls12)) {
         let text = |flag| values.text(flag).to_owned();
         let (min, max) = (text("tls-min-version"), text("tls-max-version"));
         return Err(Refused::TlsVersions { min, max });
     }
-    if min == Some(TlsVersion::Tls13) && !settings.security.cipher_suites.is_empty() {
+    if min == Some(TlsVersion::Tls13) && !values.texts("cipher-suites").is_empty() {
         return Err(Refused::CipherSuites);
     }
     Ok(())
@@ -165,14 +165,14 @@ fn check_tls(values: &Values, settings: &Settings) -> Result<(), Refused> {
 
 /// What listens with TLS has a certificate; what listens without is told of one that it does not use.
 fn check_certificates(settings: &Settings) -> Result<(), Refused> {
-    let Security { client, peer, .. } = &settings.security;
-    let has = |tls: &Tls| tls.auto || tls.cert_file.is_some() || tls.key_file.is_some();
+    let (client, peer) = (&settings.config.client_tls, &settings.config.peer_tls);
+    let has_files = |tls: &Tls| tls.info.cert_file.is_some() || tls.info.key_file.is_some();
+    let has = |tls: &Tls| tls.auto_years.is_some() || has_files(tls);
     // A generated certificate takes the place of all that was said, as in etcd.
-    let asks = |tls: &Tls| {
-        tls.client_cert_auth && (tls.cert_file.is_some() || tls.key_file.is_some() || !tls.auto)
-    };
-    let member = &settings.member;
-    for url in &member.listen_peer_urls {
+    let asks =
+        |tls: &Tls| tls.info.client_cert_auth && (has_files(tls) || tls.auto_years.is_none());
+    let urls = &settings.urls;
+    for url in &urls.listen_peer {
         if url.scheme() == Scheme::Http && has(peer) {
             warn!(
                 "peer-url" = %url,
@@ -187,7 +187,7 @@ fn check_certificates(settings: &Settings) -> Result<(), Refused> {
             );
         }
     }
-    for url in member.listen_client_urls.iter().chain(&member.listen_client_http_urls) {
+    for url in urls.listen_client.iter().chain(&urls.listen_client_http) {
         if url.scheme().is_tls() && !has(client) {
             return Err(Refused::ClientCertificate(url.clone()));
         }
@@ -206,7 +206,7 @@ fn check_certificates(settings: &Settings) -> Result<(), Refused> {
             );
         }
     }
-    let metrics = &settings.monitoring.listen_metrics_urls;
+    let metrics = &settings.urls.listen_metrics;
     if metrics.iter().any(|url| url.scheme().is_tls()) && !has(client) {
         return Err(Refused::MetricsCertificate);
     }
@@ -215,8 +215,8 @@ fn check_certificates(settings: &Settings) -> Result<(), Refused> {
 
 fn check_same_url(settings: &Settings) -> Result<(), Refused> {
     let place = |url: &Url| (url.authority().to_owned(), url.socket_path());
-    let grpc: BTreeSet<_> = settings.member.listen_client_urls.iter().map(place).collect();
-    let http = &settings.member.listen_client_http_urls;
+    let grpc: BTreeSet<_> = settings.urls.listen_client.iter().map(place).collect();
+    let http = &settings.urls.listen_client_http;
     match http.iter().find(|url| grpc.contains(&place(url))) {
         Some(url) => Err(Refused::SameUrl(url.clone())),
         None => Ok(()),

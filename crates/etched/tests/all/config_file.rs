@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use etched::Settings;
 use etched::config_file::{ConfigFileError, load, read};
-use etched::settings::{AutoCompaction, Refused, logging};
-use etched::values::Allowed;
+use etched::settings::{Refused, logging};
 use etched_cli::urls::join;
+use etched_server::AutoCompaction;
 
 fn try_settings(text: &str) -> Result<Settings, Refused> {
     let values = read(text).expect("a file that can be read");
@@ -44,23 +44,20 @@ initial-cluster-token: token
 ",
     )
     .unwrap();
-    assert_eq!(settings.member.name, "s1");
+    assert_eq!(settings.config.name, "s1");
+    assert_eq!(join(&settings.urls.listen_client), "http://127.0.0.1:2379,http://127.0.0.1:4001");
+    assert_eq!(join(&settings.urls.listen_metrics), "http://127.0.0.1:2381");
+    assert_eq!(settings.config.heartbeat_interval, Duration::from_millis(200));
+    assert_eq!(settings.config.quota_bytes, Some(8 << 30));
+    assert_eq!(settings.config.auto_compaction, AutoCompaction::Revision(1000));
+    assert_eq!(settings.config.watch_progress_interval, Duration::from_secs(5));
+    assert!(settings.config.reuse_port);
+    assert!(settings.config.host_whitelist.unwrap().contains(&"a".to_owned()));
+    assert_ne!(settings.config.cors, None);
+    assert!(settings.config.unsafe_no_fsync);
+    assert_eq!(settings.initial_cluster, "s1=http://localhost:2380");
     assert_eq!(
-        join(&settings.member.listen_client_urls),
-        "http://127.0.0.1:2379,http://127.0.0.1:4001"
-    );
-    assert_eq!(join(&settings.monitoring.listen_metrics_urls), "http://127.0.0.1:2381");
-    assert_eq!(settings.member.heartbeat_interval, Duration::from_millis(200));
-    assert_eq!(settings.member.quota_backend_bytes, Some(8 << 30));
-    assert_eq!(settings.clustering.auto_compaction, AutoCompaction::Revision(1000));
-    assert_eq!(settings.features.watch_progress_notify_interval, Duration::from_secs(5));
-    assert!(settings.member.socket_reuse_port);
-    assert!(settings.security.host_whitelist.allows("a"));
-    assert_ne!(settings.security.cors, Allowed::Any);
-    assert!(settings.unsafe_features.no_fsync);
-    assert_eq!(settings.clustering.initial_cluster, "s1=http://localhost:2380");
-    assert_eq!(
-        join(&settings.clustering.advertise_client_urls),
+        join(&settings.urls.advertise_client),
         "http://localhost:2379",
         "unlike on the command line, advertised URLs keep their default"
     );
@@ -68,9 +65,9 @@ initial-cluster-token: token
 
 #[test]
 fn json_null_and_empty_files_are_files() {
-    assert_eq!(try_settings(r#"{"name": "j", "data-dir": null}"#).unwrap().member.name, "j");
-    assert_eq!(try_settings("").unwrap().member.name, "default");
-    assert_eq!(try_settings("# nothing\n").unwrap().member.name, "default");
+    assert_eq!(try_settings(r#"{"name": "j", "data-dir": null}"#).unwrap().config.name, "j");
+    assert_eq!(try_settings("").unwrap().config.name, "default");
+    assert_eq!(try_settings("# nothing\n").unwrap().config.name, "default");
 }
 
 #[test]
@@ -79,8 +76,8 @@ fn empty_texts_leave_lists_and_choices_at_their_default() {
         "listen-client-urls: ''\ncors: ''\nhost-whitelist: ''\ninitial-cluster-state: ''\n",
     )
     .unwrap();
-    assert_eq!(join(&settings.member.listen_client_urls), "http://localhost:2379");
-    assert_eq!(settings.security.cors, Allowed::Any);
+    assert_eq!(join(&settings.urls.listen_client), "http://localhost:2379");
+    assert_eq!(settings.config.cors, None);
 }
 
 #[test]

@@ -91,6 +91,6 @@ fn spaces_in_a_list_and_a_byte_order_mark_are_no_part_of_a_value() {
     for bytes in [&b"\xef\xbb\xbf p\r\n"[..], b"\xff\xfe \0p\0\r\0\n\0"] {
         std::fs::write(&file, bytes).unwrap();
         let settings = start(&[], &[("ETCD_ROOT_PASSWORD_FILE", file.path().to_str().unwrap())]);
-        assert_eq!(settings.unwrap().auth.root_password, Some(" p".to_owned().into()));
+        assert_eq!(settings.unwrap().config.root_password, Some(" p".to_owned().into()));
     }
 }

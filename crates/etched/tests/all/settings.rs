@@ -8,9 +8,10 @@ use etched::arguments;
 use etched::bootstrap::initial_cluster;
 use etched::flags;
 use etched::logging::{Format, Level, Output};
-use etched::settings::{AutoCompaction, ClusterState, Refused, logging};
-use etched::values::{Allowed, Values};
+use etched::settings::{Refused, logging};
+use etched::values::Values;
 use etched_cli::urls::join;
+use etched_server::{AutoCompaction, ClusterState};
 
 fn try_settings(arguments: &[&str]) -> Result<Settings, Refused> {
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
@@ -25,37 +26,28 @@ fn settings(arguments: &[&str]) -> Settings {
 
 #[test]
 fn without_flags_everything_is_as_in_etcd() {
-    let Settings {
-        member,
-        clustering,
-        security,
-        monitoring,
-        features,
-        unsafe_features,
-        logging,
-        ..
-    } = settings(&[]);
-    assert_eq!(member.name, "default");
-    assert_eq!(member.data_dir, PathBuf::from("default.etcd"));
-    assert_eq!(member.effective_wal_dir(), PathBuf::from("default.etcd/member/wal"));
-    assert_eq!(join(&member.listen_client_urls), "http://localhost:2379");
-    assert_eq!(join(&member.listen_peer_urls), "http://localhost:2380");
-    assert_eq!(member.election_ticks(), 10);
-    assert_eq!(member.quota_backend_bytes, Some(2 << 30));
-    assert_eq!(member.max_request_bytes, 3 << 19);
-    assert_eq!(member.max_concurrent_streams, u32::MAX);
-    assert_eq!(member.grpc_keepalive_interval, Duration::from_secs(7200));
-    assert_eq!(join(&clustering.advertise_client_urls), "http://localhost:2379");
-    assert_eq!(clustering.initial_cluster, "default=http://localhost:2380");
-    assert_eq!(clustering.initial_cluster_state, ClusterState::New);
-    assert_eq!(clustering.auto_compaction, AutoCompaction::Off);
-    assert_eq!((security.cors, security.host_whitelist), (Allowed::Any, Allowed::Any));
-    assert!(!monitoring.extensive_metrics);
-    assert_eq!(features.compaction_batch_limit, 1000);
-    assert_eq!(features.compaction_sleep_interval, Duration::from_millis(10));
-    assert_eq!(features.watch_progress_notify_interval, Duration::from_secs(600));
-    assert_eq!(features.warning_unary_request_duration, Duration::from_millis(300));
-    assert!(!unsafe_features.no_fsync);
+    let Settings { config, urls, initial_cluster, logging, .. } = settings(&[]);
+    assert_eq!(config.name, "default");
+    assert_eq!(config.data_dir, PathBuf::from("default.etcd"));
+    assert_eq!(config.paths().wal, PathBuf::from("default.etcd/member/wal"));
+    assert_eq!(join(&urls.listen_client), "http://localhost:2379");
+    assert_eq!(join(&urls.listen_peer), "http://localhost:2380");
+    assert_eq!(config.election_ticks(), 10);
+    assert_eq!(config.quota_bytes, Some(2 << 30));
+    assert_eq!(config.max_request_bytes, 3 << 19);
+    assert_eq!(config.max_concurrent_streams, u32::MAX);
+    assert_eq!(config.keepalive_interval, Some(Duration::from_secs(7200)));
+    assert_eq!(join(&urls.advertise_client), "http://localhost:2379");
+    assert_eq!(initial_cluster, "default=http://localhost:2380");
+    assert_eq!(config.initial_cluster_state, ClusterState::New);
+    assert_eq!(config.auto_compaction, AutoCompaction::Off);
+    assert_eq!((config.cors, config.host_whitelist), (None, None));
+    assert!(!config.extensive_metrics);
+    assert_eq!(config.compaction_batch, 1000);
+    assert_eq!(config.compaction_pause, Duration::from_millis(10));
+    assert_eq!(config.watch_progress_interval, Duration::from_secs(600));
+    assert_eq!(config.warning_request, Duration::from_millis(300));
+    assert!(!config.unsafe_no_fsync);
     assert_eq!((logging.level, logging.format), (Level::Info, None));
     assert_eq!(logging.outputs, [Output::Stderr]);
 }
@@ -63,35 +55,31 @@ fn without_flags_everything_is_as_in_etcd() {
 #[test]
 fn the_name_alone_moves_data_dir_and_cluster() {
     let settings = settings(&["--name=a", "--initial-advertise-peer-urls=http://h:2,http://h:1"]);
-    assert_eq!(settings.member.data_dir, PathBuf::from("a.etcd"));
-    assert_eq!(settings.clustering.initial_cluster, "a=http://h:1,a=http://h:2");
+    assert_eq!(settings.config.data_dir, PathBuf::from("a.etcd"));
+    assert_eq!(settings.initial_cluster, "a=http://h:1,a=http://h:2");
     assert!(initial_cluster(&settings).is_ok());
 }
 
 #[test]
 fn zero_and_negative_values_mean_what_they_mean_to_etcd() {
-    let quota = |value: &str| {
-        settings(&[&format!("--quota-backend-bytes={value}")]).member.quota_backend_bytes
-    };
+    let quota =
+        |value: &str| settings(&[&format!("--quota-backend-bytes={value}")]).config.quota_bytes;
     assert_eq!((quota("0"), quota("-1"), quota("0x10")), (Some(2 << 30), None, Some(16)));
     let progress = |value: &str| {
         let flag = format!("--watch-progress-notify-interval={value}");
-        settings(&[&flag]).features.watch_progress_notify_interval
+        settings(&[&flag]).config.watch_progress_interval
     };
     assert_eq!(progress("0"), Duration::from_secs(600));
     assert_eq!(progress("5ms"), Duration::from_millis(100));
     assert_eq!(progress("-1s"), Duration::from_millis(100));
     let batch = |value: &str| {
-        settings(&[&format!("--compaction-batch-limit={value}")]).features.compaction_batch_limit
+        settings(&[&format!("--compaction-batch-limit={value}")]).config.compaction_batch
     };
     assert_eq!((batch("0"), batch("7")), (1000, 7));
-    let pause = settings(&["--compaction-sleep-interval=7ms"]).features.compaction_sleep_interval;
+    let pause = settings(&["--compaction-sleep-interval=7ms"]).config.compaction_pause;
     assert_eq!(pause, Duration::from_millis(7));
-    assert_eq!(settings(&["--raft-read-timeout=1s"]).member.raft_read_timeout.as_secs(), 5);
-    assert_eq!(
-        settings(&["--grpc-keepalive-interval=-1s"]).member.grpc_keepalive_interval,
-        Duration::ZERO
-    );
+    assert_eq!(settings(&["--raft-read-timeout=1s"]).config.raft_read_timeout.as_secs(), 5);
+    assert_eq!(settings(&["--grpc-keepalive-interval=-1s"]).config.keepalive_interval, None);
 }
 
 #[test]
@@ -99,7 +87,7 @@ fn retention_is_hours_a_span_or_revisions() {
     let compaction = |mode: &str, retention: &str| {
         let mode = format!("--auto-compaction-mode={mode}");
         let retention = format!("--auto-compaction-retention={retention}");
-        settings(&[&mode, &retention]).clustering.auto_compaction
+        settings(&[&mode, &retention]).config.auto_compaction
     };
     let minutes = |count: u64| AutoCompaction::Periodic(Duration::from_secs(count * 60));
     assert_eq!(compaction("periodic", "1"), minutes(60));
@@ -112,22 +100,22 @@ fn retention_is_hours_a_span_or_revisions() {
 #[test]
 fn an_empty_list_of_urls_leaves_what_is_there() {
     let settings = settings(&["--listen-client-urls=", "--advertise-client-urls=http://a:1"]);
-    assert_eq!(join(&settings.member.listen_client_urls), "http://localhost:2379");
-    assert_eq!(join(&settings.clustering.advertise_client_urls), "http://a:1");
+    assert_eq!(join(&settings.urls.listen_client), "http://localhost:2379");
+    assert_eq!(join(&settings.urls.advertise_client), "http://a:1");
 }
 
 #[test]
 fn names_are_any_name_or_only_those_given() {
-    let security = |arguments: &[&str]| settings(arguments).security;
-    assert_eq!(security(&["--host-whitelist="]).host_whitelist, Allowed::Any);
+    let security = |arguments: &[&str]| settings(arguments).config;
+    assert_eq!(security(&["--host-whitelist="]).host_whitelist, None);
     let only = security(&["--host-whitelist=a,b", "--cors=http://a:1"]);
-    assert!(only.host_whitelist.allows("b") && !only.host_whitelist.allows("c"));
-    assert!(only.cors.allows("http://a:1") && !only.cors.allows("http://b:1"));
+    assert_eq!(only.host_whitelist.unwrap(), ["a", "b"]);
+    assert_eq!(only.cors.unwrap(), ["http://a:1"]);
 }
 
 #[test]
 fn what_has_no_effect_is_accepted() {
-    let settings = settings(&[
+    let given = settings(&[
         "--snapshot-count=5",
         "--max-wals=0",
         "--max-snapshots=1",
@@ -138,7 +126,7 @@ fn what_has_no_effect_is_accepted() {
         "--force=x",
         "-vv",
     ]);
-    assert_eq!((settings.member.snapshot_count, settings.member.max_wals), (5, None));
+    assert_eq!(given, settings(&[]));
 }
 
 #[test]

@@ -152,7 +152,7 @@ impl fmt::Debug for RootPassword {
 }
 
 /// All settings of `etched_server::run`. [`Config::default`] has etcd's defaults, and listens on loopback only.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// Name of this member.
     pub name: String,
