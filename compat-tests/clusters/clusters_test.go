@@ -479,8 +479,22 @@ func TestALoneMemberRefusesTheSameChanges(t *testing.T) {
 		c.Mask(added.Member.ID, "learner")
 		byName(added.Members)
 		c.Record("a learner is added", added)
+		learner.PeerURLs = []string{"http://127.0.0.1:9", "http://127.0.0.1:8"}
 		_, err = members.MemberAdd(c.Context(), learner)
-		c.RecordError("the same again", err)
+		c.Refused("another one with the same URL", err, codes.FailedPrecondition, "etcdserver: Peer URLs already exists")
+		// An id follows from the URLs and the current second. So only a call in the same second gets the same id.
+		host := 0
+		c.Eventually("two equal calls in one second", func() bool {
+			host++
+			learner.PeerURLs = []string{fmt.Sprintf("http://127.0.1.%d:9", host)}
+			first, failure := members.MemberAdd(c.Context(), learner)
+			require.NoError(c, failure)
+			_, err = members.MemberAdd(c.Context(), learner)
+			_, failure = members.MemberRemove(c.Context(), &pb.MemberRemoveRequest{ID: first.Member.ID})
+			require.NoError(c, failure)
+			return !strings.Contains(fmt.Sprint(err), "Peer URLs already exists")
+		})
+		c.Refused("the same again", err, codes.FailedPrecondition, "etcdserver: member ID already exist")
 		learner.PeerURLs = []string{"http://127.0.0.1:10"}
 		second, err := members.MemberAdd(c.Context(), learner)
 		require.NoError(c, err)
