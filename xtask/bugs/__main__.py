@@ -25,13 +25,13 @@ WORK = ROOT / "target" / "bugs"
 COPY = WORK / "copy"
 # Each simulation, and its test.
 SIMULATIONS = {
-    "raft": "simulated_clusters_of_new_seeds_lose_nothing",
+    "membership": "simulated_clusters_outlast_the_loss_of_members",
     "members": "simulated_members_stay_equal_whatever_breaks",
     "operator": "simulated_operators_lose_nothing",
 }
 # A finder tries the seeds from 1 to this one.
-SEEDS_MAX = {"raft": 3000, "members": 300, "operator": 100, "robust": 30}
-SEEDS_OF_GATE = {"raft": 200, "members": 25, "operator": 24, "robust": 30}
+SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "robust": 30}
+SEEDS_OF_GATE = {"membership": 60, "members": 25, "operator": 24, "robust": 30}
 
 
 @dataclass
@@ -131,7 +131,7 @@ def main() -> None:
     write_copy(with_bugs(bugs))
     programs, results = build(only_members), []
     print("| name | bug | found by |\n| --- | --- | --- |")
-    of_members = ("members", "operator", *programs.tests)
+    of_members = (*SIMULATIONS, *programs.tests)
     for bug in (bug for bug in bugs if bug["name"] in names):
         finders = [finder for finder in bug["finders"] if not only_members or finder in of_members]
         if not finders:

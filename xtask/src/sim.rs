@@ -1,8 +1,8 @@
 //! `cargo xtask sim [--minutes N | --seeds N]`: simulated clusters with faults, for longer than the gate runs them.
 //!
-//! These are tests that also run in the gate, but optimised, with debug assertions and overflow checks. `cluster` runs
-//! raft and its log; `whole_members` also runs apply, the store's file, leases, users and watches. A failure names its
-//! seed, and `ETCHED_SEED=... cargo test -p etched-sim --test whole_members simulated` repeats it.
+//! These are tests that also run in the gate, but optimised, with debug assertions and overflow checks.
+//! A failure names its seed, and
+//! `ETCHED_SEED=... cargo test -p etched-sim --test whole_members simulated` repeats it.
 
 use crate::tools;
 
@@ -11,7 +11,7 @@ use crate::tools;
 enum Length {
     /// New seeds, for so many minutes for each test.
     Minutes(u64),
-    /// The seeds from 1 to this one, with whole members.
+    /// The seeds from 1 to this one.
     Seeds(u64),
 }
 
@@ -20,20 +20,18 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     match length(arguments)? {
         Length::Minutes(minutes) => {
             println!("new seeds for {minutes} minutes in each test; a failure names its seed");
-            let seconds = minutes * 60;
-            test("cluster", "ETCHED_SIM_SECONDS", seconds)?;
-            test("whole_members", "ETCHED_SIM_SECONDS", seconds)
+            test("ETCHED_SIM_SECONDS", minutes * 60)
         }
-        Length::Seeds(seeds) => test("whole_members", "ETCHED_SIM_SEEDS", seeds),
+        Length::Seeds(seeds) => test("ETCHED_SIM_SEEDS", seeds),
     }
 }
 
-fn test(name: &str, variable: &str, value: u64) -> Result<(), String> {
+fn test(variable: &str, value: u64) -> Result<(), String> {
     let mut command = tools::cargo(&["test", "--profile", "sim", "-p", "etched-sim"]);
-    command.args(["--test", name, "simulated_", "--", "--nocapture"]);
+    command.args(["--test", "whole_members", "simulated_", "--", "--nocapture"]);
     command.env(variable, value.to_string());
     let status = command.status().map_err(|error| format!("cargo: {error}"))?;
-    if status.success() { Ok(()) } else { Err(format!("a cluster of the test {name} failed")) }
+    if status.success() { Ok(()) } else { Err("a simulated cluster failed".to_owned()) }
 }
 
 fn length(arguments: &[String]) -> Result<Length, String> {

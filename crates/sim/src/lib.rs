@@ -1,5 +1,5 @@
-//! A fake disk for tests, which keeps files in memory and loses what a power cut may lose, and clusters of real
-//! members on such disks.
+//! A fake disk for tests, which keeps files in memory and loses what a power cut may lose, and a fake network.
+//! The tests of this crate run real members on both.
 //!
 //! ```text
 //! code under test ──> etched_wal::disk::{Disk, DiskFile} ──> SimDisk ──> crash_after, restart(Loss)
@@ -13,10 +13,10 @@
 //!   the contents: a file may be there and empty. Renames stay inside one directory.
 //! - A failed sync loses the data for good, as on Linux: a later success does not bring it back.
 
-pub mod cluster;
 mod disk;
 mod file;
 mod medium;
+pub mod network;
 mod tree;
 
 pub use disk::{Loss, SimDisk, SimFile};

@@ -100,6 +100,8 @@ impl Outcome {
 pub(crate) struct Checks {
     effects: BTreeMap<u64, u64>,
     states: BTreeMap<u64, u64>,
+    /// Who led each term, in which of its lives.
+    leaders: BTreeMap<u64, (u64, u64)>,
     hashes: BTreeMap<(i64, i64), u32>,
     /// The events of each revision.
     history: BTreeMap<i64, Vec<Event>>,
@@ -141,6 +143,11 @@ pub(crate) struct SentRenewal {
 }
 
 impl Checks {
+    pub(crate) fn leads(&mut self, id: u64, life: u64, term: u64) {
+        let first = *self.leaders.entry(term).or_insert((id, life));
+        assert_eq!(first, (id, life), "a term has two leaders: {term}");
+    }
+
     /// Member `id` has applied these entries.
     pub(crate) fn applied(&mut self, id: u64, journal: Journal, now: Duration) {
         for (entry, error, revision) in journal.entries {

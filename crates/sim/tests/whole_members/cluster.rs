@@ -8,7 +8,7 @@ use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::state::raft::event::Event;
 use etched_proto::etcdserverpb as pb;
-use etched_sim::cluster::FaultRates;
+use etched_sim::network::FaultRates;
 use etched_watch::Budget;
 use tokio::runtime::Runtime;
 
@@ -188,7 +188,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    fn act(&mut self, action: &Action) {
+    pub(crate) fn act(&mut self, action: &Action) {
         let mut rng = Rng::new(action.seed);
         let (at, step) = (rng.below(self.hosts.len()), self.world.step);
         let (host, world) = (&mut self.hosts[at], &mut self.world);
@@ -294,10 +294,15 @@ impl<'r> Cluster<'r> {
         up.reconfigure(ConfChange { id, kind, node_id, context }, &self.world);
         self.world.checks().outcome.changes += 1;
         if adds {
-            let mut joining = Host::new(new, self.founders);
-            joining.start(&mut self.world);
-            self.hosts.push(joining);
+            self.start_new_host();
         }
+    }
+
+    /// It waits to hear from the cluster.
+    pub(crate) fn start_new_host(&mut self) {
+        let mut joining = Host::new(self.hosts.len() as u64 + 1, self.founders);
+        joining.start(&mut self.world);
+        self.hosts.push(joining);
     }
 
     /// Repairs everything. Then the cluster must work again, and all members must be equal.

@@ -54,7 +54,10 @@ fn reads_are_answered_when_a_round_takes_longer_than_a_second() {
 
 #[test]
 fn a_leader_with_a_slow_log_keeps_the_leases() {
-    survives(LOOPBACK, Fault::SlowLeaderLog);
+    // The seed chooses the member at which the client renews.
+    for seed in 1..=3 {
+        run(3, LOOPBACK, seed, |cluster, rng| serve(cluster, Fault::SlowLeaderLog, rng));
+    }
 }
 
 #[test]

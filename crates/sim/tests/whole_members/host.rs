@@ -22,7 +22,7 @@ use etched_member::state::network_thread;
 use etched_member::state::peers::ask::PeerClient;
 use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
 use etched_member::testing;
-use etched_sim::cluster::Packet;
+use etched_sim::network::Packet;
 use etched_sim::{Loss, SimDisk};
 use etched_wal::disk::Disk as _;
 use tokio::sync::watch;
@@ -94,6 +94,8 @@ pub(crate) struct Running {
     pub(crate) tasks: LocalSet,
     tasks_woken: Arc<Woken>,
     pub(crate) member: Member,
+    /// The number of this start on its machine.
+    life: u64,
     /// For each of [`THREADS`]: the disk that it waits for, and since when.
     waits: [Option<(Wait, Duration)>; THREADS.len()],
     pub(crate) outbox: Outbox,
@@ -156,6 +158,7 @@ impl Host {
         let process = Process {
             peer_client: PeerClient::new(Link { id: self.id, outbox: outbox.clone() }),
             links: peers::Links::Other(Box::new(Link { id: self.id, outbox: outbox.clone() })),
+            flow: world.flow,
             audit: None,
             tracer: None,
             join_secret: None,
@@ -179,6 +182,7 @@ impl Host {
             tasks,
             tasks_woken: Arc::new(Woken(AtomicBool::new(true))),
             member,
+            life: self.lives,
             waits: Default::default(),
             outbox,
             snapshots_sent: Vec::new(),
@@ -330,6 +334,9 @@ impl Running {
             journal.entries.last().is_some_and(|(last, ..)| last.index.is_multiple_of(8));
         let mut checks = world.checks();
         checks.applied(id, journal, world.now());
+        if self.member.node().is_leader() {
+            checks.leads(id, self.life, self.member.node().term());
+        }
         if is_eighth && checks.compares_states && !self.member.node().is_installing() {
             checks.state(id, self.member.applied(), state::sum(&self.member)?);
         }

@@ -11,7 +11,7 @@ use etched_member::state::peers::network::Network;
 use etched_member::state::raft::event::Event;
 use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseKeepAliveRequest};
 use etched_proto::raftpb::{Message, MessageType};
-use etched_sim::cluster::Packet;
+use etched_sim::network::Packet;
 use etched_storage::View;
 use etched_transport::Error;
 use http::{Request, Response, StatusCode};

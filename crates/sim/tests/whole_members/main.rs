@@ -7,7 +7,7 @@
 //!             └── fewer of them, as long as the same check fails: shrink
 //! ```
 //! At each index, all members must have changed the same. At every eighth index, and at the end, their whole states must
-//! be equal. `cargo xtask bugs` shows which bugs this finds. `cluster.rs` beside this folder tests raft alone.
+//! be equal. `cargo xtask bugs` shows which bugs this finds.
 
 mod checks;
 mod clients;
@@ -17,6 +17,7 @@ mod faults;
 mod full_volume;
 mod host;
 mod links;
+mod membership;
 mod operator;
 mod plan;
 mod progress;
@@ -50,6 +51,18 @@ fn run(seed: u64) -> Outcome {
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
+}
+
+/// The seeds from 1 to `fixed`, unless the variables of the next test choose others.
+fn seeds(fixed: u64) -> impl Iterator<Item = u64> {
+    let (began, seconds) = (Instant::now(), number("ETCHED_SIM_SECONDS"));
+    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let seeds = match (number("ETCHED_SEED"), seconds) {
+        (Some(seed), _) => seed..=seed,
+        (None, Some(_)) => now.as_nanos() as u64..=u64::MAX,
+        (None, None) => 1..=number("ETCHED_SIM_SEEDS").unwrap_or(fixed),
+    };
+    seeds.take_while(move |_| seconds.is_none_or(|most| began.elapsed().as_secs() < most))
 }
 
 /// New seeds for `ETCHED_SIM_SECONDS`, or the seeds from 1 to `ETCHED_SIM_SEEDS`, or `ETCHED_SEED` alone.

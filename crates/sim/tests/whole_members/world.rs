@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use etched_consensus::FlowLimits;
 use etched_fuzz::Rng;
 use etched_member::state::clock;
 use etched_member::state::config::{Config, Feature};
-use etched_sim::cluster::{FaultRates, Network};
+use etched_sim::network::{FaultRates, Network};
 
 use crate::checks::Checks;
 use crate::snapshots::Body;
@@ -54,6 +55,7 @@ pub(crate) struct World {
     pub(crate) renews_singly: bool,
     /// The settings of all members.
     pub(crate) config: Config,
+    pub(crate) flow: FlowLimits,
     pub(crate) observer: Observer,
     requests: u64,
     pub(crate) draws: u64,
@@ -77,6 +79,7 @@ impl World {
             distance: 0,
             renews_singly: rng.chance(20),
             config,
+            flow: FlowLimits::default(),
             observer: Observer { checks: Rc::new(RefCell::new(checks)), began: clock::now() },
             requests: 0,
             draws: 0,

@@ -81,6 +81,8 @@ pub struct Process {
     pub unix_time: Duration,
     /// For the simulation: the election timeouts follow from this number.
     pub seed: Option<u64>,
+    /// The simulation sets smaller limits, so that it reaches them.
+    pub flow: FlowLimits,
     pub audit: Option<Audit>,
     pub tracer: Option<Tracer>,
     pub join_secret: Option<JoinSecret>,
@@ -96,6 +98,7 @@ impl Process {
             network_threads,
             unix_time,
             seed: None,
+            flow: FlowLimits::default(),
             audit: None,
             tracer: None,
             join_secret: None,
@@ -120,6 +123,7 @@ pub fn boot<D: Disk>(
         links,
         network_threads,
         unix_time: now,
+        flow,
         seed,
         audit,
         tracer,
@@ -229,7 +233,7 @@ pub fn boot<D: Disk>(
         avoids_leadership: shared.config.has(Gate::AvoidLeadership),
         boot: now.as_nanos() as u64,
         catch_up_entries: shared.config.snapshot_catch_up_entries,
-        flow: FlowLimits::default(),
+        flow,
         seed,
     };
     let conf_state = log.start.conf_state.clone();

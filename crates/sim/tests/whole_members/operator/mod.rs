@@ -40,20 +40,9 @@ fn run(seed: u64) {
     with_clock(|runtime| LocalSet::new().block_on(runtime, script));
 }
 
-/// The variables are those of the other simulation.
 #[test]
 fn simulated_operators_lose_nothing() {
-    let (began, now) = (
-        std::time::Instant::now(),
-        std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
-    );
-    let seconds = crate::number("ETCHED_SIM_SECONDS");
-    let seeds = match (crate::number("ETCHED_SEED"), seconds) {
-        (Some(seed), _) => seed..=seed,
-        (None, Some(_)) => now.as_nanos() as u64..=u64::MAX,
-        (None, None) => 1..=crate::number("ETCHED_SIM_SEEDS").unwrap_or(FIXED_SEEDS),
-    };
-    for seed in seeds.take_while(|_| seconds.is_none_or(|most| began.elapsed().as_secs() < most)) {
+    for seed in crate::seeds(FIXED_SEEDS) {
         assert!(std::thread::spawn(move || run(seed)).join().is_ok(), "ETCHED_SEED={seed} fails");
     }
 }
