@@ -85,9 +85,8 @@ def main() -> None:
     if options.survivors and os.path.exists(RESULTS):
         with open(RESULTS, encoding="utf-8") as file:
             results = json.load(file)
-    everything = list_mutants()
-    mutants = [mutant for mutant in everything if mutant.crate in options.crates]
-    built = build.with_switches(everything, options.survivors)
+    mutants = list_mutants(options.crates)
+    built = build.with_switches(mutants, options.survivors)
     results.update((mutant.key, "unviable") for mutant in built.unviable)
     patterns = explained()
     wanted = [mutant for mutant in mutants if mutant.key not in results or is_left(mutant, results, patterns)]

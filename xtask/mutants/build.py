@@ -94,8 +94,9 @@ def with_switches(mutants: list[Mutant], continues: bool) -> Built:
     remembered, left_out = os.path.join(WORK, "left-out.json"), {}
     if continues and os.path.exists(remembered):
         left_out = json.loads(read(remembered))
-    of_crate = {crate: [mutant for mutant in mutants if mutant.crate == crate] for crate in CRATES}
-    texts = {name: text for crate in CRATES for name, text in write_crate(crate, of_crate[crate], left_out).items()}
+    crates = [crate for crate in CRATES if any(mutant.crate == crate for mutant in mutants)]
+    of_crate = {crate: [mutant for mutant in mutants if mutant.crate == crate] for crate in crates}
+    texts = {name: text for crate in crates for name, text in write_crate(crate, of_crate[crate], left_out).items()}
     listed = subprocess.run(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"], cwd=ROOT, check=True,
                             stdout=subprocess.PIPE, text=True).stdout
     for name in listed.split("\0"):
@@ -112,7 +113,7 @@ def with_switches(mutants: list[Mutant], continues: bool) -> Built:
         print(f"{len(blamed)} more mutants are left out of the build", flush=True)
         with open(remembered, "w", encoding="utf-8") as file:
             json.dump(left_out, file, indent=0)
-        texts = {name: text for crate in CRATES for name, text in write_crate(crate, of_crate[crate], left_out).items()}
+        texts = {name: text for crate in crates for name, text in write_crate(crate, of_crate[crate], left_out).items()}
     tests = [message for message in messages if message.get("executable") and message["profile"]["test"]]
     return Built({mutant for text in texts.values() for _, mutant in text.variants},
                  {mutant for mutant in mutants if left_out.get(mutant.key) == "unviable"},

@@ -12,7 +12,9 @@ from typing import Literal
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 WORK = os.path.join(ROOT, "target", "mutants")
 # In the order of their dependencies.
-CRATES = ("mvcc", "lease", "wal", "consensus", "cluster", "apply")
+CRATES = ("storage", "mvcc", "lease", "wal", "consensus", "cluster", "apply", "member")
+# Of `member`, only repair has mutants.
+REPAIR = tuple(f"crates/member/src/{folder}/" for folder in ("state/repair", "integrity/repair", "start/standby"))
 VERSION = "27.1.0"
 # The same inputs for each mutant. A failure needs no smaller example.
 SAME_INPUTS = {"ETCHED_SEED": "1", "ETCHED_FUZZ_SECONDS": "0", "PROPTEST_RNG_SEED": "1", "PROPTEST_MAX_SHRINK_ITERS": "0",
@@ -49,13 +51,15 @@ def cargo_mutants(*arguments: str) -> list[str]:
     return [program, "mutants", *arguments]
 
 
-def list_mutants() -> list[Mutant]:
+def list_mutants(crates: list[str]) -> list[Mutant]:
     """All mutants of the crates."""
-    command = cargo_mutants("--list", "--json", *(f"--package=etched-{crate}" for crate in CRATES))
+    command = cargo_mutants("--list", "--json", *(f"--package=etched-{crate}" for crate in crates))
     mutants = []
     seen: Counter[str] = Counter()
     for listed in json.loads(subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout):
         crate, file = listed["package"].removeprefix("etched-"), listed["file"]
+        if crate == "member" and not file.startswith(REPAIR):
+            continue
         key = f"{file.removeprefix('crates/').replace('/src/', '/', 1)}: {listed['name'].split(': ', 1)[1]}"
         seen.update((crate, key))
         key += f" ({seen[key]})" if seen[key] > 1 else ""

@@ -23,6 +23,8 @@ from listing import SAME_INPUTS, WORK, Mutant, Outcome
 MEMORY_KIB = 4 << 20
 # Processor time after which a long test is ended.
 SECONDS_MAX = 2
+# Each seed of these tests reaches other code, and counts as a test of its own.
+SEEDS = {"operator::simulated_operators_lose_nothing": 24}
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,7 @@ class Test:
 
     program: str
     folder: str
+    # A seed may follow, after a space.
     name: str
 
 
@@ -45,10 +48,11 @@ class Baseline:
 
 def run(test: Test, seconds: float, **environment: str) -> tuple[int, float]:
     """Runs a test with at most this much processor time. Returns its wait status, and the time that it has used."""
+    name, _, seed = test.name.partition(" ")
     limits = f'ulimit -v {MEMORY_KIB}; ulimit -c 0; ulimit -St {int(seconds)}; exec "$0" --exact "$1"'
     with tempfile.TemporaryDirectory() as folder, subprocess.Popen(
-            ["sh", "-c", limits, test.program, test.name], cwd=test.folder, start_new_session=True,
-            env={**os.environ, **SAME_INPUTS, **environment, "TMPDIR": folder},
+            ["sh", "-c", limits, test.program, name], cwd=test.folder, start_new_session=True,
+            env={**os.environ, **SAME_INPUTS, **environment, "ETCHED_SEED": seed or "1", "TMPDIR": folder},
             stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         # For a test that waits for ever. Other programs may make a test slow, so this limit is much higher.
         timer = threading.Timer(15 + 5 * seconds, os.killpg, (process.pid, signal.SIGKILL))
@@ -79,6 +83,7 @@ def baselines(program: str, folder: str, pool: ThreadPoolExecutor) -> dict[Test,
     if not os.path.exists(remembered) or os.path.getmtime(remembered) < os.path.getmtime(program):
         listed = subprocess.run([program, "--list"], check=True, stdout=subprocess.PIPE, text=True).stdout
         names = [line.removesuffix(": test") for line in listed.splitlines() if line.endswith(": test")]
+        names += [f"{name} {seed}" for name in names for seed in range(2, SEEDS.get(name, 1) + 1)]
         found = list(pool.map(baseline, (Test(program, folder, name) for name in names)))
         os.makedirs(os.path.dirname(remembered), exist_ok=True)
         with open(remembered, "w", encoding="utf-8") as file:
