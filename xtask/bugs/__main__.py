@@ -6,7 +6,7 @@ The bugs of `bugs.toml` are written into a copy of the repository, which is buil
 one of them on. A test that fails runs again without the bug, and must then pass.
 With `--members`, only the simulation of whole members is built, optimised, and only its tests look for the bugs.
 With `--gate`, only the seeds of `cargo xtask test` are tried, and one finder is enough for a bug.
-The output is a table.
+The output is a table. `--check` only checks that the texts to be replaced are still there.
 """
 
 import json
@@ -122,6 +122,9 @@ def find(programs: Programs, finder: str, bug: dict[str, Any], seeds: dict[str, 
 def main() -> None:
     """Looks for the named bugs, or for all."""
     bugs = tomllib.loads((HERE / "bugs.toml").read_text(encoding="utf-8"))["bug"]
+    if sys.argv[1:] == ["--check"]:
+        print(f"{len(bugs)} known bugs fit into {len(with_bugs(bugs))} files")
+        return
     known = [bug["name"] for bug in bugs]
     only_members = sys.argv[1:2] == ["--members"]
     as_gate = sys.argv[1:2] == ["--gate"]

@@ -116,7 +116,8 @@ fn lint() -> Plan {
     let mut clippy = tools::cargo(&["clippy", "--workspace", "--all-targets", "--keep-going"]);
     clippy.args(["--", "-D", "warnings"]);
     let others = tools::command(".", "python3", &["-B", "xtask/lint"]);
-    only_tests(vec![tools::cargo(&["fmt", "--all", "--check"]), clippy, doc, others])
+    let bugs = tools::command(".", "python3", &["-B", "xtask/bugs", "--check"]);
+    only_tests(vec![tools::cargo(&["fmt", "--all", "--check"]), clippy, doc, others, bugs])
 }
 
 /// The unit tests, among them those of `tidy`. One test of the programs is named too, so that the same build makes them.
