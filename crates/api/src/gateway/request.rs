@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::http::request_body::HttpRequestBody;
 use crate::state::Api;
-use crate::state::large_answers::SMALL_BYTES;
+use crate::state::memory::SMALL_BYTES;
 use crate::v3rpc::intake::Intake;
 use etched_net::grpc::{self, Arrival, ChunkSource, PREFIX};
 

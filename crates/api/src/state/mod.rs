@@ -2,7 +2,7 @@
 
 mod clients;
 mod held_keys;
-pub(crate) mod large_answers;
+pub(crate) mod memory;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use etched_net::grpc::{Method, MethodCounters};
 use clients::Clients;
 pub use clients::RequestCount;
 use held_keys::HeldKeys;
-use large_answers::LargeAnswers;
+use memory::Memory;
 
 /// Most snapshots that are made at the same time, because each has a thread. Further ones wait until their deadline.
 const SNAPSHOTS_MAX: usize = 8;
@@ -35,8 +35,8 @@ pub struct Api {
     pub(super) writes: Writes,
     /// Number of open watch streams.
     pub(super) watch_streams: AtomicUsize,
-    /// The memory for large answers.
-    pub(super) large: LargeAnswers,
+    /// The memory for requests and answers.
+    pub(super) memory: Memory,
     /// Keys that calls of Lock and Campaign use.
     pub(super) held_keys: HeldKeys,
     pub(super) slow_reads: SlowReads,
@@ -81,7 +81,7 @@ impl Api {
             writes: Writes::new(Arc::clone(&member)),
             watch_streams: AtomicUsize::new(0),
             member,
-            large: LargeAnswers::default(),
+            memory: Memory::default(),
             held_keys: HeldKeys::default(),
             slow_reads: SlowReads::new(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),

@@ -201,7 +201,7 @@ impl Call {
 
     /// An answer counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
-        let _unsent = self.shared.large.unsent.share_now(message.len());
+        let _unsent = self.shared.memory.unsent.share_now(message.len());
         on_read_pool(move || message.gzip()).await
     }
 
@@ -287,7 +287,7 @@ impl Call {
                 self.ending.with(Code::Ok);
                 let message = match message {
                     Framed::Whole(bytes) => {
-                        self.shared.large.count_unsent(self.caller, bytes).into()
+                        self.shared.memory.count_unsent(self.caller, bytes).into()
                     }
                     // It has a share already.
                     large @ Framed::Large(_) => large,

@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::Status;
 
 use crate::state::Api;
-use crate::state::large_answers::{SMALL_BYTES, Share, TICK};
+use crate::state::memory::{SMALL_BYTES, Share, TICK};
 
 /// A request up to this size does not wait while there is room. It may be a transaction that needs no quorum.
 const UNQUEUED_BYTES_MAX: usize = 128 << 10;
@@ -100,7 +100,7 @@ impl Intake {
                     } else {
                         return Poll::Ready(Ok(()));
                     };
-                    *state = State::Unqueued(shared.large.unqueued.share_now(bytes));
+                    *state = State::Unqueued(shared.memory.unqueued.share_now(bytes));
                 }
                 State::Unqueued(share) => {
                     return Poll::Ready(grow(shared, share, arrival.received));
@@ -112,7 +112,7 @@ impl Intake {
 
 impl State {
     fn new(shared: &Api, is_queued: bool, expected: usize) -> Result<Self, Status> {
-        let (queued, unqueued) = (&shared.large.write_requests, &shared.large.unqueued);
+        let (queued, unqueued) = (&shared.memory.write_requests, &shared.memory.unqueued);
         if !is_queued {
             Ok(Self::Unqueued(unqueued.share_now(0)))
         } else if let Some(share) = queued.try_share(expected) {
@@ -146,7 +146,7 @@ impl Admitted {
         self.ticks >= STALL_TICKS
             && arrival.received < arrival.expected
             && self.share.is_wanted()
-            && shared.large.unqueued.used().by_all + arrival.expected
+            && shared.memory.unqueued.used().by_all + arrival.expected
                 <= unqueued_bytes_max(shared) / 4 * 3
     }
 
@@ -175,7 +175,7 @@ impl Admitted {
 /// goes to the client that causes it.
 fn grow(shared: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
     let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
-    let pool = &shared.large.unqueued;
+    let pool = &shared.memory.unqueued;
     let (used, largest) = (pool.used(), shared.config.message_limit());
     let all = unqueued_bytes_max(shared);
     let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
@@ -187,7 +187,7 @@ fn grow(shared: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
 }
 
 fn unqueued_bytes_max(shared: &Api) -> usize {
-    shared.large.unqueued.bytes.max(shared.config.message_limit().saturating_mul(MESSAGES_MIN))
+    shared.memory.unqueued.bytes.max(shared.config.message_limit().saturating_mul(MESSAGES_MIN))
 }
 
 fn too_many_requests() -> Status {

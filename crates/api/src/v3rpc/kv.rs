@@ -28,7 +28,7 @@ use super::reply::reply;
 use super::whole_answer::{self, Reserved, as_txn, check_size};
 use super::write::Write;
 use crate::state::Api;
-use crate::state::large_answers::{LARGE_BYTES, SMALL_BYTES};
+use crate::state::memory::{LARGE_BYTES, SMALL_BYTES};
 use etched_net::grpc::{Framed, Method};
 use etched_net::origin::Origin;
 
@@ -95,7 +95,7 @@ async fn answer_on_pool(
     let (reading, caller) = (Arc::clone(shared), Origin::caller());
     on_read_pool(move || {
         let started = Instant::now();
-        let most = reading.large.one_piece_max(caller);
+        let most = reading.memory.one_piece_max(caller);
         let (answer, revision) =
             reading.reader.answer(&request, most).map_err(|error| reading.failed(&error))?;
         if request.range_end.is_empty() {
@@ -149,7 +149,7 @@ async fn read_large(
         on_read_pool(move || Ok((Estimator::exact(&reader).range(&request), request))).await?;
     check_size(shared, estimate, || as_txn(pb::request_op::Request::RequestRange(request.clone())))
         .await?;
-    let reserved = Reserved::of(shared, &shared.large.reads, estimate.answer, 0).await;
+    let reserved = Reserved::of(shared, &shared.memory.reads, estimate.answer, 0).await;
     let shared = Arc::clone(shared);
     read_bytes(estimate.work, move || {
         let (answer, revision) =
@@ -161,8 +161,8 @@ async fn read_large(
 
 fn range_at_once(shared: &Api, request: &pb::RangeRequest) -> Result<Option<Framed>, Status> {
     // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
-    let used = shared.large.unsent.used();
-    let is_busy = used.by_caller >= LARGE_BYTES || used.by_all >= shared.large.unsent.bytes;
+    let used = shared.memory.unsent.used();
+    let is_busy = used.by_caller >= LARGE_BYTES || used.by_all >= shared.memory.unsent.bytes;
     let answer =
         shared.reader.range_at_once(request, if is_busy { SMALL_BYTES } else { LARGE_BYTES });
     let Some((mut answer, revision)) = answer.map_err(|error| shared.failed(&error))? else {
@@ -299,7 +299,7 @@ async fn answer_read_only(
     };
     check_size(&shared, estimate, || (*request).clone()).await?;
     let reserved =
-        Reserved::of(&shared, &shared.large.reads, estimate.answer, estimate.compared).await;
+        Reserved::of(&shared, &shared.memory.reads, estimate.answer, estimate.compared).await;
     let reading = Arc::clone(&shared);
     let (answer, reserved) = read_bytes(estimate.work, move || {
         let (answer, revision) =

@@ -26,7 +26,7 @@ use super::pieces::{self, Sender};
 use super::reply::check_length;
 use super::whole_answer;
 use crate::state::Api;
-use crate::state::large_answers::{HOLD, LARGE_BYTES, Share, TICK};
+use crate::state::memory::{HOLD, LARGE_BYTES, Share, TICK};
 use etched_net::grpc::{Framed, GzipMessage, PREFIX};
 use etched_net::origin::Origin;
 
@@ -69,7 +69,7 @@ pub(super) async fn stream_in_chunks(
         let (message, share) = answer.compress(start, end).await?;
         return whole_answer::send_message(shared, share, message).await;
     }
-    pieces::message(&shared.large, |to| async move { answer.send(&to, start, end).await }).await
+    pieces::message(&shared.memory, |to| async move { answer.send(&to, start, end).await }).await
 }
 
 struct ByWindows {
@@ -106,7 +106,7 @@ impl ByWindows {
     /// Makes the whole compressed message, because its length is known only at the end.
     async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, Share), Status> {
         let (shared, bytes) = (Arc::clone(&self.shared), self.left.min(self.usual_window()));
-        let mut share = self.unpinning(shared.large.reads.share(self.left + bytes)).await;
+        let mut share = self.unpinning(shared.memory.reads.share(self.left + bytes)).await;
         let mut gzip = GzipMessage::default().push(&start[PREFIX..])?;
         while !self.range.is_done() {
             self.unpin_in_time();
@@ -124,7 +124,7 @@ impl ByWindows {
     }
 
     fn usual_window(&self) -> usize {
-        (self.shared.large.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
+        (self.shared.memory.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
     }
 
     /// Sends the part of a window that the client does not have yet. Returns false if it had to give the window up.
@@ -163,7 +163,7 @@ impl ByWindows {
     /// Reads the next window. Also returns its share of the memory.
     async fn read(&mut self, to: &Sender) -> Result<(Window, Share), Status> {
         let shared = Arc::clone(&self.shared);
-        let (pool, most) = (&shared.large.reads, self.left.min(self.window_max));
+        let (pool, most) = (&shared.memory.reads, self.left.min(self.window_max));
         loop {
             // Many answers take smaller windows, unless that makes them read more.
             let part = if self.scattered { most } else { (to.equal_part() / 4).max(LARGE_BYTES) };

@@ -13,7 +13,7 @@ use etched_apply::error::Error;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::state::large_answers::{LargeAnswers, SMALL_BYTES, Share, TICK};
+use crate::state::memory::{Memory, SMALL_BYTES, Share, TICK};
 use etched_net::grpc::{ChunkSource, Framed};
 use etched_net::origin::Origin;
 
@@ -97,7 +97,7 @@ impl Sender {
 }
 
 /// Runs `sending` as a part of this call, until the client leaves. Its error comes after its pieces.
-pub(super) fn spawn<F>(memory: &LargeAnswers, sending: impl FnOnce(Sender) -> F) -> Receiver
+pub(super) fn spawn<F>(memory: &Memory, sending: impl FnOnce(Sender) -> F) -> Receiver
 where
     F: Future<Output = Result<(), Status>> + 'static,
 {
@@ -121,7 +121,7 @@ where
 /// call. A later error cuts the message short. Then it is shorter than its announced length, so no client takes it for
 /// an answer.
 pub(super) async fn message<F>(
-    memory: &LargeAnswers,
+    memory: &Memory,
     sending: impl FnOnce(Sender) -> F,
 ) -> Result<Framed, Status>
 where
@@ -168,7 +168,7 @@ mod tests {
     use tokio::task::LocalSet;
 
     use super::*;
-    use crate::state::large_answers::{HOLD, MemoryPool};
+    use crate::state::memory::{HOLD, MemoryPool};
 
     fn run(test: impl Future<Output = ()>) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn a_message_that_ends_too_soon_is_an_error() {
         run(async {
-            let memory = LargeAnswers::default();
+            let memory = Memory::default();
             let answer = message(&memory, |to| async move {
                 to.send(prefix(3)).await?;
                 to.send(Bytes::from_static(&[1, 2])).await
@@ -225,7 +225,7 @@ mod tests {
         run(async {
             let alive = Arc::new(());
             let held = Arc::clone(&alive);
-            let memory = LargeAnswers::default();
+            let memory = Memory::default();
             let answer = message(&memory, |to| async move {
                 let _held = held;
                 to.send(prefix(9)).await?;

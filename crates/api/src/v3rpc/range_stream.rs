@@ -53,7 +53,7 @@ pub(super) async fn range_stream(
             let stream = stream.map_err(|error| shared.failed(&error))?;
             let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
             let expected = Estimator::quick(&shared.reader).range(&first).answer;
-            pieces::spawn(&call.shared.large, |to| send_chunks(shared, stream, expected, to))
+            pieces::spawn(&call.shared.memory, |to| send_chunks(shared, stream, expected, to))
         } else {
             sorted(shared, message).await?
         };
@@ -81,7 +81,7 @@ async fn send_chunks(
     mut expected: usize,
     to: Sender,
 ) -> Result<(), Status> {
-    let (memory, caller) = (&shared.large, Origin::caller());
+    let (memory, caller) = (&shared.memory, Origin::caller());
     // A message that is read again must have the same bytes. The client has `sent` of them.
     let (header, mut sent) = (shared.header(0), 0);
     loop {
@@ -153,7 +153,7 @@ async fn sorted(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Receiver,
     let (messages, share) =
         on_read_pool(move || Ok((split(whole, bytes, compresses)?, share))).await?;
     let sending = Arc::clone(&shared);
-    Ok(pieces::spawn(&shared.large, |to| async move {
+    Ok(pieces::spawn(&shared.memory, |to| async move {
         whole_answer::send_all(&sending, &to, share, messages).await?;
         to.send(END).await
     }))

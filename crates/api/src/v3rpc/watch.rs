@@ -49,7 +49,7 @@ pub(super) fn watch(
 ) -> Response<Body> {
     let shared = Arc::clone(&call.shared);
     let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
-    let outbox_bytes = shared.large.limit.map_or(OUTBOX_BYTES, |_| shared.large.events / streams);
+    let outbox_bytes = shared.memory.limit.map_or(OUTBOX_BYTES, |_| shared.memory.events / streams);
     let stream = Arc::new(shared.hub.open_stream(Limits {
         outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
         fragment_bytes: shared.config.message_limit(),
@@ -191,7 +191,7 @@ impl Replies {
 
     fn encode(&mut self) -> Bytes {
         let started = Instant::now();
-        let part = self.shared.large.events / self.shared.watch_streams.load(Ordering::Relaxed);
+        let part = self.shared.memory.events / self.shared.watch_streams.load(Ordering::Relaxed);
         let (chunk, replies, events) = self.chunks.next(match self.encoding {
             Encoding::Identity => part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES),
             // Only whole messages can be compressed.

@@ -23,7 +23,7 @@ use super::pieces::{self, Sender};
 use super::reply::reply;
 use crate::spill::Spilled;
 use crate::state::Api;
-use crate::state::large_answers::{HOLD, MemoryPool, SMALL_BYTES, Share};
+use crate::state::memory::{HOLD, MemoryPool, SMALL_BYTES, Share};
 use etched_net::grpc::{Framed, PREFIX};
 use etched_net::origin::Origin;
 
@@ -43,8 +43,8 @@ impl Reserved {
         if bytes <= SMALL_BYTES {
             return Some(Self::OnePiece(None));
         }
-        let fits = bytes <= shared.large.one_piece_max(Origin::caller());
-        fits.then(|| Self::OnePiece(Some(shared.large.unsent.share_now(bytes))))
+        let fits = bytes <= shared.memory.one_piece_max(Origin::caller());
+        fits.then(|| Self::OnePiece(Some(shared.memory.unsent.share_now(bytes))))
     }
 
     /// Waits for the memory of an answer of about `bytes`, and of `other` bytes that are read before it.
@@ -59,7 +59,7 @@ impl Reserved {
     /// The share for sending so many bytes piece by piece. They may differ from the estimate.
     pub(super) fn into_share(self, shared: &Api, bytes: usize) -> Share {
         match self {
-            Self::OnePiece(_) => shared.large.reads.share_now(bytes),
+            Self::OnePiece(_) => shared.memory.reads.share_now(bytes),
             Self::Pieces(mut share) => {
                 share.resize(bytes);
                 share
@@ -70,7 +70,7 @@ impl Reserved {
 
 /// The memory limit, if an answer of so many bytes does not fit into it.
 pub(super) fn exceeded_limit(shared: &Api, bytes: usize) -> Option<usize> {
-    shared.large.limit.filter(|limit| bytes > limit / 8 * 3)
+    shared.memory.limit.filter(|limit| bytes > limit / 8 * 3)
 }
 
 /// Measures the answer to a request whose estimate is too large. The caller has checked the permissions.
@@ -85,7 +85,7 @@ pub(super) async fn check_size(
     if exceeded_limit(shared, estimate.answer).is_none() {
         return Ok(());
     }
-    let reserved = Reserved::of(shared, &shared.large.reads, 0, estimate.compared).await;
+    let reserved = Reserved::of(shared, &shared.memory.reads, 0, estimate.compared).await;
     let (reading, request) = (Arc::clone(shared), request());
     let measure = move || {
         let _reserved = reserved;
@@ -119,7 +119,7 @@ pub(super) async fn send(
         *share = None;
     }
     let bytes = answer.wire_len();
-    if bytes <= SMALL_BYTES || bytes <= shared.large.one_piece_max(Origin::caller()) {
+    if bytes <= SMALL_BYTES || bytes <= shared.memory.one_piece_max(Origin::caller()) {
         return reply(&answer);
     }
     let (share, compresses) = (reserved.into_share(&shared, 2 * bytes), Origin::compresses());
@@ -144,7 +144,7 @@ pub(super) async fn send_message(
         message.advance(PREFIX);
         send_all(&sending, &to, share, message).await
     };
-    pieces::message(&shared.large, send).await
+    pieces::message(&shared.memory, send).await
 }
 
 /// Sends bytes that cannot be made again.
@@ -189,7 +189,7 @@ pub(super) async fn send_or_spill(
     let (shared, rest) = (Arc::clone(shared), data.clone());
     let write = move || {
         let path = shared.config.paths().member.join(format!("answer-{:x}", shared.next_id()));
-        Ok(shared.large.spill.write(&path, shared.disk_available_bytes(), &rest))
+        Ok(shared.memory.spill.write(&path, shared.disk_available_bytes(), &rest))
     };
     match read_bytes(data.len(), write).await? {
         Ok(spilled) => {

@@ -20,7 +20,7 @@ use super::estimate::{Estimate, Estimator};
 use super::reply::{mismatch, reply};
 use super::whole_answer::{self, Reserved, as_txn, check_size, exceeded_limit};
 use crate::state::Api;
-use crate::state::large_answers::{SMALL_BYTES, Share, TICK};
+use crate::state::memory::{SMALL_BYTES, Share, TICK};
 use etched_net::grpc::Framed;
 use etched_net::origin::Origin;
 
@@ -110,7 +110,7 @@ impl Write {
             self.estimate =
                 on_read_pool(move || Ok(Estimator::exact(&reader).txn(&request))).await?;
         }
-        let (bytes, pool) = (self.estimate.answer, &shared.large.write_answers);
+        let (bytes, pool) = (self.estimate.answer, &shared.memory.write_answers);
         if exceeded_limit(shared, bytes).is_some() {
             catch_up(shared).await?;
             if is_allowed() {
@@ -120,7 +120,7 @@ impl Write {
         let reserved = shared.writes.in_time(Reserved::of(shared, pool, bytes, 0)).await?;
         let borrowed = match bytes.saturating_mul(2).saturating_sub(pool.bytes) {
             0 => None,
-            lacking => Some(shared.large.reads.share(lacking).await),
+            lacking => Some(shared.memory.reads.share(lacking).await),
         };
         Ok((reserved, borrowed))
     }

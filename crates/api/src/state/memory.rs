@@ -34,7 +34,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct LargeAnswers {
+pub(crate) struct Memory {
     /// The memory limit that the pools are parts of.
     pub(crate) limit: Option<usize>,
     /// Large writes, from their first bytes to their outcome.
@@ -54,7 +54,7 @@ pub(crate) struct LargeAnswers {
     pub(crate) spill: SpillFile,
 }
 
-impl Default for LargeAnswers {
+impl Default for Memory {
     fn default() -> Self {
         let Budgets { limit, requests, answers, .. } = etched_budgets::get();
         Self {
@@ -72,7 +72,7 @@ impl Default for LargeAnswers {
     }
 }
 
-impl LargeAnswers {
+impl Memory {
     /// Bytes of the largest answer that a caller may get in one piece now.
     pub(crate) fn one_piece_max(&self, caller: CallerId) -> usize {
         self.unsent.room(caller).clamp(SMALL_BYTES, LARGE_BYTES)
