@@ -52,6 +52,9 @@ fn config() -> Config {
         log_segment_bytes: 32 << 20,
         commit_bytes: usize::MAX,
         election_timeout: Duration::from_secs(3600),
+        // The warning about a slow request allocates.
+        warning_apply: Duration::from_secs(3600),
+        warning_request: Duration::from_secs(3600),
         ..Config::default()
     }
 }

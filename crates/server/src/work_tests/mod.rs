@@ -104,7 +104,7 @@ async fn transactions(member: &mut Member, client: &mut Client, count: usize) {
 }
 
 /// Returns the work of `rounds` of `round`, per operation. Everything is flushed before, so that each measurement
-/// begins in the same state.
+/// begins in the same state. The member's clock stands still, because a slow read or renewal causes other work.
 async fn measure(
     member: &mut Member,
     client: &mut Client,
@@ -112,6 +112,10 @@ async fn measure(
     operations: usize,
     round: impl AsyncFn(&mut Member, &mut Client),
 ) -> Work {
+    tokio::time::pause();
+    // While a blocking task runs, a paused clock does not jump to the next timer.
+    let (_measuring, measured) = tokio::sync::oneshot::channel::<()>();
+    tokio::task::spawn_blocking(|| measured.blocking_recv());
     for _ in 0..ROUNDS_BEFORE {
         round(member, client).await;
     }
@@ -123,6 +127,7 @@ async fn measure(
         round(member, client).await;
     }
     rest().await;
+    tokio::time::resume();
     Work::between(before, so_far(), rounds * operations)
 }
 
