@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// After this time, a write is tried again on another member.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// The real disk, except that its syncs wait while the gate is shut.
+/// The real disk, except that its syncs only wait while the gate is shut. Real syncs could stall a member at any time.
 #[derive(Clone)]
 struct StallingDisk(Arc<Gate>);
 
@@ -89,9 +89,9 @@ impl Disk for StallingDisk {
         RealDisk.remove_dir(dir)
     }
 
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+    fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
         self.0.pass();
-        RealDisk.sync_dir(dir)
+        Ok(())
     }
 }
 
@@ -106,7 +106,7 @@ impl DiskFile for StallingFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.1.pass();
-        self.0.sync_data()
+        Ok(())
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
@@ -293,10 +293,10 @@ fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer(
     let mut last = cluster.leader().put("last");
     assert!(cluster.is_done(&mut last, PATIENCE));
     let shared = cluster.leader().shared();
+    let began = Instant::now();
     let renewed = shared.internals().lessor.lock().renew(7, shared.now());
     assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "it has not run out, nor been revoked");
     // Nothing renews the lease any more, and the other members still commit before the leader's disk answers.
-    let began = Instant::now();
     while shared.lessor().time_to_live(7, shared.now(), false).is_some() {
         assert!(began.elapsed() < PATIENCE, "it lives for ever");
         for follower in cluster.followers() {
