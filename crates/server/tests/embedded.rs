@@ -178,12 +178,21 @@ async fn a_member_stops_at_once_although_its_clients_stay() {
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
 }
 
+/// Linux still lists a thread for a moment after it was joined, with a flag that says that it exits.
+fn is_running(thread: &Path) -> bool {
+    const PF_EXITING: u64 = 4;
+    let Ok(stat) = std::fs::read_to_string(thread.join("stat")) else { return false };
+    let flags = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(6));
+    flags.and_then(|flags| flags.parse::<u64>().ok()).expect("a number") & PF_EXITING == 0
+}
+
 /// What a process has: threads, open files, bytes of memory.
 fn possessions() -> [usize; 3] {
-    let count = |folder: &str| std::fs::read_dir(folder).expect("Linux has it").count();
+    let list = |folder: &str| std::fs::read_dir(folder).expect("Linux has it").flatten();
+    let threads = list("/proc/self/task").filter(|thread| is_running(&thread.path())).count();
     let pages = std::fs::read_to_string("/proc/self/statm").expect("Linux has it");
     let pages = pages.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok());
-    [count("/proc/self/task"), count("/proc/self/fd"), pages.expect("a number") * 4096]
+    [threads, list("/proc/self/fd").count(), pages.expect("a number") * 4096]
 }
 
 /// `ETCHED_STARTS=1000` makes it a longer test.
