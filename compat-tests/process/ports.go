@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"sync/atomic"
+	"syscall"
 )
 
 // The ports lie below the kernel's ephemeral range, so that no outgoing connection can take one first.
@@ -38,6 +39,9 @@ func ReservePorts() (client, peer string, release func(), err error) {
 }
 
 func isFree(address string) bool {
+	// A child that is forked now would keep the listener open until it runs its program.
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
 	listener, err := net.Listen("tcp", address)
 	if err == nil {
 		listener.Close()
