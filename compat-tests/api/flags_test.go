@@ -190,7 +190,11 @@ func TestACompactionGoesInBatchesWithRestsAsTheFlagsSay(t *testing.T) {
 				before, began := batches(), time.Now()
 				Call(c, c.KV.Compact, &pb.CompactionRequest{Revision: 41, Physical: true})
 				took := time.Since(began)
-				c.Notef("two thousand keys with two revisions each", "in ten batches %v, at least half a second %v", batches() >= before+10, took > 500*time.Millisecond)
+				c.Notef("two thousand keys with two revisions each", "in ten batches %v", batches() >= before+10)
+				// On a busy machine, a compaction without rests can take as long.
+				if flags != nil {
+					require.Greater(c, took, 500*time.Millisecond)
+				}
 			}, flags...)
 		})
 	}

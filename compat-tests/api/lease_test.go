@@ -26,10 +26,11 @@ func leasedPut(c *Case, key string, lease int64) {
 }
 
 // timeToLive asks and records with the keys in order (etcd's have none) and the seconds left
-// checked against a window instead of recorded.
-func timeToLive(c *Case, step string, id, atLeast, atMost int64) {
+// checked against a window instead of recorded. The lease has lost at most the time since `began`.
+func timeToLive(c *Case, step string, id int64, began time.Time, atMost int64) {
 	c.Helper()
 	answer := Call(c, c.Lease.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: id, Keys: true})
+	atLeast := int64(float64(answer.GrantedTTL) - time.Since(began).Seconds())
 	if answer.TTL < atLeast || answer.TTL > atMost {
 		c.Errorf("%s: TTL %d is not in %d..%d", step, answer.TTL, atLeast, atMost)
 	}
@@ -70,6 +71,7 @@ func TestLeaseGrantTakesOwnAndGivenIds(t *testing.T) {
 
 func TestLeaseRevokeDeletesAllItsKeysInOneRevision(t *testing.T) {
 	OnBoth(t, func(c *Case) {
+		began := time.Now()
 		c.Grant(7, 600)
 		c.Grant(8, 600)
 		for _, key := range []string{"m", "b", "z", "a", "q"} {
@@ -81,8 +83,8 @@ func TestLeaseRevokeDeletesAllItsKeysInOneRevision(t *testing.T) {
 		c.Put("free", "1")
 		s := c.OpenWatch()
 		s.Create("watch", watchAll())
-		timeToLive(c, "keys of 7", 7, 598, 600)
-		timeToLive(c, "keys of 8", 8, 598, 600)
+		timeToLive(c, "keys of 7", 7, began, 600)
+		timeToLive(c, "keys of 8", 8, began, 600)
 		Ask(c, "revoke", c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 7})
 		if got := Describe(s.Next("events in byte order").Events); got != "D:a= D:b=" {
 			c.Errorf("events: %s", got)
@@ -104,11 +106,12 @@ func TestLeaseTimeToLiveOfAnUnknownLeaseIsMinusOne(t *testing.T) {
 				c.Errorf("%v", answer)
 			}
 		}
+		began := time.Now()
 		c.Grant(5, 60)
-		timeToLive(c, "rounded down, no keys", 5, 58, 59)
+		timeToLive(c, "rounded down, no keys", 5, began, 59)
 		leasedPut(c, "b", 5)
 		leasedPut(c, "a", 5)
-		timeToLive(c, "with keys", 5, 57, 59)
+		timeToLive(c, "with keys", 5, began, 59)
 		answer, err := c.Lease.LeaseTimeToLive(c.Context(), &pb.LeaseTimeToLiveRequest{ID: 5})
 		if err != nil || len(answer.Keys) != 0 {
 			c.Errorf("keys were not asked for: %v %v", answer, err)
@@ -161,12 +164,13 @@ func TestLeaseKeepAliveAnswersEachRequestOfTheStream(t *testing.T) {
 
 func TestLeaseExpiryDeletesItsKeysInOneRevision(t *testing.T) {
 	OnBoth(t, func(c *Case) {
-		c.Grant(5, 2)
 		c.Grant(6, 600)
+		leasedPut(c, "stays", 6)
+		asked := time.Now()
+		c.Grant(5, 2)
 		for _, key := range []string{"c", "a", "b"} {
 			leasedPut(c, key, 5)
 		}
-		leasedPut(c, "stays", 6)
 		s := c.OpenWatch()
 		r := watchAll()
 		r.PrevKv = true
@@ -175,7 +179,7 @@ func TestLeaseExpiryDeletesItsKeysInOneRevision(t *testing.T) {
 		if got := Describe(s.Next("expiry").Events); got != "D:a= D:b= D:c=" {
 			c.Errorf("events: %s", got)
 		}
-		if took := time.Since(began); took < time.Second || took > 6*time.Second {
+		if took := time.Since(began); time.Since(asked) < 2*time.Second || took > 6*time.Second {
 			c.Errorf("a lease of 2 s expired after %v", took)
 		}
 		c.Everything("after")
@@ -230,9 +234,10 @@ func TestLeasesOutliveARestartWithTheirFullTTL(t *testing.T) {
 		leasedPut(c, "b", 6)
 		leasedPut(c, "gone", 7)
 		Call(c, c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 7})
+		began := time.Now()
 		c.Crash()
-		timeToLive(c, "5", 5, 97, 101)
-		timeToLive(c, "6", 6, 197, 201)
+		timeToLive(c, "5", 5, began, 101)
+		timeToLive(c, "6", 6, began, 201)
 		Ask(c, "7 stays revoked", c.Lease.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: 7})
 		Ask(c, "list", c.Lease.LeaseLeases, &pb.LeaseLeasesRequest{})
 		Ask(c, "revoke works", c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 5})

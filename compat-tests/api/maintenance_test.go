@@ -41,11 +41,12 @@ func TestClusterTokenAndNameGiveOtherClusterIds(t *testing.T) {
 }
 
 // settled waits for the cluster and storage version, the last a fresh server writes by itself.
+// It also waits for the applied index, which etcd raises only after it has answered a write.
 func settled(c *Case) {
 	c.Helper()
 	c.Eventually("storage version and four entries", func() bool {
 		s, err := c.Maintenance.Status(c.Context(), &pb.StatusRequest{})
-		return err == nil && s.StorageVersion == "3.7.0" && s.RaftAppliedIndex >= 4
+		return err == nil && s.StorageVersion == "3.7.0" && s.RaftAppliedIndex >= max(4, s.RaftIndex)
 	})
 }
 
@@ -63,6 +64,7 @@ func TestStatusShowsEveryField(t *testing.T) {
 		for _, key := range []string{"a", "b"} {
 			c.Put(key, "1")
 		}
+		settled(c)
 		after := status("after two puts")
 		if after.RaftIndex != fresh.RaftIndex+2 || after.RaftAppliedIndex != after.RaftIndex {
 			c.Errorf("index %d, applied %d after two puts at %d", after.RaftIndex, after.RaftAppliedIndex, fresh.RaftIndex)
@@ -119,8 +121,8 @@ func TestAlarmsAreRaisedListedAndCleared(t *testing.T) {
 		alarm("clear mine", clear, me, pb.AlarmType_NOSPACE)
 		alarm("clear again", clear, me, pb.AlarmType_NOSPACE)
 		alarm("clear the other", clear, 42, pb.AlarmType_NOSPACE)
-		settled(c)
 		alarm("none left", get, 0, pb.AlarmType_NONE)
+		settled(c)
 		Ask(c, "status without alarm", c.Maintenance.Status, &pb.StatusRequest{})
 		alarm("unknown type raised", raise, me, 9)
 		alarm("unknown type listed", get, 0, pb.AlarmType_NONE)
@@ -172,6 +174,7 @@ func TestCorruptAlarmRefusesEveryWrite(t *testing.T) {
 		Refuse(c, "revoke", c.Lease.LeaseRevoke, &pb.LeaseRevokeRequest{ID: 5}, codes.DataLoss, corrupt)
 		Ask(c, "range", c.KV.Range, all())
 		Ask(c, "read-only txn", c.KV.Txn, then(get("a")))
+		settled(c)
 		Ask(c, "status", c.Maintenance.Status, &pb.StatusRequest{})
 		cleared(c, pb.AlarmType_CORRUPT)
 		Ask(c, "put again", c.KV.Put, &pb.PutRequest{Key: []byte("a")})
