@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
@@ -18,6 +17,7 @@ use etched_mvcc::{RangeAnswer, check};
 use etched_proto::as_go::Malformed;
 use etched_proto::raw::{RangeReply, TxnReply};
 use etched_proto::{etcdserverpb as pb, txn};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::blocking::{on_read_pool, read_bytes};

@@ -4,7 +4,9 @@
 //! one, they run on the read pool for a while.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// A small read that takes so long has waited for the disk.
 const SLOW: Duration = Duration::from_millis(40);
