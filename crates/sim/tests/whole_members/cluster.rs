@@ -421,7 +421,7 @@ impl<'r> Cluster<'r> {
     }
 }
 
-fn has_left(up: &Running, id: u64) -> bool {
+pub(crate) fn has_left(up: &Running, id: u64) -> bool {
     up.member.shared.cluster().removed.contains(&id)
 }
 

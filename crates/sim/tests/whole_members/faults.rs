@@ -1,11 +1,14 @@
 //! Each fault of `progress` and `full_volume` by itself, in a new cluster. So each test run has all of them.
 
+use std::time::Duration;
+
 use etched_fuzz::Rng;
+use etched_proto::etcdserverpb as pb;
 
 use crate::cluster::{Cluster, with_clock};
 use crate::progress::{Fault, serve};
 use crate::world::{Timing, World};
-use crate::{failover, full_volume};
+use crate::{failover, full_volume, membership};
 
 const LOOPBACK: Timing = (100, 10, 0);
 const ROUND_TRIP_150_MS: Timing = (100, 10, 3);
@@ -53,11 +56,44 @@ fn reads_are_answered_when_a_round_takes_longer_than_a_second() {
 }
 
 #[test]
+fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
+    run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
+        let leader = |cluster: &Cluster<'_>| cluster.leader().map(|up| up.member.shared.member_id);
+        let (old, limit) = (leader(cluster).unwrap(), cluster.world.config.request_timeout());
+        let at = old as usize - 1;
+        cluster.hosts[at].sleeps_until = cluster.world.step + 400;
+        cluster.run_until(limit, "no election", |cluster| leader(cluster) != Some(old));
+        membership::put(cluster);
+        cluster.run_until(limit, "no write", |cluster| cluster.world.checks().seen > 1);
+        cluster.hosts[at].up.as_ref().unwrap().read(&cluster.world);
+        cluster.run_until(3 * limit, "no read", |cluster| cluster.world.checks().outcome.reads > 0);
+    });
+}
+
+#[test]
 fn a_leader_with_a_slow_log_keeps_the_leases() {
-    // The seed chooses the member at which the client renews.
-    for seed in 1..=3 {
-        run(3, LOOPBACK, seed, |cluster, rng| serve(cluster, Fault::SlowLeaderLog, rng));
-    }
+    survives(LOOPBACK, Fault::SlowLeaderLog);
+}
+
+#[test]
+fn a_renewal_does_not_wait_for_entries_that_the_leader_cannot_apply_yet() {
+    run(3, LOOPBACK, 1, |cluster, _| {
+        let second = Duration::from_secs(1);
+        let lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 10 });
+        cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
+        cluster.run_until(second, "no lease", |cluster| cluster.world.checks().outcome.answers > 0);
+        let at = cluster.leader().unwrap().member.shared.member_id as usize - 1;
+        cluster.hosts[at].delays.log = 3 * second;
+        membership::put(cluster);
+        let is_behind = |cluster: &mut Cluster<'_>| {
+            cluster.leader().is_some_and(|up| up.member.applied() < up.member.node().commit())
+        };
+        cluster.run_until(second, "no commit", is_behind);
+        cluster.leader().unwrap().renew(&cluster.world);
+        cluster
+            .run_until(second, "no renewal", |cluster| cluster.world.checks().outcome.renewals > 0);
+        assert!(is_behind(cluster));
+    });
 }
 
 #[test]

@@ -8,7 +8,7 @@ use etched_consensus::{ConfChange, ConfChangeKind, FlowLimits};
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
 
-use crate::cluster::{Cluster, is_voter, with_clock};
+use crate::cluster::{Cluster, has_left, is_voter, with_clock};
 use crate::host::cluster_member;
 use crate::plan::{Action, Kind};
 use crate::world::{HEARTBEAT_STEPS, World};
@@ -70,7 +70,7 @@ fn propose(
     }
 }
 
-fn put(cluster: &mut Cluster<'_>) {
+pub(crate) fn put(cluster: &mut Cluster<'_>) {
     let put =
         Some(pb::PutRequest { key: "k".into(), value: vec![0; 200].into(), ..Default::default() });
     cluster.propose_as_root(pb::InternalRaftRequest { put, ..Default::default() });
@@ -94,6 +94,10 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let leaving = |cluster: &Cluster<'_>| {
         cluster.hosts.iter().filter(|host| host.leaves_at < u64::MAX).count()
     };
+    // Those that have applied their own removal.
+    let aware = |cluster: &Cluster<'_>| {
+        cluster.running().filter(|up| has_left(up, up.member.shared.member_id)).count()
+    };
     for host in &mut cluster.hosts {
         host.delays.log = cluster.world.step_time() * rng.pick(&[0, 0, 4]);
     }
@@ -109,8 +113,11 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
             let kind = rng.pick(&[Kind::Start, Kind::Start, Kind::Read, Kind::TransferLeader]);
             cluster.act(&Action { step: 0, kind, seed: rng.next_u64() });
         }
-        let before = leaving(cluster);
+        let (before, aware_before) = (leaving(cluster), aware(cluster));
         cluster.step();
+        if aware(cluster) > aware_before && rng.chance(70) {
+            cluster.world.network.clear();
+        }
         if leaving(cluster) > before {
             for host in cluster.hosts.iter_mut().filter(|host| host.up.is_some()) {
                 if rng.chance(crash_chance) {
