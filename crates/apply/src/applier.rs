@@ -167,7 +167,9 @@ impl Applier {
         now: Duration,
         mode: ReplyMode,
     ) -> Result<Answer, Failure> {
-        self.refuse_under_alarm(&request)?;
+        if let Some(error) = alarm_against(&self.state.cluster.read(), &request) {
+            return Err(Failure::Refused(error));
+        }
         self.authorize(caller, &request)?;
         let (store, mut leases) = (&mut self.store, LessorLeases(&self.state.lessor));
         Ok(match request {
@@ -197,30 +199,6 @@ impl Applier {
                 self.change_cluster(|cluster| cluster.set_downgrade(request.enabled, request.ver))
             }
         })
-    }
-
-    /// etcd refuses these in apply, so that all members refuse the same.
-    fn refuse_under_alarm(&self, request: &Request) -> Result<(), Failure> {
-        let cluster = self.state.cluster.read();
-        if cluster.alarms.is_empty() {
-            return Ok(());
-        }
-        let changes_data = matches!(
-            request,
-            Request::Put(_)
-                | Request::DeleteRange(_)
-                | Request::Txn(_)
-                | Request::Compaction(_)
-                | Request::LeaseGrant(_)
-                | Request::LeaseRevoke(_)
-        );
-        if changes_data && cluster.has_alarm(pb::AlarmType::Corrupt) {
-            return Err(Failure::Refused(Error::Corrupt));
-        }
-        if cluster.has_alarm(pb::AlarmType::Nospace) && quota::adds_data(request) {
-            return Err(Failure::Refused(Error::NoSpace));
-        }
-        Ok(())
     }
 
     /// The permission at this point of the log decides, not the one at the proposal.
@@ -409,6 +387,29 @@ impl Applier {
     pub fn revision(&self) -> i64 {
         self.store.current_revision()
     }
+}
+
+/// The error for a request that an alarm forbids. etcd decides this in apply, so that all members refuse the same.
+pub fn alarm_against(cluster: &Cluster, request: &Request) -> Option<Error> {
+    if cluster.alarms.is_empty() {
+        return None;
+    }
+    let changes_data = matches!(
+        request,
+        Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Txn(_)
+            | Request::Compaction(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+    );
+    if changes_data && cluster.has_alarm(pb::AlarmType::Corrupt) {
+        return Some(Error::Corrupt);
+    }
+    if cluster.has_alarm(pb::AlarmType::Nospace) && quota::adds_data(request) {
+        return Some(Error::NoSpace);
+    }
+    None
 }
 
 /// Converts a row of the auth store for storage.

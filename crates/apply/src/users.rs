@@ -107,7 +107,7 @@ impl Users {
 }
 
 /// The permission that apply checks before it applies `request`. None if apply needs none.
-pub(crate) fn permission_for(request: &Request) -> Option<Action<'_>> {
+pub fn permission_for(request: &Request) -> Option<Action<'_>> {
     Some(match request {
         Request::Put(request) => Action::Put(request),
         Request::DeleteRange(request) => Action::DeleteRange(request),

@@ -53,9 +53,15 @@ impl OldRequest {
         (is_write || request.is_without_effect()).then_some(request)
     }
 
-    /// Whether it is a read, as for `/health`, or the tick that expires keys of the old API.
+    /// Whether it changes a key or a user of the old API. Members and versions are below `/0`.
+    pub fn is_write_of_client(&self) -> bool {
+        matches!(self.method.as_str(), "PUT" | "POST" | "DELETE")
+            && matches!(self.path.split('/').nth(1), Some("1" | "2"))
+    }
+
+    /// Whether it leaves all data of the v3 API alone, as a read for `/health` and the tick that expires old keys do.
     pub(crate) fn is_without_effect(&self) -> bool {
-        matches!(self.method.as_str(), "QGET" | "SYNC")
+        matches!(self.method.as_str(), "QGET" | "SYNC") || self.is_write_of_client()
     }
 
     fn decode(mut data: Bytes) -> Result<Self, prost::DecodeError> {
@@ -85,7 +91,7 @@ impl OldRequest {
     }
 }
 
-/// Decodes an entry of this form. The request is unknown if it is about a key of the old API.
+/// Decodes an entry of this form. The request is unknown unless it is about a member or the version.
 ///
 /// # Errors
 /// The entry is not protobuf.
@@ -148,7 +154,7 @@ mod tests {
     #[test]
     fn what_else_the_old_api_could_do_is_unknown() {
         for (path, value) in
-            [("/1/key", "v"), ("/0/members/x/attributes", "{}"), ("/0/members/1/attributes", "[")]
+            [("/0/key", "v"), ("/0/members/x/attributes", "{}"), ("/0/members/1/attributes", "[")]
         {
             let error = decoded(path, value).expect_err("unknown");
             assert!(error.contains("holds request 2,"), "{error}");

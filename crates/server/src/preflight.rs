@@ -1,23 +1,24 @@
-//! Checks of a move from etcd that change no data: the certificates, and the releases that the other members run.
+//! Checks of a move from etcd that change no data: the certificates, locked memory, and the releases that the other members run.
 
 use std::time::Duration;
 
+use etched_authentication::TokenProvider;
 use etched_cluster::member::Member;
-use etched_cluster::version::{OLDEST_MEMBER, Version};
 use etched_datadir::takeover;
 use etched_member::jobs::peer_versions::versions_of;
 use etched_member::state::config::Config;
+use etched_member::state::older_releases::{self, Situation};
 use etched_member::state::peers::ask::PeerClient;
 use tokio::task::JoinSet;
 
 use crate::tls_settings::TlsSettings;
 
 /// The time for the answer of another member. One that does not answer does not prevent the start.
-const WAIT: Duration = Duration::from_secs(2);
-/// The oldest release of etcd 3.5 that is known to check the permissions of a transaction as this server does.
-const SAME_PERMISSIONS: &str = "3.5.30";
+fn wait(config: &Config) -> Duration {
+    config.election_timeout.saturating_mul(2).clamp(Duration::from_secs(2), Duration::from_secs(10))
+}
 
-/// Why a start would refuse the certificates. Generates none.
+/// Why a start would refuse the certificates, or the keys for tokens. Generates none.
 pub fn refused_certificates(config: &Config) -> Vec<String> {
     let sides = [("clients", &config.client_tls.info), ("members", &config.peer_tls.info)];
     let refused =
@@ -26,38 +27,35 @@ pub fn refused_certificates(config: &Config) -> Vec<String> {
                 .and_then(|_| etched_tls::Server::new(info.clone()));
             Some(format!("TLS for {side}: {}", checked.err()?))
         });
-    refused.collect()
+    let tokens =
+        TokenProvider::new(&config.auth).err().map(|reason| format!("--auth-token: {reason}"));
+    refused.chain(tokens).collect()
 }
 
-/// Asks the other members for their releases, if the data directory is still that of etcd 3.4 or 3.5.
-///
-/// The transport never talks to etcd 3.4. This check only keeps a member from being converted and then left alone.
+/// Locks the memory now, as `--memory-mlock` does later in the start.
 ///
 /// # Errors
-/// Another member runs etcd 3.4.
+/// Why the system refuses that.
+pub fn try_memory_lock() -> Result<(), String> {
+    let config = Config { memory_lock: true, ..Config::default() };
+    crate::system::lock_memory(&config).map_err(|error| error.to_string())
+}
+
+/// Asks the other members for their releases, if the data directory is still that of etcd 3.4 to 3.6.
+///
+/// # Errors
+/// The release of another member is not safe in one cluster with this server.
 pub fn check_older_members(config: &Config) -> Result<(), String> {
-    let cluster = takeover::cluster_of(&config.paths());
-    let Some(cluster) =
-        cluster.filter(|found| found.members.len() > 1 && !found.version_at_least(3, 6))
-    else {
+    let Some((cluster, has_users)) = takeover::cluster_of(&config.paths()) else { return Ok(()) };
+    if cluster.members.len() < 2 || cluster.version_at_least(3, 7) || config.force_new_cluster {
         return Ok(());
-    };
+    }
+    let has_alarm = !cluster.alarms.is_empty();
+    let own = Situation { has_users, has_alarm, max_learners: config.max_learners };
     // The start itself reports why there can be no connections.
     for (name, release) in releases(config, cluster.members.into_values()).unwrap_or_default() {
-        let Some(version) = Version::parse(&release) else { continue };
-        if version < OLDEST_MEMBER && !config.force_new_cluster {
-            return Err(format!(
-                "member {name} runs etcd {release}, which would crash on the log entries of etched. Stop all members, and \
-                 then start etched on each. The data directory has not changed"
-            ));
-        }
-        // A member of etched that holds the cluster version adds a suffix.
-        if Some(version) < Version::parse(SAME_PERMISSIONS) && !release.contains('+') {
-            tracing::warn!(
-                "member {name} runs etcd {release}. If authentication is enabled, upgrade it to {SAME_PERMISSIONS} or later: \
-                 it may apply a transaction that etched refuses for a missing permission"
-            );
-        }
+        older_releases::check(&name, &release, own)
+            .map_err(|reason| format!("{reason}. The data directory has not changed"))?;
     }
     Ok(())
 }
@@ -75,9 +73,9 @@ fn releases(
             .ok()?;
         let mut asked = JoinSet::new();
         for member in members.filter(|member| member.peer_urls != config.advertise_peer_urls) {
-            let client = client.clone();
+            let (client, wait) = (client.clone(), wait(config));
             asked.spawn(async move {
-                let versions = versions_of(&client, &member, WAIT).await?;
+                let versions = versions_of(&client, &member, wait).await?;
                 Some((member.name, versions.server))
             });
         }

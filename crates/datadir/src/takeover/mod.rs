@@ -102,13 +102,18 @@ pub fn check(
     Ok(check_paths(&Paths::below(data_dir, wal_dir), progress)?.map(|examined| examined.found))
 }
 
-/// The members and versions in etcd's database. None if there is no such database, or if it is in use.
-pub fn cluster_of(paths: &Paths) -> Option<Cluster> {
+/// The members and versions in etcd's database, and whether authentication is enabled.
+/// None if there is no such database, or if it is in use.
+pub fn cluster_of(paths: &Paths) -> Option<(Cluster, bool)> {
     let (disk, progress) = (&etched_wal::disk::RealDisk, &Progress::default());
     let conversion =
         Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began: Instant::now() };
     let database = Database::open(conversion.lock(open_to_read).ok()??).ok()?;
-    Cluster::restore(|table| examine::table_rows(&database, table)).ok()
+    let rows = |table| examine::table_rows(&database, table);
+    let [auth, users, roles] =
+        [Table::Auth, Table::AuthUsers, Table::AuthRoles].map(|table| rows(table).ok());
+    let users = etched_auth_store::Store::restore(auth?, users?, roles?).ok()?;
+    Some((Cluster::restore(rows).ok()?, users.is_enabled()))
 }
 
 /// As [`check`], with all results.

@@ -46,7 +46,8 @@ async fn checked_target(shared: &MemberState, target: &str) -> Result<(Version, 
     let cluster = cluster_and_target(shared).0.ok_or(Error::ClusterVersionUnavailable)?;
     shared.wait_for_linearizable_read().await?;
     let (now, downgrade) = cluster_and_target(shared);
-    if now.map(Version::previous_minor) != Some(target) {
+    // etcd 3.4 cannot be a member, and etcd 3.5 can exit at its next start during a downgrade.
+    if now.map(Version::previous_minor) != Some(target) || shared.allows_etcd_3_5() {
         return Err(Error::InvalidDowngradeTarget);
     }
     match downgrade {

@@ -46,6 +46,13 @@ pub async fn add(
     if shared.config.strict_reconfig_check {
         check_add(shared, is_learner)?;
     }
+    // etcd 3.5 has no --max-learners, and would be the only one to refuse the entry.
+    if is_learner && shared.allows_etcd_3_5() && shared.config.max_learners > 1 {
+        shared.wait_for_linearizable_read().await?;
+        if shared.members().iter().any(|member| member.is_learner) {
+            return Err(Error::TooManyLearners);
+        }
+    }
     let kind = if is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
     let members = propose(shared, kind, id, member.json()).await?;
     Ok((member, members))
@@ -96,7 +103,9 @@ pub async fn update(
     id: u64,
     peer_urls: Vec<String>,
 ) -> Result<Vec<Member>, Error> {
-    let member = Member { id, peer_urls, ..Member::default() };
+    // etcd before 3.5.31 and 3.6.12 takes this field from the entry too. Later releases ignore it.
+    let is_learner = shared.cluster().members.get(&id).is_some_and(|member| member.is_learner);
+    let member = Member { id, peer_urls, is_learner, ..Member::default() };
     propose(shared, ConfChangeKind::UpdateNode, id, member.json()).await
 }
 

@@ -31,6 +31,7 @@ pub fn spawn<D: Disk>(
     local.spawn_local(upkeep::run(member(), stop.clone()));
     local.spawn_local(corruption::watch_store(member(), stop.clone()));
     local.spawn_local(corruption::watch_compactions(member(), stop.clone()));
+    local.spawn_local(corruption::watch_disputes(member(), stop.clone()));
     local.spawn_local(version_monitor::watch_version(member(), stop.clone()));
     local.spawn_local(version_monitor::watch_downgrade(member(), stop.clone()));
 }

@@ -44,6 +44,16 @@ use crate::state::repair::repair_state::RepairState;
 use crate::state::spans;
 use crate::state::store::Store;
 
+/// What becomes of a request in a cluster that may have members of an older etcd.
+pub(super) enum Prepared {
+    /// With `has_guard`, the outcome needs [`MemberState::remove_guard`].
+    Entry {
+        data: Bytes,
+        has_guard: bool,
+    },
+    Refused(Error),
+}
+
 /// Everything the threads of a member share. Code that needs only some parts takes these as its arguments.
 pub struct MemberState {
     pub config: Config,
@@ -231,7 +241,25 @@ impl MemberState {
         let started = clock::now();
         let id = self.raft.ids.next();
         spans::proposing(field, body);
+        let mut is_guarded = false;
         let data = match self.auth.is_enabled() {
+            _ if self.allows_older_members() => {
+                match Box::pin(self.prepare_for_older(id, credentials.credentials(), field, body))
+                    .await
+                {
+                    Ok(Prepared::Entry { data, has_guard }) => {
+                        is_guarded = has_guard;
+                        Ok(data)
+                    }
+                    Ok(Prepared::Refused(error)) => {
+                        let revision = self.reader.current_revision();
+                        let refused = Ok(Outcome { result: Err(error), revision });
+                        spans::answered(&refused);
+                        return refused;
+                    }
+                    Err(error) => Err(error),
+                }
+            }
             // Boxed, because the future of a proposal should be small.
             true => {
                 Box::pin(self.encode_with_caller(id, credentials.credentials(), field, body)).await
@@ -258,7 +286,10 @@ impl MemberState {
             }
             _ => within(Some(deadline), receiver).await,
         };
-        let outcome = self.proposal_outcome(waited, started);
+        let mut outcome = self.proposal_outcome(waited, started);
+        if is_guarded && let Ok(outcome) = &mut outcome {
+            Self::remove_guard(outcome);
+        }
         spans::answered(&outcome);
         let success = outcome.as_ref().is_ok_and(|outcome| outcome.result.is_ok());
         self.metrics.requested(TimedRequest::Proposal(field), success, clock::since(started));

@@ -14,6 +14,8 @@ pub(crate) mod leases;
 pub(crate) mod lifecycle;
 pub mod member;
 pub mod network_thread;
+mod older_members;
+pub mod older_releases;
 pub mod own_alarm;
 pub mod own_version;
 pub mod peers;

@@ -6,13 +6,14 @@
 //! gate CompactHashCheck ──> the hashes kept of compactions, the others' ─────┴──> verdict ──> alarm CORRUPT
 //! gate InitialCorruptCheck ──> hash, the others' hashes ──> they differ ──> no start
 //! ```
-//! Only the leader checks. A single member compares its own hashes of two moments. A check reads every record, so it
+//! Only the leader checks, except after an entry that an older etcd may have applied differently.
+//! A single member compares its own hashes of two moments. A check reads every record, so it
 //! also finds damaged bytes on the disk, by their checksums. Then the member ends, as it does at a start. Hashes are
 //! computed on threads of their own. These have a low priority, unless another member waits for the hash. This module
 //! never changes the store: it raises an alarm by an entry of the log.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
 use etched_mvcc::KvHash;
@@ -31,6 +32,9 @@ pub use peer_hashes::{
     HASH_KV, HashResponse, NoHash, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
 };
 use verdict::{Comparison, LocalHashes};
+
+/// The pause before the second check of a disputed entry. It also limits how often clients can cause checks.
+const DISPUTE_PAUSE: Duration = Duration::from_mins(1);
 
 /// Why a check has no result.
 #[derive(Debug, PartialEq, Eq)]
@@ -97,6 +101,40 @@ pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<boo
                 return shared.raft.inbox.push(Event::unreadable(reason));
             }
         }
+    }
+}
+
+/// Checks after apply has refused an entry that a member of an older etcd may have applied. Runs until the server stops.
+pub async fn watch_disputes(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    let checks = async {
+        loop {
+            shared.repair.disputed.notified().await;
+            let _ = shared.published().wait_for(|published| *published).await;
+            // The second check is for members that had not applied the entry at the first one.
+            for pause in [shared.config.election_timeout, DISPUTE_PAUSE] {
+                tokio::time::sleep(pause).await;
+                if shared.members().len() == 1 || shared.cluster().has_alarm(AlarmType::Corrupt) {
+                    break;
+                }
+                tracing::info!(
+                    "comparing hashes, because an older etcd may have applied a refused entry"
+                );
+                match check(&shared).await {
+                    Ok(()) | Err(CheckError::Stopping) => {}
+                    Err(CheckError::Temporary(reason)) => {
+                        tracing::warn!(error = reason, "failed to check hash KV");
+                    }
+                    Err(CheckError::Unreadable(reason)) => {
+                        return shared.tell_raft(Event::unreadable(reason));
+                    }
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = checks, if shared.config.has(Gate::SelfRepair) => {}
     }
 }
 

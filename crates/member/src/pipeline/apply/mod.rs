@@ -26,6 +26,7 @@ use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_apply::quota;
 use etched_apply::raft_request::{Decoded, Request};
+use etched_apply::v2_request::OldRequest;
 use etched_audit::{Deletion, is_proposer};
 use etched_cluster::conf_change::{self, Change, ConfChangeError};
 use etched_consensus::{ConfChange, Entry, EntryKind};
@@ -237,6 +238,13 @@ impl Apply {
         }
         let waiter = decoded.as_ref().and_then(|decoded| self.waiters.take(decoded.id));
         let Some(Decoded { id, caller, request: Some(request), .. }) = decoded else {
+            if let Some(old) = OldRequest::of(entry).filter(OldRequest::is_write_of_client) {
+                tracing::error!(
+                    index = entry.index,
+                    path = old.path,
+                    "skipped a write of the v2 API; only members of etcd 3.5 keep such data"
+                );
+            }
             self.note(entry, None);
             return Ok(started);
         };
@@ -247,6 +255,7 @@ impl Apply {
         let is_replayed = entry.index <= self.shared.raft.replayed;
         let is_logged = waiter.is_some()
             || (revoked != 0 && !is_replayed && is_proposer(self.shared.member_id, id));
+        let is_txn = matches!(request, Request::Txn(_));
         let before = self.applier.revision();
         let ApplyResult { answer, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
@@ -265,6 +274,9 @@ impl Apply {
                 audit.applied(self.shared.member_id, id, &notice, self.applier.revision());
             }
             self.follow_notice(&notice, now);
+        }
+        if let Err(error) = answer {
+            self.shared.note_refused_entry(is_txn, error);
         }
         self.count(operation, put_bytes, &answer, took);
         self.hasher.answered(&self.shared, &answer, revoked);

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use crate::jobs::peer_versions::{downgrade_enabled, versions_of};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
 use crate::state::config::Config;
+use crate::state::older_releases::{self, Situation};
 use crate::state::peers::ask::{PeerClient, PeerRequest, PeerResponse};
 
 /// Timeout for a member's answer with the members of its cluster, as in etcd.
@@ -99,7 +100,7 @@ pub async fn join(config: &Config, peer_client: &PeerClient) -> Result<InitialCl
         .await
         .map_err(|reason| refused(format!("cannot fetch cluster info from peer urls: {reason}")))?;
     let begins = InitialCluster::of_existing(config, there)?;
-    if !is_compatible(config, peer_client, &begins).await {
+    if !is_compatible(config, peer_client, &begins).await.map_err(refused)? {
         return Err(refused("incompatible with current running cluster".to_owned()));
     }
     refuse_bootstrapped(begins.member_id, &begins.remotes)?;
@@ -150,12 +151,23 @@ fn read_members(told: &PeerResponse) -> Result<ExistingCluster, NoMembers> {
 }
 
 /// Whether this server can have the cluster version of the members. At least one member must answer.
-async fn is_compatible(config: &Config, peer_client: &PeerClient, begins: &InitialCluster) -> bool {
+///
+/// # Errors
+/// Why the release of a member is not safe in one cluster with this server.
+async fn is_compatible(
+    config: &Config,
+    peer_client: &PeerClient,
+    begins: &InitialCluster,
+) -> Result<bool, String> {
+    // The peer port shows neither users nor alarms.
+    let has_users = config.root_password.is_some();
+    let own = Situation { has_users, has_alarm: false, max_learners: config.max_learners };
     let wait = config.request_timeout();
     let others = || begins.remotes.iter().filter(|member| member.id != begins.member_id);
     let mut found = Vec::new();
     for member in others() {
         if let Some(versions) = versions_of(peer_client, member, wait).await {
+            older_releases::check(&member.name, &versions.server, own)?;
             found.push(versions);
         }
     }
@@ -176,7 +188,7 @@ async fn is_compatible(config: &Config, peer_client: &PeerClient, begins: &Initi
             "maximum-cluster-version-supported" = %allowed.end(),
             "cluster version of remote member is not compatible"
         );
-        return false;
+        return Ok(false);
     }
-    !clusters.is_empty()
+    Ok(!clusters.is_empty())
 }

@@ -42,6 +42,8 @@ pub struct RepairState {
     pub(crate) changed: Notify,
     /// Woken when a member that keeps a history connects.
     pub(crate) met: Notify,
+    /// Woken when apply has refused an entry that a member of an older etcd may have applied.
+    pub(crate) disputed: Notify,
     /// Processes of another history that are no members here.
     pub(crate) callers: Callers,
     pub(crate) hashes: Mutex<RollingHashes>,
@@ -79,6 +81,7 @@ impl RepairState {
             forks: Forks::default(),
             changed: Notify::new(),
             met: Notify::new(),
+            disputed: Notify::new(),
             callers: Callers::default(),
             hashes: Mutex::default(),
             applied: Mutex::default(),

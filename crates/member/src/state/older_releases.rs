@@ -1,0 +1,48 @@
+//! Decides whether this member may enter a cluster in which another member runs an older release of etcd.
+//!
+//! A conversion and a join ask here. A member that has already run never does, so no restart is refused.
+
+use etched_cluster::version::{OLDEST_MEMBER, Version};
+
+/// What is known of this member and of its cluster.
+#[derive(Debug, Clone, Copy)]
+pub struct Situation {
+    /// Whether authentication is known to be enabled.
+    pub has_users: bool,
+    /// Whether an alarm is known to be active.
+    pub has_alarm: bool,
+    pub max_learners: usize,
+}
+
+/// Checks the `release` of the member `name`, and warns if a later patch release has fewer differences.
+///
+/// # Errors
+/// Why the data of both members could diverge, and what to do.
+pub fn check(name: &str, release: &str, own: Situation) -> Result<(), String> {
+    // A member of etched that holds the cluster version adds this suffix.
+    let version = Version::parse(release).filter(|_| !release.ends_with("+held"));
+    let Some(version) = version else { return Ok(()) };
+    let is_below = |other| Some(version) < Version::parse(other);
+    let is_3_5 = is_below("3.6.0");
+    let reason = if version < OLDEST_MEMBER {
+        "would crash on the log entries of etched. Stop all members"
+    } else if is_below("3.5.20") {
+        "can send snapshots in which voters are still learners. Upgrade it to 3.5.33 or later. Or stop all members"
+    } else if is_below("3.5.30") && own.has_users {
+        "applies transactions without permission that etched refuses. Upgrade it to 3.5.33 or later. Or stop all members"
+    } else if is_3_5 && own.has_alarm && own.has_users {
+        "checks no permissions during an alarm. Disarm the alarm. Or stop all members"
+    } else if is_3_5 && own.max_learners != 1 {
+        "always allows exactly one learner. Remove --max-learners. Or stop all members"
+    } else {
+        let advised = if is_3_5 { "3.5.33" } else { "3.6.14" };
+        if is_below(advised) {
+            tracing::warn!(
+                "member {name} runs etcd {release}. Upgrade it to {advised} or later: it may apply a transaction of its own \
+                 clients that etched refuses for a missing permission or for the alarm NOSPACE"
+            );
+        }
+        return Ok(());
+    };
+    Err(format!("member {name} runs etcd {release}, which {reason}, and then start etched on each"))
+}
