@@ -22,8 +22,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etched_apply::raft_request::{Field, encode_message};
+use etched_apply::v2_request::OldRequest;
 use etched_bolt::Database;
 use etched_cluster::state::Cluster;
+use etched_proto::etcdserverpb::AlarmRequest;
 use etched_storage::{OpenedState, Options, Storage, View};
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{Contents, Entry, HardState, SnapshotMark, Wal};
@@ -149,7 +152,10 @@ pub enum ExportError {
     },
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ExportError + use<> {
+pub(crate) fn failed(
+    action: &'static str,
+    path: &Path,
+) -> impl FnOnce(io::Error) -> ExportError + use<> {
     let path = path.to_owned();
     move |source| ExportError::Io { action, path, source }
 }
@@ -258,7 +264,7 @@ fn publish(unfinished: &Paths, out_dir: &Path) -> Result<(), ExportError> {
 }
 
 /// The source: a locked data directory of etched.
-struct SourceDirectory {
+pub(crate) struct SourceDirectory {
     /// Keeps the store locked.
     _storage: Storage,
     view: Arc<View>,
@@ -271,7 +277,7 @@ struct SourceDirectory {
 }
 
 impl SourceDirectory {
-    fn open(plan: &Export, release: Release) -> Result<Self, ExportError> {
+    pub(crate) fn open(plan: &Export, release: Release) -> Result<Self, ExportError> {
         let paths = Paths::below(&plan.data_dir, plan.wal_dir.clone());
         let (storage, found) = Storage::open_read_only(&paths.store, Options::default())?;
         if !etched_wal::exists(&RealDisk, &paths.wal)? {
@@ -304,11 +310,14 @@ impl SourceDirectory {
     }
 
     /// Lowers the versions in the entries. Returns whether the release gets a lower version than other members have.
-    fn lower(&mut self) -> bool {
+    pub(crate) fn lower(&mut self) -> bool {
         let mut is_lower = self.release.is_below(&self.cluster.version);
         for entry in &mut self.log.entries {
             if let Some(data) = self.release.lowered(entry) {
                 (entry.data, is_lower) = (data, true);
+            } else if OldRequest::of(entry).is_some_and(|old| old.is_write_of_client()) {
+                // This member has no v2 data, and etcd 3.6 would panic. A request for the alarms changes nothing.
+                entry.data = encode_message(0, Field::Alarm, &AlarmRequest::default());
             }
         }
         let mut cluster = self.cluster.clone();
@@ -317,7 +326,7 @@ impl SourceDirectory {
     }
 
     /// Writes and syncs everything, and checks it like a conversion from etcd.
-    fn write(&self, to: &Paths, progress: &Progress) -> Result<Exported, ExportError> {
+    pub(crate) fn write(&self, to: &Paths, progress: &Progress) -> Result<Exported, ExportError> {
         let snap = to.store.parent().expect("the store lies in a folder");
         for dir in [&*to.member, snap] {
             RealDisk.create_new_dir(dir).map_err(failed("mkdir", dir))?;

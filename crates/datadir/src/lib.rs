@@ -8,6 +8,7 @@ pub mod error;
 pub mod export;
 pub mod hash;
 pub mod import;
+pub mod in_place;
 pub mod known_versions;
 pub mod load;
 pub mod offline;

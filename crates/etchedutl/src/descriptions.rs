@@ -38,6 +38,7 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         &[
             "backup restore --at '5m ago' --from /var/backups/etcd --data-dir restored.etcd",
             "backup restore --at '5m ago' --from /var/backups/etcd --prefix /shop/",
+            "backup restore --from /var/backups/etcd --to etcd-3.6 --data-dir back.etcd",
         ],
     ),
     (
@@ -135,11 +136,13 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "migrate",
-        "Checks whether etched can convert a data directory of etcd, copies a running etcd, or writes a data\ndirectory for the way back to etcd.",
+        "Checks whether etched can convert a data directory of etcd, rehearses the move on copies of its\nfiles, copies a running etcd, or writes a data directory for the way back to etcd 3.5 or later.",
         &[
             "migrate --check --data-dir /var/lib/etcd",
+            "migrate --rehearse first.db --data-dir copy --settings /etc/default/etcd",
             "migrate --from http://127.0.0.1:2379 --data-dir copy.etcd",
             "migrate --to etcd --data-dir default.etcd --out-dir back.etcd",
+            "migrate --to etcd-3.5 --data-dir default.etcd --in-place",
         ],
     ),
     (
@@ -155,7 +158,10 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     (
         "snapshot restore",
         "Makes a new data directory from a snapshot. For a cluster, restore each member from the same file,\nwith its own --name and peer URLs, and the same --initial-cluster.",
-        &["snapshot restore snapshot.db --data-dir restored.etcd"],
+        &[
+            "snapshot restore snapshot.db --data-dir restored.etcd",
+            "snapshot restore snapshot.db --to etcd-3.5 --data-dir back.etcd",
+        ],
     ),
     (
         "snapshot status",

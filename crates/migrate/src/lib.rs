@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etched_client::Access;
 pub use etched_datadir::export::{export_for, restore_for};
+pub use etched_datadir::in_place;
 pub use etched_datadir::release::Release;
 use etched_datadir::restore::Restore;
 use signal_hook::consts::SIGINT;

@@ -3,13 +3,14 @@
 //! ```text
 //! --check       checks whether etched can convert etcd's data directory; changes nothing
 //! --rehearse    applies the log in a copy of etcd's directory, and compares the result with etcd's: `rehearse`
-//! --to etcd-3.N writes a data directory for that etcd; etched's directory stays as it is
+//! --to etcd-3.N writes a data directory for that etcd; etched's directory stays as it is, except with `in_place`
 //! --from URLS   copies a running etcd into a data directory for etched: `copy`
 //! ```
 //! The check does all that a start does before its first change, and also reads every page of the database. A start
 //! accepts the directories of etcd 3.4 to 3.8.
 
 mod copy;
+mod in_place;
 mod rehearse;
 mod settings;
 
@@ -52,9 +53,10 @@ const TO: Flag = flag(
 );
 const OUT_DIR: Flag = flag("out-dir", Kind::Text, "New data directory that --to writes");
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 24] = joined(&[
+pub(crate) const FLAGS: [Flag; 26] = joined(&[
     &[CHECK, DATA_DIR, OUT_DIR, TO, WAL_DIR, copy::FROM, copy::FOLLOW],
     &[rehearse::SNAPSHOT, rehearse::WORK_DIR, settings::FILE],
+    &[in_place::IN_PLACE, in_place::ALL_STOPPED],
     &access::CONNECTION,
     &[restore::TOKEN, restore::PEER_URLS, restore::NAME],
 ]);
@@ -90,7 +92,13 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let (to, checks) = (given.text(&TO), given.is_on(CHECK.name));
     let has = |flag| !given.text(flag).is_empty();
     let rehearses = has(&rehearse::SNAPSHOT);
+    let is_in_place = given.is_on(in_place::IN_PLACE.name);
     for (is_wrong, text) in [
+        (
+            is_in_place && (!has(&TO) || has(&OUT_DIR) || has(&WAL_DIR)),
+            "--in-place needs --to, and cannot be used together with --out-dir or --wal-dir",
+        ),
+        (given.is_on(in_place::ALL_STOPPED.name) && !is_in_place, "--all-stopped needs --in-place"),
         (
             rehearses && (checks || has(&TO) || has(&OUT_DIR) || has(&copy::FROM)),
             "--rehearse cannot be used together with --check, --from, --to or --out-dir",
@@ -117,7 +125,7 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
                     --to reads etched's";
         return Err(Failure::BadArguments(text.to_owned()));
     }
-    let out_dir = Some(&OUT_DIR).filter(|_| has(&TO));
+    let out_dir = Some(&OUT_DIR).filter(|_| has(&TO) && !is_in_place);
     for flag in [Some(&DATA_DIR), out_dir].into_iter().flatten() {
         if given.text(flag).is_empty() {
             let error = ArgumentError::Required(flag.name);
@@ -130,6 +138,7 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         Some(Release::OLDEST) => Err(Failure::BadArguments(format!(
             "etcd 3.4 cannot apply the log of etched: save a snapshot, and use etchedutl snapshot restore --to {to}"
         ))),
+        Some(release) if is_in_place => in_place::run(given, given.text(&DATA_DIR), release),
         Some(release) => back(given, release),
         None => Err(Failure::BadArguments(format!(
             "the only value of --to is etcd, alone or as etcd-3.5, etcd-3.6 or etcd-3.7, not {to:?}"

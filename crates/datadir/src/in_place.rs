@@ -1,0 +1,85 @@
+//! Gives a data directory back to etcd under its own name. An init container can run this before each start of etcd.
+//!
+//! ```text
+//! member ──export──> member.restore
+//! member ──> member.leaving;  member.restore ──> member;  member.leaving ──> member.etched
+//! ```
+//! Not all file systems can exchange two folders at once. `member.leaving` appears only when the export is complete,
+//! so the next run finishes these renames.
+
+use std::path::Path;
+
+use etched_wal::disk::{Disk as _, RealDisk};
+
+use crate::export::{Export, ExportError, SourceDirectory, failed};
+use crate::offline::Offline;
+use crate::paths::Paths;
+use crate::progress::Progress;
+use crate::release::Release;
+use crate::restore::{Restore, lock_folder};
+
+const LEAVING: &str = "member.leaving";
+/// The folder in the data directory that keeps the files of etched.
+pub const KEPT: &str = "member.etched";
+
+/// What has happened to the directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InPlace {
+    Converted,
+    /// Nothing, because it has no data of etched.
+    NotNeeded,
+    /// Nothing, because the other members have a cluster version that the release refuses.
+    NeedsAllStopped,
+}
+
+/// Converts `data_dir` for `release`. `all_stopped` allows a lower cluster version.
+///
+/// # Errors
+/// [`ExportError`]. Then etcd must not start before another run has succeeded.
+pub fn convert(
+    release: Release,
+    data_dir: &Path,
+    all_stopped: bool,
+    progress: &Progress,
+) -> Result<InPlace, ExportError> {
+    let exists = |path: &Path| path.try_exists().map_err(failed("stat", path));
+    let rename = |from: &Path, to: &Path| {
+        RealDisk.rename(from, to).map_err(failed("rename", from))?;
+        RealDisk.sync_dir(data_dir).map_err(failed("sync", data_dir))
+    };
+    if !exists(data_dir)? {
+        return Ok(InPlace::NotNeeded);
+    }
+    let _held = lock_folder(data_dir)?;
+    let (own, new) = (Paths::below(data_dir, None), data_dir.join(Restore::UNFINISHED));
+    let (leaving, kept) = (data_dir.join(LEAVING), data_dir.join(KEPT));
+    let is_etched =
+        exists(&own.store)? && Offline::is_store(&own.store).map_err(failed("open", &own.store))?;
+    if is_etched {
+        let plan = Export { data_dir: data_dir.into(), wal_dir: None, out_dir: data_dir.into() };
+        let mut source = SourceDirectory::open(&plan, release)?;
+        if source.lower() && !all_stopped {
+            return Ok(InPlace::NeedsAllStopped);
+        }
+        for dir in [&leaving, &new] {
+            RealDisk.remove_dir(dir).map_err(failed("remove", dir))?;
+        }
+        if let Err(error) = source.write(&Paths::inside(new.clone(), None), progress) {
+            // The first error is the one to report.
+            let _ = RealDisk.remove_dir(&new);
+            return Err(error);
+        }
+        for dir in [&new, data_dir] {
+            RealDisk.sync_dir(dir).map_err(failed("sync", dir))?;
+        }
+        rename(&own.member, &leaving)?;
+    } else if !exists(&leaving)? {
+        return Ok(InPlace::NotNeeded);
+    }
+    // This fails if an etcd was started too early, and has made an empty member.
+    if exists(&new)? || !exists(&own.member)? {
+        rename(&new, &own.member)?;
+    }
+    RealDisk.remove_dir(&kept).map_err(failed("remove", &kept))?;
+    rename(&leaving, &kept).map(|()| InPlace::Converted)
+}

@@ -1,0 +1,57 @@
+//! `etchedutl migrate --to RELEASE --in-place`: gives a data directory back to etcd, without a second directory.
+
+use std::path::Path;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_migrate::Release;
+use etched_migrate::in_place::{InPlace, KEPT, convert};
+use serde_json::json;
+
+use super::settings;
+use crate::output::Format;
+use crate::progress::with_progress_bar;
+use crate::{Failure, restore};
+
+const fn switch(name: &'static str, help: &'static str) -> Flag {
+    Flag { name, short: None, kind: Kind::Switch, default: "", help }
+}
+
+pub(super) const IN_PLACE: Flag = switch(
+    "in-place",
+    "With --to: convert --data-dir itself. Does nothing if it has no data of etched",
+);
+pub(super) const ALL_STOPPED: Flag = switch(
+    "all-stopped",
+    "With --in-place: all members are stopped, so the cluster version may be lowered",
+);
+
+pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Result<String, Failure> {
+    let format = Format::simple_or_json(given)?;
+    let own = settings::only_of_etched(given)?;
+    let all_stopped = given.is_on(ALL_STOPPED.name);
+    let failed = |reason| Failure::Failed(format!("cannot migrate {dir} to etcd: {reason}"));
+    let done =
+        with_progress_bar(|progress| convert(release, Path::new(dir), all_stopped, progress));
+    match (done.map_err(|error| failed(restore::export_message(&error)))?, format) {
+        (InPlace::NeedsAllStopped, _) => Err(failed(format!(
+            "the version of the cluster is too high for {release}. Stop ALL members, and then convert each with \
+             --all-stopped. The directory has not changed"
+        ))),
+        (done, Format::Json) => {
+            let report =
+                json!({"converted": done == InPlace::Converted, "etchedOnlySettings": own});
+            Ok(format!("{report}\n"))
+        }
+        (InPlace::NotNeeded, _) => {
+            Ok(format!("{dir} has no data of etched; nothing has changed\n"))
+        }
+        (InPlace::Converted, _) => {
+            let database = std::fs::metadata(etched_server::store_file(Path::new(dir)));
+            Ok(format!(
+                "{dir} now is a data directory of {release}\n{}{}remove {dir}/{KEPT} when etcd works, and never start from it\n",
+                super::quota(database.map_or(0, |file| file.len())),
+                super::advice(release, false, &own)
+            ))
+        }
+    }
+}
