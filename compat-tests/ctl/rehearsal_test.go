@@ -108,6 +108,11 @@ func TestARehearsalNamesWhatDiffersOrIsMissingOrWouldBeRefused(t *testing.T) {
 	}{
 		{"kind: Pod\nspec:\n  containers:\n  - command: [etcd, --experimental-initial-corrupt-check=true]", "InitialCorruptCheck=true", 0},
 		{"# a comment\nETCD_PROXY=\"on\"", "would not start: ETCD_PROXY", 1},
+		{"ETCD_NAME=a", "--check --data-dir DATA_DIR\n", 0},
+		{"data-dir: /srv/etcd", "--check --data-dir /srv/etcd\n", 0},
+		{"wal-dir: /srv/log\nauto-compaction-mode: ''", "DATA_DIR --wal-dir /srv/log\n", 0},
+		{"ETCD_OPTS='--name a --enable-v2'", "would not start: --enable-v2", 1},
+		{"ETCD_AUTH_TOKEN=jwt,sign-method=RS256,priv-key=" + file, "would not start: --auth-token", 1},
 		{"quota-backend-bytes: 100", "would exceed its quota", 1},
 		{"ETCD_CERT_FILE=" + file + "\nETCD_KEY_FILE=" + file, "would not start: TLS for clients", 1},
 	} {

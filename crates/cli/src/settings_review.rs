@@ -23,8 +23,14 @@ pub struct Review {
 /// The settings that matter for a move.
 #[derive(Debug, Clone)]
 pub struct MemberSettings {
-    /// `--data-dir`.
-    pub data_dir: PathBuf,
+    /// `--data-dir`, if the file has it. Otherwise it may be in a unit of systemd.
+    pub data_dir: Option<PathBuf>,
+    /// `--wal-dir`.
+    pub wal_dir: Option<PathBuf>,
+    /// Whether the settings come from a config file, so that flags have no effect.
+    pub has_config_file: bool,
+    /// Whether etcd serves the v2 API with these settings.
+    pub serves_v2: bool,
     /// None is no limit.
     pub quota_bytes: Option<u64>,
     /// `--heartbeat-interval` and `--election-timeout`.

@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::process::ExitCode;
 
+use etched_server::Gate;
 use tracing::dispatcher::{self, Dispatch};
 use tracing::{error, info, warn};
 
@@ -122,6 +123,7 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
 pub(crate) enum Failure {
     LeftOver(String),
     OldSetting(String),
+    IgnoredHold,
     Environment(EnvironmentError),
     ConfigFile(config_file::ConfigFileError),
     Settings(Refused),
@@ -131,6 +133,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LeftOver(word) => write!(out, "{} is not a valid flag", quote(word)),
+            Self::IgnoredHold => out.write_str("--feature-gates has no effect with a config file: put HoldClusterVersion=true in its key feature-gates"),
             Self::OldSetting(reason) => reason.fmt(out),
             Self::Environment(error) => error.fmt(out),
             Self::ConfigFile(error) => error.fmt(out),
@@ -159,6 +162,11 @@ pub(crate) fn gather(mut values: Values, environment: &Environment) -> Result<Va
     };
     if let Some(path) = path {
         let from_file = config_file::load(path).map_err(Failure::ConfigFile)?;
+        // Other flags are only ignored, as in etcd. But a cluster version that has risen stays.
+        let holds = |values: &Values| values.gates().is_on(Gate::HoldClusterVersion);
+        if holds(&values) && !holds(&from_file) {
+            return Err(Failure::IgnoredHold);
+        }
         info!(
             path,
             "loaded server configuration, other configuration command line flags and \
@@ -173,8 +181,19 @@ pub(crate) fn gather(mut values: Values, environment: &Environment) -> Result<Va
 
 fn translated(mut values: Values) -> Result<Values, Failure> {
     let data = old_settings::Data::of(&values);
-    old_settings::translate(&mut values, data).map_err(Failure::OldSetting)?;
+    old_settings::translate(&mut values, data, try_setting).map_err(Failure::OldSetting)?;
     Ok(values)
+}
+
+/// Tries the flag `name`, if the machine can refuse it.
+fn try_setting(name: &str, values: &Values) -> Result<(), String> {
+    match (name, logging(values)) {
+        ("log-outputs", Ok(logging)) => {
+            open_log(&logging).map(drop).map_err(|error| error.to_string())
+        }
+        ("memory-mlock", _) if values.bool(name) => etched_server::try_memory_lock(),
+        _ => Ok(()),
+    }
 }
 
 fn plan_start(arguments: &[String], values: &Values, environment: &Environment) -> Plan {

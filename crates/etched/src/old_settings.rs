@@ -1,17 +1,23 @@
 //! Gives the settings of etcd 3.4 to 3.6 their effect, with one warning for each.
 //!
-//! A setting of today wins over the old one that it replaces. An old setting is refused only if its value is invalid, or
-//! if it asks for something that the server would then not do.
+//! A setting of today wins over the old one that it replaces. An old flag is refused if its value is invalid, or if it
+//! asks for something that the server would then not do.
+//!
+//! etcd 3.7 and earlier releases of etched ignore old variables and config keys. So one that would prevent the start has no
+//! effect. Only the v2 proxy and v2 discovery are refused, until the directory is etched's: the server would do something else.
 
 use std::path::{Path, PathBuf};
 
 use etched_cli::go_values::{parse_bool, quote};
 use etched_server::{Offline, store_file};
+use tracing::dispatcher::{self, Dispatch};
+use tracing::subscriber::NoSubscriber;
 use tracing::warn;
 
 use crate::feature_gates::FeatureGates;
 use crate::flags::old::{OldSetting, Successor};
 use crate::flags::{self, Flag};
+use crate::settings::{Settings, logging};
 use crate::values::{ValueOrigin, Values, default_of};
 
 /// Values that only an older etcd accepts for a flag of today, and why they have no effect.
@@ -44,29 +50,81 @@ impl Data {
     }
 }
 
+/// Tries whether the machine allows the flag of this name with these values.
+pub(crate) type Trial = fn(&str, &Values) -> Result<(), String>;
+
 /// Replaces the old settings among `values` by those of today.
 ///
 /// # Errors
 /// The first refused setting, and the reason.
-pub(crate) fn translate(values: &mut Values, data: Data) -> Result<(), String> {
-    for old in values.take_old() {
-        let effect = match apply(&old, values, data) {
-            Ok(effect) => effect,
-            // etcd 3.7 and earlier releases of etched ignore such variables and keys. A member that has run must go on.
-            Err(reason) if data == Data::Etched && !old.written.starts_with('-') => {
-                format!("it has no effect: {reason}")
-            }
-            Err(reason) => return Err(format!("{}: {reason}", old.written)),
-        };
-        warn!("{} is a setting of an older etcd; {effect}", old.written);
-    }
+pub(crate) fn translate(values: &mut Values, data: Data, trial: Trial) -> Result<(), String> {
     for (name, old, why) in OLD_VALUES {
         if values.text(name) == old {
             values.put(flag(name), default_of(flag(name)), ValueOrigin::Default);
             warn!("{name}={old} is a setting of an older etcd; it has no effect: {why}");
         }
     }
+    // With a retention, it is not clear whether the history is to be compacted. Then the empty mode stays an error.
+    let mode = flag("auto-compaction-mode");
+    if values.text(mode.name).is_empty()
+        && matches!(values.text("auto-compaction-retention"), "" | "0")
+        && data != Data::None
+    {
+        values.put(mode, default_of(mode), ValueOrigin::Default);
+        warn!("an empty {} is a setting of an older etcd; nothing is compacted", mode.name);
+    }
+    for old in values.take_old() {
+        let misleads = matches!(old.successor, Successor::V2Proxy | Successor::V2Discovery);
+        let effect = if old.written.starts_with('-') || (misleads && data != Data::Etched) {
+            apply(&old, values, data).map_err(|reason| format!("{}: {reason}", old.written))?
+        } else {
+            // The checks log warnings that the start will log again.
+            let quiet = Dispatch::new(NoSubscriber::new());
+            dispatcher::with_default(&quiet, || apply_if_it_starts(&old, values, data, trial))
+                .unwrap_or_else(|reason| format!("it has no effect: {reason}"))
+        };
+        warn!("{} is a setting of an older etcd; {effect}", old.written);
+    }
     Ok(())
+}
+
+/// As [`apply`], but fails without a change if the setting is a new reason to refuse the start.
+fn apply_if_it_starts(
+    old: &OldSetting,
+    values: &mut Values,
+    data: Data,
+    trial: Trial,
+) -> Result<String, String> {
+    let mut changed = values.clone();
+    let effect = apply(old, &mut changed, data)?;
+    if let Some(reason) = refusal(&changed)
+        && refusal(values).as_ref() != Some(&reason)
+    {
+        return Err(reason);
+    }
+    if let Successor::Flag(now) = old.successor
+        && !values.is_set(now.name)
+    {
+        // Such a member could not join a cluster that has a learner.
+        if now.name == "max-learners" && changed.signed(now.name) < 1 {
+            return Err("it would allow no learner".to_owned());
+        }
+        trial(now.name, &changed)?;
+    }
+    *values = changed;
+    Ok(effect)
+}
+
+/// Whether an older etcd would serve the v2 API with these values.
+pub(crate) fn asks_for_v2(mut values: Values) -> bool {
+    let is_on =
+        |old: &OldSetting| old.successor == Successor::V2Api && parse_bool(&old.text) == Ok(true);
+    values.take_old().iter().any(is_on)
+}
+
+fn refusal(values: &Values) -> Option<String> {
+    let settings = logging(values).and_then(|logging| Settings::new(values, logging));
+    settings.err().map(|refused| refused.to_string())
 }
 
 fn flag(name: &str) -> &'static Flag {
@@ -94,10 +152,6 @@ fn apply(old: &OldSetting, values: &mut Values, data: Data) -> Result<String, St
             if matches!(text, "" | "off") || is_on() == Ok(false) =>
         {
             return no_effect("there is no v2 API");
-        }
-        // Charts set this variable for applications that use only v3, and etcd 3.7 and earlier releases of etched ignore it.
-        Successor::V2Api if !old.written.starts_with('-') => {
-            return no_effect("etched does not serve the v2 API");
         }
         Successor::V2Api | Successor::V2Proxy => {
             return Err(

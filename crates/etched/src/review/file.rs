@@ -54,9 +54,10 @@ fn variables(text: &str) -> Option<Invocation> {
         let value = inside('"').or_else(|| inside('\'')).unwrap_or(value);
         environment.insert(name.to_owned(), value.to_owned());
     }
-    // Debian's unit passes this variable as arguments.
-    let arguments = environment.remove("DAEMON_ARGS").unwrap_or_default();
-    let arguments = arguments.split_whitespace().map(str::to_owned).collect();
+    // Debian's unit passes the first variable as arguments. Units that people write often pass one of the others.
+    let lists = ["DAEMON_ARGS", "ETCD_OPTS", "ETCD_ARGS"].map(|name| environment.remove(name));
+    let arguments = lists.iter().flatten().flat_map(|list| list.split_whitespace());
+    let arguments = arguments.map(str::to_owned).collect();
     Some(Invocation { arguments, environment })
 }
 

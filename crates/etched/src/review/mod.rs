@@ -17,7 +17,7 @@ use crate::flags::{self, Group};
 use crate::old_settings::{self, Data};
 use crate::settings::{Settings, logging};
 use crate::values::Values;
-use crate::{arguments, command, feature_gates};
+use crate::{arguments, command, environment, feature_gates};
 use file::Invocation;
 
 /// The functions for [`etched_cli::settings_review::REVIEWER`].
@@ -39,17 +39,23 @@ fn check(invocation: &Invocation, review: &mut Review) -> Result<(), String> {
     if let Some(word) = words.map_err(|error| error.to_string().replace('\n', "; "))?.first() {
         return Err(format!("{word:?} is not a valid flag"));
     }
+    let has_config_file = !values.text("config-file").is_empty()
+        || environment::config_file(&invocation.environment).is_some();
     let gathered = command::gather(values, &invocation.environment);
     let mut values = gathered.map_err(|error| error.to_string())?;
     review.own = own_settings(Some(&values));
-    old_settings::translate(&mut values, Data::Etcd)?;
+    let serves_v2 = old_settings::asks_for_v2(values.clone());
+    old_settings::translate(&mut values, Data::Etcd, |_, _| Ok(()))?;
     let settings = logging(&values).and_then(|logging| Settings::new(&values, logging));
     let config = settings.map_err(|error| error.to_string())?.config;
     review.refused.extend(etched_server::refused_certificates(&config));
     review.member = Some(MemberSettings {
+        wal_dir: config.wal_dir,
+        has_config_file,
+        serves_v2,
         quota_bytes: config.quota_bytes,
         timing: (config.heartbeat_interval, config.election_timeout),
-        data_dir: config.data_dir,
+        data_dir: Some(config.data_dir).filter(|_| !values.text("data-dir").is_empty()),
     });
     Ok(())
 }

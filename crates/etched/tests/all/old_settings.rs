@@ -53,6 +53,47 @@ fn an_old_flag_variable_or_key_has_the_effect_of_its_successor() {
 }
 
 #[test]
+fn an_old_variable_or_key_that_would_prevent_the_start_has_no_effect() {
+    for (name, value, other) in [
+        ("debug", "often", "name=default"),
+        ("experimental-corrupt-check-time", "soon", "name=default"),
+        ("experimental-compact-hash-check-time", "0", "name=default"),
+        ("experimental-enable-lease-checkpoint-persist", "true", "name=default"),
+        ("experimental-distributed-tracing-sampling-rate", "-1", "enable-distributed-tracing=true"),
+        ("log-output", "/dev/null/log", "name=default"),
+        ("log-output", "default,stdout", "logger=capnslog"),
+    ] {
+        let flag = format!("--{other}");
+        let wanted = Some(start(&[&flag], &[]).unwrap());
+        let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+        assert_eq!(start(&[&flag], &[(&variable, value)]), wanted, "{variable}");
+        let file = format!("{name}: {value}\n{}", other.replace('=', ": "));
+        assert_eq!(with_file(&file), wanted, "key {name}");
+        assert_eq!(start(&[&flag, &format!("--{name}={value}")], &[]), None, "flag {name}");
+    }
+}
+
+#[test]
+fn old_variables_that_need_each_other_take_effect_together() {
+    let both = [
+        ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT_PERSIST", "true"),
+        ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT", "true"),
+    ];
+    let wanted = start(&["--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true"], &[]);
+    assert_eq!(start(&[], &both).unwrap(), wanted.unwrap());
+}
+
+#[test]
+fn a_hold_that_a_config_file_would_cancel_is_refused() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let flags =
+        ["--feature-gates=HoldClusterVersion=true", "--config-file", file.path().to_str().unwrap()];
+    assert!(start(&flags, &[]).is_none());
+    std::fs::write(&file, "feature-gates: HoldClusterVersion=true").unwrap();
+    assert!(start(&flags, &[]).is_some());
+}
+
+#[test]
 fn a_setting_of_today_wins_over_the_old_one() {
     let now = ["--corrupt-check-time=1s", "--feature-gates=InitialCorruptCheck=false"];
     let old = ["--experimental-initial-corrupt-check", "--experimental-corrupt-check-time", "2s"];

@@ -93,6 +93,9 @@ impl Report {
                 found.extend(done.applied.named.iter().cloned());
                 let new = done.back.named.iter().filter(|line| !done.applied.named.contains(line));
                 found.extend(new.map(|line| format!("after the way back, {line}")));
+                if done.members > 1 && self.member().is_some_and(|member| member.serves_v2) {
+                    found.push("members of etched would skip writes of the v2 API: first switch enable-v2 off at all members".to_owned());
+                }
                 if self.member().is_some()
                     && self.quota().is_some_and(|quota| done.store_bytes >= quota)
                 {
@@ -127,7 +130,15 @@ impl Report {
 
     fn not_shown(&self) -> Vec<String> {
         let is_oldest = self.result.as_ref().is_ok_and(|done| done.release == Release::OLDEST);
+        let uncompared = |done: &Rehearsed| {
+            (done.directory.index + done.directory.waiting).saturating_sub(done.indexes.1)
+        };
+        let later = self.result.as_ref().map_or(0, uncompared);
+        let rest = format!(
+            "the last {later} entries of the log, which are not in the database of the copy yet"
+        );
         let lines = [
+            (later > 0, rest.as_str()),
             (true, "reads, watches and renewals of leases, because they are not in the log"),
             (
                 true,
@@ -144,16 +155,24 @@ impl Report {
         let Some(done) = self.result.as_ref().ok().filter(|_| self.obstacles().is_empty()) else {
             return Vec::new();
         };
-        let dir =
-            self.member().map_or("DATA_DIR".into(), |member| member.data_dir.to_string_lossy());
+        let dir = self.member().and_then(|member| member.data_dir.as_ref());
+        let dir = dir.map_or("DATA_DIR".into(), |dir| dir.to_string_lossy());
+        let dir = match self.member().and_then(|member| member.wal_dir.as_ref()) {
+            Some(wal) => format!("{dir} --wal-dir {}", wal.display()),
+            None => dir.into_owned(),
+        };
         let to = done.release;
         let (stop, gates) = match done.members {
             1 => ("etcd", ""),
             _ if to == Release::OLDEST => ("all members", ""),
-            _ => (
-                "one member that does not lead",
-                " --feature-gates=HoldClusterVersion=true,AvoidLeadership=true",
-            ),
+            _ => ("one member that does not lead", "HoldClusterVersion=true,AvoidLeadership=true"),
+        };
+        let start = match self.member().is_some_and(|member| member.has_config_file) {
+            _ if gates.is_empty() => "etched SETTINGS_OF_ETCD".to_owned(),
+            true => {
+                format!("etched --config-file FILE    # first add to FILE: feature-gates: {gates}")
+            }
+            false => format!("etched --feature-gates={gates} SETTINGS_OF_ETCD"),
         };
         let back = match to {
             Release::OLDEST => {
@@ -164,7 +183,7 @@ impl Report {
         vec![
             format!("etcdctl snapshot save before.db    # then stop {stop}"),
             format!("etchedutl migrate --check --data-dir {dir}"),
-            format!("etched{gates} SETTINGS_OF_ETCD"),
+            start,
             format!("etchedutl {back}    # only to go back"),
         ]
     }
