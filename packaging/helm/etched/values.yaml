@@ -40,6 +40,10 @@ initialClusterState: ""
 # The number of one revision of the release that `helm upgrade` may make although a member is not ready. Helm names the
 # number when it refuses. "A member does not start" in README.md says when you need this.
 upgradeUnready: 0
+# Allows a start on the volumes of Bitnami's chart, and checks that the values fit them. bitnami/README.md has the steps.
+fromBitnami: false
+# Keeps the cluster version of the etcd that has written the volumes, so that this etcd can come back pod by pod.
+holdClusterVersion: false
 
 auth:
   join:
@@ -71,6 +75,8 @@ auth:
     # TLS between the members. Only members with a certificate of the authority in `ca.crt` can connect. You cannot
     # change this value later.
     secureTransport: false
+    # Each member makes its own certificate. This encrypts the connections, but does not check who connects.
+    useAutoTLS: false
     # The same as for clients.
     existingSecret: ""
     # The same as for clients.

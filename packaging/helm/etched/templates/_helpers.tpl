@@ -188,9 +188,11 @@ resources:
 {{- end }}
 - name: ETCD_INITIAL_CLUSTER_TOKEN
   value: {{ include "etched.token" . }}
-{{- if ne (toString .Values.autoJoin) "false" }}
+{{- $gates := ne (toString .Values.autoJoin) "false" | ternary (list "AutoJoin=true") list }}
+{{- if .Values.holdClusterVersion }}{{ $gates = append $gates "HoldClusterVersion=true" }}{{ end }}
+{{- with $gates }}
 - name: ETCHED_FEATURE_GATES
-  value: AutoJoin=true
+  value: {{ join "," . }}
 {{- end }}
 {{- /* Also without `autoJoin`, because `extraArgs` can set the gate. */}}
 - name: ETCHED_JOIN_SECRET
@@ -212,7 +214,10 @@ resources:
   value: /etc/etcd/client/ca.crt
 {{- end }}
 {{- end }}
-{{- if .Values.auth.peer.secureTransport }}
+{{- if .Values.auth.peer.useAutoTLS }}
+- name: ETCD_PEER_AUTO_TLS
+  value: "true"
+{{- else if .Values.auth.peer.secureTransport }}
 - name: ETCD_PEER_CERT_FILE
   value: /etc/etcd/peer/tls.crt
 - name: ETCD_PEER_KEY_FILE

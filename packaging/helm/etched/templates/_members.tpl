@@ -98,11 +98,14 @@ All is empty if Helm cannot ask Kubernetes.
 {{- define "etched.checkValues" -}}
 {{- range $side := list "client" "peer" -}}
 {{- $own := index $.Values.auth $side -}}
-{{- range list "enableAuthentication" "existingSecret" "issuerRef" -}}
+{{- range list "enableAuthentication" "existingSecret" "issuerRef" "useAutoTLS" -}}
 {{- if and (get $own .) (not $own.secureTransport) -}}
 {{- printf "auth.%s.%s: this value needs auth.%s.secureTransport=true. Without it, connections have no TLS." $side . $side | fail -}}
 {{- end -}}
 {{- end -}}
+{{- end -}}
+{{- if and .Values.auth.peer.useAutoTLS (or .Values.auth.peer.existingSecret .Values.auth.peer.issuerRef) -}}
+{{- fail "auth.peer.useAutoTLS: the members make their own certificates. Remove existingSecret and issuerRef." -}}
 {{- end -}}
 {{- with .Values.backup -}}
 {{- if and .existingSecret (not .place) -}}

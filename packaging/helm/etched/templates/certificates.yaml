@@ -2,7 +2,7 @@
 {{- $domain := include "etched.domain" . }}
 {{- range $side := list "client" "peer" }}
 {{- $own := index $.Values.auth $side }}
-{{- if and $own.secureTransport (not $own.existingSecret) }}
+{{- if and $own.secureTransport (not $own.existingSecret) (not $own.useAutoTLS) }}
 {{- $authority := printf "%s-%s-ca" $full $side }}
 {{- if not $own.issuerRef }}
 ---

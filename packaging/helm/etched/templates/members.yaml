@@ -1,6 +1,7 @@
 {{- include "etched.checkValues" . }}
 {{- include "etched.checkRestoreValues" . }}
 {{- include "etched.checkRestore" . }}
+{{- include "etched.checkBitnami" . }}
 {{- include "etched.checkChange" . }}
 # What a member without data needs to know. Members with data ignore it, so a change restarts no pod.
 apiVersion: v1

@@ -1,5 +1,5 @@
 {{- $sides := list -}}
-{{- range list "client" "peer" }}{{ if (index $.Values.auth .).secureTransport }}{{ $sides = append $sides . }}{{ end }}{{ end -}}
+{{- range list "client" "peer" }}{{ if and (index $.Values.auth .).secureTransport (not (index $.Values.auth .).useAutoTLS) }}{{ $sides = append $sides . }}{{ end }}{{ end -}}
 {{- $annotations := dict "kubectl.kubernetes.io/default-container" "etcd" -}}
 {{- if .Values.metrics.scrapeAnnotations -}}
 {{- $annotations = merge $annotations (include "etched.scrape" "2381" | fromYaml) -}}

@@ -1,0 +1,89 @@
+{{/*
+Stops Helm before a move from Bitnami's chart would lose members, data or settings. bitnami/README.md has the steps.
+
+The running pods count, and not their StatefulSet: a pod keeps its hook until it is replaced.
+*/}}
+{{- define "etched.checkBitnami" -}}
+{{- $full := include "etched.fullname" . -}}
+{{- $namespace := .Release.Namespace -}}
+{{- $count := int .Values.replicaCount -}}
+{{- $running := false -}}
+{{- range until (add1 $count | int) -}}
+{{- $name := printf "%s-%d" $full . -}}
+{{- range $container := lookup "v1" "Pod" $namespace $name | dig "spec" "containers" list -}}
+{{- if and (eq .name "etcd") (toJson .volumeMounts | contains "\"/bitnami/etcd\"") -}}
+{{- $running = true -}}
+{{- include "etched.checkBitnamiPod" (list $ $name $container) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- /* The list of claims is missing only if Helm cannot ask Kubernetes. */ -}}
+{{- if and .Values.fromBitnami (not (include "etched.found" . | fromYaml).members) (lookup "v1" "PersistentVolumeClaim" $namespace "") -}}
+{{- range until $count -}}
+{{- if not (and $.Values.persistence.enabled (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $full .))) -}}
+{{- printf "fromBitnami: a member would not get the volume claim data-%s-%d. Check fullnameOverride, replicaCount and persistence.enabled." $full . | fail -}}
+{{- end -}}
+{{- end -}}
+{{- if and (not $running) (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $full $count)) -}}
+{{- printf "replicaCount: no member would get the volume claim data-%s-%d. Raise the number, or delete the claim if its member was removed." $full $count | fail -}}
+{{- end -}}
+{{- $rbac := .Values.auth.rbac -}}
+{{- if and $rbac.create (not (or $rbac.rootPassword $rbac.existingSecret (lookup "v1" "Secret" $namespace $full))) -}}
+{{- fail "auth.rbac: the password of root is unknown. Set rootPassword or existingSecret, or create=false for a store without users." -}}
+{{- end -}}
+{{- end -}}
+{{- if and $running (lookup "apps/v1" "StatefulSet" $namespace $full | dig "spec" "template" "spec" "containers" list | toJson | contains "\"/bitnami/etcd\"") -}}
+{{- printf "fromBitnami: the values fit. Now run `kubectl delete statefulset %s --cascade=orphan`, and repeat this command. The pods keep running." $full | fail -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Compares the values with a pod of Bitnami's chart: a list of the root context, the pod's name and its container. */}}
+{{- define "etched.checkBitnamiPod" -}}
+{{- $root := index . 0 -}}
+{{- $pod := index . 1 -}}
+{{- $container := index . 2 -}}
+{{- $values := $root.Values -}}
+{{- if not $values.fromBitnami -}}
+{{- printf "fromBitnami: %s is a pod of Bitnami's chart. Follow bitnami/README.md of this chart." $pod | fail -}}
+{{- end -}}
+{{- if dig "lifecycle" "preStop" dict $container | toJson | contains "prestop" -}}
+{{- printf "fromBitnami: %s has a hook that removes its member when it stops. First upgrade Bitnami's chart with removeMemberOnContainerTermination=false, and wait until all pods are replaced." $pod | fail -}}
+{{- end -}}
+{{- with dig "securityContext" "runAsUser" 0 $container -}}
+{{- $own := merge dict ($values.containerSecurityContext | default dict) ($values.podSecurityContext | default dict) -}}
+{{- if and $own.runAsUser (ne (int $own.runAsUser) (int .)) -}}
+{{- printf "podSecurityContext.runAsUser: the files of %s belong to the user %d." $pod (int .) | fail -}}
+{{- end -}}
+{{- end -}}
+{{- $new := dict -}}
+{{- range concat (include "etched.environment" $root | fromYamlArray) ($values.extraEnvVars | default list) -}}
+{{- $_ := set $new .name (.value | default "" | toString) -}}
+{{- end -}}
+{{- $old := dict "ETCD_AUTO_COMPACTION_RETENTION" "0" -}}
+{{- range $container.env -}}
+{{- $_ := set $old .name (.value | default "" | replace "$(MY_POD_NAME)" "$(ETCD_NAME)" | replace "/bitnami/etcd" "/var/lib/etcd") -}}
+{{- end -}}
+{{- $members := get $old "ETCD_INITIAL_CLUSTER" | splitList "," | compact | len | max 1 -}}
+{{- if ne (int $members) (int $values.replicaCount) -}}
+{{- printf "replicaCount: the store of %s has replicaCount=%d. Keep this number during the move." $pod $members | fail -}}
+{{- end -}}
+{{- $same := dict "ETCD_INITIAL_ADVERTISE_PEER_URLS" "auth.peer.secureTransport, clusterDomain" "ETCD_LISTEN_CLIENT_URLS" "auth.client.secureTransport" "ETCD_DATA_DIR" "extraEnvVars" "ETCD_AUTO_COMPACTION_MODE" "autoCompactionMode" "ETCD_AUTO_COMPACTION_RETENTION" "autoCompactionRetention" -}}
+{{- range $name, $value := $same -}}
+{{- if and (hasKey $old $name) (ne (get $old $name) (get $new $name)) -}}
+{{- printf "%s: %s needs %s=%s, and would get %s." $value $pod $name (get $old $name) (get $new $name) | fail -}}
+{{- end -}}
+{{- end -}}
+{{- /* Only Bitnami's scripts read these variables, or the store works without them. */ -}}
+{{- $needless := "^ETCD_(ON_K8S|START_FROM_SNAPSHOT|INIT_SNAPSHOT.*|DISASTER_RECOVERY|DISABLE_.*|CLUSTER_DOMAIN|LOG_LEVEL|AUTH_TOKEN|AUTO_TLS|ROOT_PASSWORD.*)$" -}}
+{{- range $name, $_ := $old -}}
+{{- if and (hasPrefix "ETCD_" $name) (not (hasKey $new $name)) (not (regexMatch $needless $name)) -}}
+{{- printf "fromBitnami: %s would lose the variable %s. Set the same values below auth as before, or add it to extraEnvVars. An empty value drops it." $pod $name | fail -}}
+{{- end -}}
+{{- end -}}
+{{- if and (or (hasKey $old "ETCD_ROOT_PASSWORD") (hasKey $old "ETCD_ROOT_PASSWORD_FILE")) (not $values.auth.rbac.create) -}}
+{{- printf "auth.rbac.create: %s has a password for root. Without this value, Helm would delete its secret." $pod | fail -}}
+{{- end -}}
+{{- if and (hasKey $old "ETCD_PEER_CERT_FILE") (not (or $values.auth.peer.existingSecret $values.auth.peer.issuerRef)) -}}
+{{- printf "auth.peer.existingSecret: %s would not trust a new authority. Name a secret with its certificate." $pod | fail -}}
+{{- end -}}
+{{- end -}}
