@@ -70,7 +70,7 @@ func plain(text string) string {
 }
 
 func (c *Case) command(args ...string) *exec.Cmd {
-	args = append([]string{"--endpoints", c.Server.Client}, args...)
+	args = slices.Concat([]string{"--endpoints", c.Server.Client}, c.Server.Secured.Flags(), args)
 	command := exec.CommandContext(c.T.Context(), harness.Binary("etcdctl"), args...)
 	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool {
 		return strings.HasPrefix(entry, "ETCDCTL_") // flags of its own, and where it is

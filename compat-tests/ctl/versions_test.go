@@ -92,7 +92,11 @@ func allHold(t *testing.T, members []*harness.Server, want string) {
 
 func hasClusterVersion(t *testing.T, s *harness.Server, kind harness.Kind) bool {
 	t.Helper()
-	answer, err := http.Get(s.URL() + "/version")
+	transport := &http.Transport{DisableKeepAlives: true}
+	if s.Secured != nil {
+		transport.TLSClientConfig = s.Secured.Authority.Trusting(t, s.Secured.Own)
+	}
+	answer, err := (&http.Client{Transport: transport}).Get(s.URL() + "/version")
 	require.NoError(t, err)
 	defer answer.Body.Close()
 	var text strings.Builder
@@ -107,14 +111,37 @@ func awaitClusterVersion(t *testing.T, members []*harness.Server, kind harness.K
 	}
 }
 
-// oldCluster is three populated members with TLS between them, and with the flags of kubeadm for etcd 3.5.
+// withClientTLS returns what clients need, and the flags of a server that asks for their certificates.
+func withClientTLS(t *testing.T) (*harness.ClientTLS, []string) {
+	t.Helper()
+	authority := harness.NewAuthority(t)
+	own := authority.Sign(t, "server")
+	return &harness.ClientTLS{Authority: authority, Own: authority.Sign(t, "")}, []string{
+		"--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>", "--cert-file=" + own.CertFile,
+		"--key-file=" + own.KeyFile, "--client-cert-auth", "--trusted-ca-file=" + authority.File}
+}
+
+func securedSource(t *testing.T, kind harness.Kind, flags ...string) *Case {
+	t.Helper()
+	secured, more := withClientTLS(t)
+	s := harness.Start(t, kind, slices.Concat(flags, more, []string{"--bcrypt-cost=4"})...)
+	s.Secured = secured
+	return caseOn(t, s)
+}
+
+// oldCluster is three populated members with TLS for clients and between them, and with the flags of kubeadm for etcd 3.5.
 func oldCluster(t *testing.T, kind harness.Kind, flags ...string) []*harness.Server {
 	t.Helper()
 	authority := harness.NewAuthority(t)
 	pair := authority.Sign(t, "peer")
+	secured, more := withClientTLS(t)
+	flags = append(flags, more...)
 	members := harness.StartCluster(t, []harness.Kind{kind, kind, kind}, append(flags, "--bcrypt-cost=4", "--snapshot-count=8",
 		"--peer-cert-file="+pair.CertFile, "--peer-key-file="+pair.KeyFile, "--peer-trusted-ca-file="+authority.File,
 		"--peer-client-cert-auth", "--experimental-watch-progress-notify-interval=5s")...).Members
+	for _, s := range members {
+		s.Secured = secured
+	}
 	awaitClusterVersion(t, members, kind)
 	populate(caseOn(t, members[0]))
 	return members
@@ -261,13 +288,13 @@ func TestMembersAndLeasesThatTheIndexOfEtcd34DoesNotCountAreKept(t *testing.T) {
 
 func TestAnOlderEtcdIsCopiedAndGetsItsDataBackFromASnapshotAndFromABackup(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd34, etcd35, etcd36}, func(t *testing.T, kind harness.Kind) {
-		from, folder := sourceOf(t, kind), t.TempDir()
+		from, folder := securedSource(t, kind), t.TempDir()
 		populate(from)
 		// A backup has no leases without keys.
 		from.Must(asRoot, "put", "seven", "v", "--lease=7")
 		want, at := holdings(t, from.Server), func(name string) string { return filepath.Join(folder, name) }
 		peer := "--initial-advertise-peer-urls=" + harness.AdvertisedPeer
-		etchedutlSays(t, "migrate", "--from", from.Server.URL(), asRoot, "--data-dir", at("copy"), peer)
+		etchedutlSays(t, append([]string{"migrate", "--from", from.Server.URL(), asRoot, "--data-dir", at("copy"), peer}, from.Server.Secured.Flags()...)...)
 		own := etched(t, "--data-dir", at("copy"))
 		require.Equal(t, want, holdings(t, own.Server))
 		own.Must(asRoot, "snapshot", "save", at("file"))
@@ -277,7 +304,7 @@ func TestAnOlderEtcdIsCopiedAndGetsItsDataBackFromASnapshotAndFromABackup(t *tes
 		for _, command := range [][]string{{"snapshot", "restore", at("file")}, {"backup", "restore", "--from", at("place")}} {
 			data := at(command[0])
 			etchedutlSays(t, append(command, "--to", string(kind), "--data-dir", data, peer, "--initial-cluster=default="+harness.AdvertisedPeer)...)
-			back := sourceOf(t, kind, "--data-dir", data)
+			back := securedSource(t, kind, "--data-dir", data)
 			require.Equal(t, want, holdings(t, back.Server))
 			back.Must(asRoot, "put", "again", "v")
 			again := holdings(t, back.Server)

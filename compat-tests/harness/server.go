@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"etched.local/compat-tests/process"
@@ -46,11 +47,27 @@ type Server struct {
 	Peer string
 	// DataDir outlives a Kill, for a Restart.
 	DataDir string
+	// Secured is how clients connect if the flags give the client listener TLS.
+	Secured *ClientTLS
 
 	flags   []string
 	way     Way
 	process *process.Process
 	log     *process.Log
+}
+
+// ClientTLS is what a client of a server with TLS needs.
+type ClientTLS struct {
+	Authority *Authority
+	Own       Pair
+}
+
+// Flags are those of etcdctl and etchedutl. There are none without TLS.
+func (c *ClientTLS) Flags() []string {
+	if c == nil {
+		return nil
+	}
+	return []string{"--cacert=" + c.Authority.File, "--cert=" + c.Own.CertFile, "--key=" + c.Own.KeyFile}
 }
 
 // Binary is the path of a program: ETCHED_BIN, ETCHEDUTL_BIN, ETCD_BIN, ETCDCTL_BIN or ETCDUTL_BIN from
@@ -162,13 +179,22 @@ func (s *Server) Pid() int { return s.process.Pid() }
 func (s *Server) Log() string { return s.log.Tail(1 << 20) }
 
 // URL of the client listener.
-func (s *Server) URL() string { return "http://" + s.Client }
+func (s *Server) URL() string {
+	if s.Secured != nil {
+		return "https://" + s.Client
+	}
+	return "http://" + s.Client
+}
 
 // Dial opens a connection of its own to the server, closed when the test ends.
 func (s *Server) Dial(t testing.TB, options ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
+	transport := insecure.NewCredentials()
+	if s.Secured != nil {
+		transport = credentials.NewTLS(s.Secured.Authority.Trusting(t, s.Secured.Own))
+	}
 	options = append([]grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(transport),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1 << 30)),
 	}, options...)
 	conn, err := grpc.NewClient("passthrough:///"+s.Client, options...)

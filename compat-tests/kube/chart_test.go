@@ -20,7 +20,7 @@ var chartOptions = [][]string{
 	{"replicaCount=1", "replicaCount=5", "replicaCount=1,persistence.enabled=false"},
 	{"fullnameOverride=config", "nameOverride=", "nameOverride=store"},
 	{"image.pullSecrets={one,two}", "image.registry=example.org", "image.digest=sha256:" + strings.Repeat("0", 64)},
-	{"initialClusterState=existing", "auth.join.existingSecret=given"},
+	{"initialClusterState=existing,holdClusterVersion=true", "auth.join.existingSecret=given"},
 	{"auth.rbac.create=false", "auth.rbac.rootPassword=secret", "auth.rbac.existingSecret=given"},
 	{clientTLS, clientTLS + ",auth.client.enableAuthentication=true", clientTLS + ",auth.client.existingSecret=given",
 		clientTLS + ",auth.client.issuerRef.name=given,auth.client.issuerRef.kind=ClusterIssuer"},

@@ -104,6 +104,9 @@ func start(t testing.TB, kind harness.Kind, options Options) *Cluster {
 func (c *Cluster) storeFlags(t testing.TB) []string {
 	t.Helper()
 	flags := append([]string{progressInterval}, c.options.StoreFlags...)
+	if c.Kind == "etcd-3.5" {
+		flags[0] = "--experimental" + progressInterval[1:]
+	}
 	if !c.options.Secured {
 		return flags
 	}

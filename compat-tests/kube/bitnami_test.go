@@ -1,0 +1,208 @@
+package kube
+
+// The move from Bitnami's chart to ours and back, as packaging/helm/etched/bitnami/README.md describes it.
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"sigs.k8s.io/yaml"
+
+	"etched.local/compat-tests/harness"
+)
+
+var (
+	fromBitnami   = "--values=" + filepath.Join(chartFolder(), "bitnami", "from.yaml")
+	backToBitnami = filepath.Join(chartFolder(), "bitnami", "back.yaml")
+)
+
+// bitnamiVariables are the settings that Bitnami's chart gives to one of three members, with `auth.peer.useAutoTLS`.
+func bitnamiVariables() []string {
+	const domain = "." + fullName + "-headless.default.svc.cluster.local"
+	var members []string
+	for number := range 3 {
+		members = append(members, fmt.Sprintf("%[1]s=https://%[1]s%s:2380", podName(number), domain))
+	}
+	return []string{
+		"ETCD_ON_K8S=yes", "ETCD_NAME=$(MY_POD_NAME)", "ETCD_DATA_DIR=/bitnami/etcd/data", "ETCD_PEER_AUTO_TLS=true",
+		"ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379", "ETCD_ADVERTISE_CLIENT_URLS=http://$(MY_POD_NAME)" + domain + ":2379",
+		"ETCD_LISTEN_PEER_URLS=https://0.0.0.0:2380", "ETCD_INITIAL_ADVERTISE_PEER_URLS=https://$(MY_POD_NAME)" + domain + ":2380",
+		"ETCD_INITIAL_CLUSTER_TOKEN=etcd-cluster-k8s", "ETCD_INITIAL_CLUSTER=" + strings.Join(members, ","),
+		"ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:2381", "ETCD_HEARTBEAT_INTERVAL=500", "ETCD_ELECTION_TIMEOUT=2500",
+	}
+}
+
+const peerAutoTLS = peerTLS + ",auth.peer.useAutoTLS=true"
+
+func TestHelmRefusesAMoveFromBitnamiThatWouldLoseMembersOrSettings(t *testing.T) {
+	harness.Needs(t, longMoves)
+	Plain.OnEtched(t, func(c *Case) {
+		refuses := func(want string, values ...string) {
+			c.Helper()
+			c.helmRefuses(want, "install", append([]string{fromBitnami, peerAutoTLS, patient}, values...)...)
+		}
+		refuses("would not get the volume claim data-store-etcd-0")
+		c.setMembers(true, true, true)
+		refuses("no member would get the volume claim data-store-etcd-1", "replicaCount=1")
+
+		var variables []Object
+		for _, line := range bitnamiVariables() {
+			name, value, _ := strings.Cut(strings.ReplaceAll(line, ".default.", "."+c.Namespace+"."), "=")
+			variables = append(variables, Object{"name": name, "value": value})
+		}
+		setPod := func(lifecycle Object) {
+			c.Must(http.StatusOK, http.MethodDelete, c.Path("v1", "pods", podName(1)), nil)
+			c.Must(http.StatusCreated, http.MethodPost, c.Path("v1", "pods"), Object{"metadata": Object{"name": podName(1)}, "spec": Object{
+				"volumes": []Object{{"name": "data"}},
+				"containers": []Object{{"name": "etcd", "image": "example.com/etcd", "env": variables, "lifecycle": lifecycle,
+					"securityContext": Object{"runAsUser": 1001}, "volumeMounts": []Object{{"name": "data", "mountPath": "/bitnami/etcd"}}}}}})
+		}
+		setPod(Object{"preStop": Object{"exec": Object{"command": []string{"/opt/bitnami/scripts/etcd/prestop.sh"}}}})
+		c.helmRefuses("is a pod of Bitnami's chart", "install")
+		refuses("removeMemberOnContainerTermination=false")
+		setPod(nil)
+		refuses("belong to the user 1001", "podSecurityContext.runAsUser=7")
+		refuses("has replicaCount=3", "replicaCount=1")
+		refuses("needs ETCD_INITIAL_ADVERTISE_PEER_URLS", "clusterDomain=other")
+		refuses("needs ETCD_AUTO_COMPACTION_RETENTION=0", "autoCompactionRetention=8h")
+		refuses("would lose the variable ETCD_ELECTION_TIMEOUT", "--set-json=extraEnvVars=[]")
+		refuses("the password of root is unknown")
+		c.helmDoes("install", fromBitnami, peerAutoTLS, patient, "auth.rbac.rootPassword=secret")
+		c.expectCluster(3, "existing")
+	})
+}
+
+// startBitnami runs the init container of the way back, and then etcd 3.5 on the volume of a pod.
+func (p *pods) startBitnami(number int) {
+	p.Helper()
+	places := strings.NewReplacer("$(MY_POD_NAME)", podName(number), "0.0.0.0", podAddress(number), "/bitnami/etcd", p.volume(number))
+	var values struct{ InitContainers []struct{ Command []string } }
+	require.NoError(p, yaml.Unmarshal([]byte(places.Replace(string(need(os.ReadFile(backToBitnami))))), &values))
+	command := values.InitContainers[0].Command
+	said, err := exec.Command(harness.Binary(command[0]), command[1:]...).CombinedOutput()
+	require.NoError(p, err, "%s", said)
+	variables := strings.Split(places.Replace(strings.Join(bitnamiVariables(), "\n")), "\n")
+	p.running[number] = p.launch(podName(number), &process{program: harness.Binary(string(etcd35)), flags: []string{"--bcrypt-cost=4"}, env: variables})
+}
+
+func TestVolumesOfBitnamiWithEtcd35MoveToTheChartAndBackPodByPod(t *testing.T) {
+	harness.Needs(t, longMoves, string(etcd35))
+	withPods(t, func(p *pods) {
+		p.apply(fromBitnami, peerAutoTLS, patient, "auth.rbac.rootPassword=secret")
+		for number := range 3 {
+			p.startBitnami(number)
+		}
+		p.awaitReady(0, 1, 2)
+		for number := range 3 {
+			harness.Within(t, Deadline, "the cluster has its version", func() bool { return hasVersion35(p.running[number].Log()) })
+		}
+		first := p.client("", "")
+		need(first.UserAdd(p.context(), "root", "secret"))
+		need(first.UserGrantRole(p.context(), "root", "root"))
+		members := need(first.MemberList(p.context())).Members
+		need(first.AuthEnable(p.context()))
+		for step, number := range []int{2, 1, 0, 2, 1, 0} {
+			p.running[number].Stop(t)
+			if step < 3 {
+				p.start(number)
+			} else {
+				p.startBitnami(number)
+			}
+			p.awaitReady(0, 1, 2)
+			client := need(clientv3.New(clientv3.Config{Endpoints: []string{podAddress(number) + ":2379"},
+				Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop()}))
+			p.put(client, fmt.Sprint("step ", step))
+			require.Equal(t, fmt.Sprint(members), fmt.Sprint(need(client.MemberList(p.context())).Members))
+			client.Close()
+		}
+		p.put(p.client("root", "secret"), "at the service")
+	})
+}
+
+// BITNAMI_CHARTS has the paths of Bitnami's charts, with commas. Kubernetes's controllers replace the pods, which do not run.
+func TestAReleaseOfBitnamiKeepsItsClaimsServiceAndPassword(t *testing.T) {
+	harness.Needs(t, "$BITNAMI_CHARTS")
+	onEach(t, []harness.Kind{harness.Etched}, func(c *Case) {
+		manager := &process{program: filepath.Join(filepath.Dir(program("kube-apiserver")), "kube-controller-manager"),
+			logFile: filepath.Join(c.dir, "manager.log"), flags: []string{"--kubeconfig=" + c.kubeconfig(c, "manager", c.admin),
+				"--secure-port=0", "--leader-elect=false", "--controllers=statefulset,garbagecollector"}}
+		require.NoError(c, manager.launch())
+		defer manager.Kill()
+		for number, chart := range strings.Split(os.Getenv("BITNAMI_CHARTS"), ",") {
+			c.Namespace = fmt.Sprint("bitnami-", number)
+			c.Must(http.StatusCreated, http.MethodPost, "/api/v1/namespaces", named(c.Namespace))
+			c.moveRelease(chart)
+		}
+	}, func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, Options{}) })
+}
+
+func (c *Case) moveRelease(chart string) {
+	bitnami := func(flags ...string) {
+		said, err := helm(c, append([]string{"upgrade", "--install", release, chart, "--reset-values", "--no-hooks", "--set=replicaCount=3",
+			"--kubeconfig=" + c.kubeconfig(c, c.Namespace, c.admin), "--namespace=" + c.Namespace}, flags...)...)
+		require.NoError(c, err, "%s: %s", chart, said)
+	}
+	orphan := func() {
+		set := c.Path("apps/v1", "statefulsets", fullName)
+		c.Must(http.StatusOK, http.MethodDelete, query(set, "propagationPolicy", "Orphan"), nil)
+		c.Eventually("the StatefulSet is gone", func() bool { return c.Ask(http.MethodGet, set, nil).Code == http.StatusNotFound })
+	}
+	kept := func() []string {
+		found := []string{c.rootPassword(), textAt(c.Get(c.Path("v1", "services", fullName)), "spec", "clusterIP")}
+		for _, claim := range listAt(c.Get(c.Path("v1", "persistentvolumeclaims")), "items") {
+			require.Nil(c, at(claim, "metadata", "deletionTimestamp"))
+			found = append(found, textAt(claim, "metadata", "uid"))
+		}
+		return found
+	}
+	const password = "--set=auth.rbac.rootPassword=secret"
+	bitnami(password)
+	c.awaitRollout(0)
+	before := kept()
+	if at(container(c.Get(c.Path("apps/v1", "statefulsets", fullName))), "lifecycle") != nil {
+		c.helmRefuses("has a hook", "upgrade", fromBitnami)
+		bitnami(password, "--set=removeMemberOnContainerTermination=false")
+		c.awaitRollout(2)
+	}
+	c.helmRefuses("the values fit", "upgrade", "--reset-values", fromBitnami)
+	orphan()
+	c.helmDoes("upgrade", "--reset-values", fromBitnami)
+	c.awaitRollout(2)
+	require.Equal(c, before, kept())
+	orphan()
+	bitnami(password, "--values="+backToBitnami)
+	c.awaitRollout(2)
+	require.Equal(c, before, kept())
+}
+
+// awaitRollout makes new pods ready until all three are new. At least `least` pods must be ready behind the service all the time.
+func (c *Case) awaitRollout(least int) {
+	c.Helper()
+	var labels []string
+	for name, value := range at(c.Get(c.Path("v1", "services", fullName)), "spec", "selector").(Object) {
+		labels = append(labels, fmt.Sprint(name, "=", value))
+	}
+	c.Eventually("all pods are replaced", func() bool {
+		ready := 0
+		for _, pod := range listAt(c.Get(query(c.Path("v1", "pods"), "labelSelector", strings.Join(labels, ","))), "items") {
+			if textAt(pod, "status", "phase") == "Running" {
+				ready++
+				continue
+			}
+			c.Ask(http.MethodPatch, c.Path("v1", "pods", textAt(pod, "metadata", "name"))+"/status",
+				patch{mergePatch, `{"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}`})
+		}
+		require.GreaterOrEqual(c, ready, least)
+		set := c.Get(c.Path("apps/v1", "statefulsets", fullName))
+		return at(set, "status", "observedGeneration") == at(set, "metadata", "generation") &&
+			fmt.Sprint(ready, at(set, "status", "updatedReplicas"), at(set, "status", "readyReplicas")) == "3 3 3"
+	})
+}

@@ -1,0 +1,127 @@
+package kube
+
+// An apiserver on etcd 3.5, with kubeadm's flags for that release, and with TLS.
+
+import (
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/harness"
+)
+
+const (
+	etcd35 harness.Kind = "etcd-3.5"
+	// longMoves is set by the stage `etcd-older`.
+	longMoves = "$ETCHED_LONG_MOVES"
+)
+
+// hasVersion35 reads the log of a member of etcd.
+var hasVersion35 = regexp.MustCompile(`enabled capabilities for version.*"3\.5"`).MatchString
+
+func onEtcd35(t *testing.T, options Options, body func(c *Case)) {
+	t.Helper()
+	harness.NeedsEtched(t)
+	harness.Needs(t, string(etcd35))
+	options.Secured, options.Flags = true, []string{"--request-timeout=10s"}
+	options.StoreFlags = append(options.StoreFlags, "--experimental-initial-corrupt-check=true", "--snapshot-count=10000")
+	onEach(t, []harness.Kind{etcd35}, body, func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, options) })
+}
+
+func (c *Case) run(program string, args ...string) string {
+	c.Helper()
+	said, err := exec.Command(harness.Binary(program), args...).CombinedOutput()
+	require.NoError(c, err, "%s", said)
+	return string(said)
+}
+
+func TestAnApiserverGoesOnWhileThreeMembersOfEtcd35MoveToEtchedAndBack(t *testing.T) {
+	harness.Needs(t, longMoves)
+	authority := harness.NewAuthority(t)
+	peer := authority.Sign(t, "peer")
+	flags := []string{"--peer-cert-file=" + peer.CertFile, "--peer-key-file=" + peer.KeyFile,
+		"--peer-trusted-ca-file=" + authority.File, "--peer-client-cert-auth"}
+	onEtcd35(t, Options{Members: 3, StoreFlags: flags}, func(c *Case) {
+		for _, s := range c.Members {
+			c.Eventually("the cluster has its version", func() bool { return hasVersion35(s.Log()) })
+			s.SetEnv("ETCHED_FEATURE_GATES=HoldClusterVersion=true")
+		}
+		version := c.List(c.ConfigMaps()).Metadata.ResourceVersion
+		w := c.StartWriters()
+		witness := c.StartWitness(c.Apiserver(), version)
+		c.AwaitWrites(w, writesBetweenKills)
+		for _, number := range []int{2, 1, 0, 0, 2, 1} {
+			s := c.Members[number]
+			s.Stop(c)
+			if s.Kind == etcd35 {
+				s.Kind = harness.Etched
+			} else {
+				c.run("etchedutl", "migrate", "--to", string(etcd35), "--in-place", "--data-dir", s.DataDir)
+				s.Kind = etcd35
+			}
+			s.Restart(c)
+			c.AwaitWrites(w, writesBetweenKills)
+			c.expectEqualHashes()
+		}
+		w.stop()
+		c.ExpectAcknowledged(w)
+		c.Must(http.StatusCreated, http.MethodPost, c.ConfigMaps(), configMap("last", "1"))
+		c.ExpectWitnessed(witness, w)
+		require.Zero(c, witness.relists, "the watch has lost its version")
+		c.Logf("%d writes acknowledged, %d events watched", w.acknowledged(), witness.seen())
+		c.ForgiveComplaints() // its member was gone twice
+	})
+}
+
+func (c *Case) expectEqualHashes() {
+	c.Helper()
+	client := c.StoreClient()
+	revision := need(client.Get(c.Context(), "any")).Header.Revision
+	hashes := map[int64]uint32{}
+	for _, s := range c.Members {
+		c.Eventually(s.Name()+" has the revision", func() bool {
+			answer, err := client.HashKV(c.Context(), s.Client, revision)
+			if err != nil {
+				return false
+			}
+			if other, found := hashes[answer.CompactRevision]; found {
+				require.Equal(c, other, answer.Hash, "%s (%s)", s.Name(), s.Kind)
+			}
+			hashes[answer.CompactRevision] = answer.Hash
+			return true
+		})
+	}
+}
+
+// `cargo xtask bugs rehearsal` runs this test with a bug in apply.
+func TestARehearsalOfAnApiserversLogOnEtcd35FindsNoDifference(t *testing.T) {
+	if _, looksForBug := os.LookupEnv("KNOWN_BUG"); !looksForBug {
+		harness.Needs(t, longMoves)
+	}
+	onEtcd35(t, Options{}, func(c *Case) {
+		client := c.StoreClient()
+		snapshot := need(os.Create(filepath.Join(c.TempDir(), "snapshot")))
+		need(snapshot.ReadFrom(need(client.Snapshot(c.Context()))))
+		require.NoError(c, snapshot.Close())
+		w := c.StartWriters()
+		c.AwaitWrites(w, writesBetweenKills)
+		need(client.Compact(c.Context(), need(client.Get(c.Context(), "any")).Header.Revision))
+		c.AwaitWrites(w, writesBetweenKills)
+		w.stop()
+		// An Event has a lease.
+		c.Must(http.StatusCreated, http.MethodPost, c.Path("v1", "events"),
+			Object{"metadata": Object{"name": "leased"}, "involvedObject": Object{"namespace": c.Namespace}})
+		c.Must(http.StatusOK, http.MethodDelete, c.ConfigMaps(ownName(0)), nil)
+		c.Apiserver().Kill()
+		c.Store.Stop(c)
+		report := c.run("etchedutl", "migrate", "--rehearse", snapshot.Name(), "--data-dir", c.Store.DataDir)
+		require.Regexp(c, `(?s)Result: equal.*compaction \d.*lease \d.*transaction \d\d`, report)
+		c.Log(report)
+		c.ForgiveComplaints() // the compaction was not the apiserver's
+	})
+}
