@@ -30,6 +30,7 @@ def arguments() -> argparse.Namespace:
                         help="continue the last run with new and unexplained mutants; right only if just tests have changed")
     parser.add_argument("--switched", action="store_true", help="try only the mutants that need no build of their own")
     parser.add_argument("--seconds", type=float, default=10, help="time of the tests for one mutant; 10 by default")
+    parser.add_argument("--tests", default="", metavar="PATTERN", help="run only the tests that match, such as ^storage::")
     options = parser.parse_args()
     unknown = set(options.crates) - set(CRATES)
     if unknown:
@@ -92,7 +93,7 @@ def main() -> None:
     wanted = [mutant for mutant in mutants if mutant.key not in results or is_left(mutant, results, patterns)]
     try:
         switched = [mutant for mutant in wanted if mutant in built.switched]
-        for mutant, outcome in trial.try_all(switched, built.programs, options.seconds):
+        for mutant, outcome in trial.try_all(switched, built.programs, options.tests, options.seconds):
             results[mutant.key] = outcome
         if not options.switched:
             results.update(one_by_one([mutant for mutant in wanted if mutant not in built.switched]))

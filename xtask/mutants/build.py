@@ -17,6 +17,8 @@ from switches import with_switches as switched_text
 COPY = os.path.join(WORK, "copy")
 # The simulation tests the log and apply on a disk that fails.
 PACKAGES = [f"--package=etched-{crate}" for crate in (*CRATES, "sim")]
+# The tests of the other crates add little for these, so a run with only these crates does not build them.
+OWN_TESTS = {"storage": ("store", "crash", "damage", "member"), "member": ("whole_members",)}
 LINTS_OFF = b"#![allow(warnings, unconditional_panic, arithmetic_overflow)] "
 
 
@@ -89,6 +91,14 @@ def blame(error: dict, texts: dict[str, Switched]) -> dict[str, str]:
     return next(({mutant.key: "no switch" for mutant in mutants} for site, mutants in text.sites if at in site), {})
 
 
+def targets(crates: list[str]) -> list[str]:
+    """The arguments of cargo that select the test programs for these crates."""
+    if not set(crates) <= set(OWN_TESTS):
+        return ["--tests", *PACKAGES]
+    packages = [f"--package=etched-{crate}" for crate in (*crates, "sim")]
+    return ["--lib", *packages, *(f"--test={name}" for crate in crates for name in OWN_TESTS[crate])]
+
+
 def with_switches(mutants: list[Mutant], continues: bool) -> Built:
     """Builds the tests with as many switches as possible. A run that continues the last one knows what does not compile."""
     remembered, left_out = os.path.join(WORK, "left-out.json"), {}
@@ -103,7 +113,7 @@ def with_switches(mutants: list[Mutant], continues: bool) -> Built:
         if name not in texts and os.path.isfile(os.path.join(ROOT, name)):
             put(name, read(os.path.join(ROOT, name)))
     while True:
-        has_compiled, messages = cargo("test", "--no-run", "--tests", *PACKAGES)
+        has_compiled, messages = cargo("test", "--no-run", *targets(crates))
         if has_compiled:
             break
         blamed = {key: fate for error in errors(messages) for key, fate in blame(error, texts).items()}

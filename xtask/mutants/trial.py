@@ -7,12 +7,13 @@ tries many random cases, and the first ones kill most mutants.
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -77,45 +78,55 @@ def baseline(test: Test) -> Baseline:
         return Baseline(seconds, reached.read().split(), is_long=status != 0)
 
 
-def baselines(program: str, folder: str, pool: ThreadPoolExecutor) -> dict[Test, Baseline]:
-    """Those of all tests of a program. They are remembered until the program changes."""
-    remembered = os.path.join(WORK, "baselines", f"{os.path.basename(program)}.json")
-    if not os.path.exists(remembered) or os.path.getmtime(remembered) < os.path.getmtime(program):
-        listed = subprocess.run([program, "--list"], check=True, stdout=subprocess.PIPE, text=True).stdout
-        names = [line.removesuffix(": test") for line in listed.splitlines() if line.endswith(": test")]
-        names += [f"{name} {seed}" for name in names for seed in range(2, SEEDS.get(name, 1) + 1)]
-        found = list(pool.map(baseline, (Test(program, folder, name) for name in names)))
-        os.makedirs(os.path.dirname(remembered), exist_ok=True)
-        with open(remembered, "w", encoding="utf-8") as file:
-            json.dump({name: vars(one) for name, one in zip(names, found, strict=True)}, file)
-    with open(remembered, encoding="utf-8") as file:
-        return {Test(program, folder, name): Baseline(**fields) for name, fields in json.load(file).items()}
+def baselines(program: str, folder: str, chosen: str, pool: ThreadPoolExecutor) -> dict[Test, Baseline]:
+    """Those of the chosen tests of a program. They are remembered until the program changes."""
+    remembered, known = os.path.join(WORK, "baselines", f"{os.path.basename(program)}.json"), {}
+    if os.path.exists(remembered) and os.path.getmtime(remembered) > os.path.getmtime(program):
+        with open(remembered, encoding="utf-8") as file:
+            known = json.load(file)
+    listed = subprocess.run([program, "--list"], check=True, stdout=subprocess.PIPE, text=True).stdout
+    names = [line.removesuffix(": test") for line in listed.splitlines() if line.endswith(": test")]
+    names += [f"{name} {seed}" for name in names for seed in range(2, SEEDS.get(name, 1) + 1)]
+    names = [name for name in names if re.search(chosen, f"{os.path.basename(folder)}::{name}")]
+    new = [Test(program, folder, name) for name in names if name not in known]
+    known.update((test.name, vars(usual)) for test, usual in zip(new, pool.map(baseline, new), strict=True))
+    os.makedirs(os.path.dirname(remembered), exist_ok=True)
+    with open(remembered, "w", encoding="utf-8") as file:
+        json.dump(known, file)
+    return {Test(program, folder, name): Baseline(**known[name]) for name in names}
 
 
-def try_one(mutant: Mutant, tests: list[tuple[Baseline, Test]], seconds: float) -> Outcome:
-    """Runs the tests that reach a mutant for so many seconds: those of its crate first, and of these the fastest."""
-    for usual, test in sorted(tests, key=lambda one: (os.path.basename(one[1].folder) != mutant.crate, one[0].seconds)):
+def try_one(mutant: Mutant, tests: list[tuple[Baseline, Test]], seconds: float, kills: Counter[Test]) -> Outcome:
+    """Runs the tests that reach a mutant for so many seconds. `kills` counts the mutants of its file that each has killed."""
+
+    def rank(one: tuple[Baseline, Test]) -> tuple[bool, float]:
+        return os.path.basename(one[1].folder) != mutant.crate, one[0].seconds / (1 + kills[one[1]])
+
+    for usual, test in sorted(tests, key=rank):
+        if usual.seconds > seconds:
+            continue
         seconds -= usual.seconds
-        if seconds < 0:
-            break
         limit = SECONDS_MAX if usual.is_long else 2 + 4 * usual.seconds
         # A test that fails by chance, or on a busy machine, is unlikely to do so twice.
         statuses = (run(test, limit, MUTANT=f"{mutant.crate}:{mutant.number}")[0] for _ in range(2))
         if all(status != 0 and not (usual.is_long and was_ended(status)) for status in statuses):
+            kills[test] += 1
             return "killed"
     return "survived"
 
 
-def try_all(mutants: list[Mutant], programs: list[tuple[str, str]], seconds: float) -> Iterator[tuple[Mutant, Outcome]]:
-    """Tries mutants on all processors."""
+def try_all(mutants: list[Mutant], programs: list[tuple[str, str]], chosen: str,
+            seconds: float) -> Iterator[tuple[Mutant, Outcome]]:
+    """Tries mutants on all processors, with the tests that match the pattern `chosen`."""
+    kills: dict[str, Counter[Test]] = defaultdict(Counter)
     pool = ThreadPoolExecutor(os.cpu_count())
     try:
         reaching: dict[str, list[tuple[Baseline, Test]]] = defaultdict(list)
         for program, folder in programs:
-            for test, usual in baselines(program, folder, pool).items():
+            for test, usual in baselines(program, folder, chosen, pool).items():
                 for name in set(usual.reached):
                     reaching[name].append((usual, test))
-        outcomes = pool.map(lambda mutant: try_one(mutant, reaching[f"{mutant.crate}:{mutant.number}"], seconds), mutants)
+        outcomes = pool.map(lambda one: try_one(one, reaching[f"{one.crate}:{one.number}"], seconds, kills[one.file]), mutants)
         for done, (mutant, outcome) in enumerate(zip(mutants, outcomes, strict=True), start=1):
             if done % 100 == 0:
                 print(f"{done} of {len(mutants)} mutants", flush=True)
