@@ -1,0 +1,227 @@
+//! What a running member does about the hashes of the others.
+
+use std::sync::Arc;
+
+use etched_apply::raft_request::Field;
+use etched_proto::etcdserverpb::{AlarmType, PutRequest};
+use tokio::task::spawn_local;
+
+use super::running::{Running, caller, pass, with_member};
+use crate::integrity::repair::compare;
+use crate::state::gate::Gate::SelfRepair;
+use crate::state::repair::damage::{Damage, Finding, Kind};
+use crate::state::repair::protocol::{
+    Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
+};
+
+impl Running {
+    async fn put(&self) -> i64 {
+        let put = PutRequest { key: "key".into(), ..Default::default() };
+        crate::testing::propose(&self.shared, Field::Put, &put).await.unwrap()
+    }
+
+    /// Writes a key, and returns the hash of the store.
+    async fn fill(&self) -> StoreHash {
+        let revision = self.put().await;
+        let request = StoreHashRequest { history: None, caller: caller(2), revision };
+        self.json(STORE_HASH, &request).await.unwrap()
+    }
+
+    /// Begins to compare. The others answer that they have the same state.
+    fn compare(&self) {
+        let hashes = self.shared.repair.hashes.lock();
+        self.tell([hashes.get(hashes.last(), hashes.last()); 2], 1);
+        spawn_local(compare::run(Arc::clone(&self.shared), self.stop.subscribe()));
+    }
+
+    fn tell(&self, hashes: [RollingHash; 2], nonce: u64) {
+        for (id, hash) in [2, 3].into_iter().zip(hashes) {
+            self.others.answer(id, ROLLING_HASH, &Hashed { hash, nonce: Some(nonce) });
+        }
+    }
+
+    fn tell_store(&self, ids: &[u64], hash: StoreHash) {
+        for id in ids {
+            self.others.answer(*id, STORE_HASH, &Hashed { hash, nonce: Some(1) });
+        }
+    }
+
+    /// Compares one more entry. The processes with this nonce have hashes of its changes that differ in these bits.
+    async fn apply(&self, bits: [u32; 2], nonce: u64) {
+        self.tell(Default::default(), nonce);
+        let from = self.shared.repair.hashes.lock().last();
+        self.put().await;
+        let RollingHash { state, changes } = self.shared.repair.hashes.lock().get(from, from + 1);
+        self.tell(
+            bits.map(|bits| RollingHash { state, changes: changes.map(|hash| hash ^ bits) }),
+            nonce,
+        );
+        pass(1000).await;
+    }
+
+    fn verdict(&self) -> &'static str {
+        match self.shared.repair.finding.get() {
+            Some(Finding::Damage(Damage { kind: Kind::Divergence, .. })) => "repair",
+            Some(Finding::Outvoted(_)) => "stop",
+            Some(other) => panic!("{other}"),
+            None if self.shared.cluster().has_alarm(AlarmType::Corrupt) => "alarm",
+            None => "none",
+        }
+    }
+}
+
+#[test]
+fn a_store_is_replaced_only_after_it_was_equal_to_that_of_the_same_process() {
+    // The nonces are those of the other processes at an equal entry, and then at a different one.
+    for (stores_were_compared, nonces, wanted) in [
+        (true, [1, 1], "repair"),
+        (true, [1, 2], "stop"),
+        (true, [2, 2], "repair"),
+        (false, [1, 1], "stop"),
+    ] {
+        with_member(&[], async |member| {
+            let own = member.fill().await;
+            member.tell_store(if stores_were_compared { &[2, 3] } else { &[] }, own);
+            member.compare();
+            pass(1000).await;
+            member.apply([0, 0], nonces[0]).await;
+            assert_eq!(member.verdict(), "none");
+            member.apply([1, 1], nonces[1]).await;
+            assert_eq!(member.verdict(), wanted, "{stores_were_compared}, {nonces:?}");
+        });
+    }
+}
+
+#[test]
+fn stores_that_were_never_written_have_been_equal() {
+    for (gates, wanted) in [(&[][..], "repair"), (&[SelfRepair], "none")] {
+        with_member(gates, async |member| {
+            member.compare();
+            pass(1000).await;
+            member.apply([1, 1], 1).await;
+            assert_eq!(member.verdict(), wanted);
+        });
+    }
+}
+
+#[test]
+fn a_store_that_differs_from_the_start_is_kept() {
+    for (differing, compacted, wanted) in
+        [(&[2, 3][..], 0, "stop"), (&[2, 3], 1, "none"), (&[2], 0, "alarm")]
+    {
+        with_member(&[], async |member| {
+            let StoreHash { hash, compact_revision } = member.fill().await;
+            member.compare();
+            // The first attempts get no answer.
+            pass(1000).await;
+            member.tell(Default::default(), 1);
+            member.tell_store(
+                differing,
+                StoreHash { hash: !hash, compact_revision: compact_revision + compacted },
+            );
+            pass(5000).await;
+            assert_ne!(member.verdict(), "alarm", "the third member may still answer");
+            pass(10_000).await;
+            assert_eq!(member.verdict(), wanted);
+        });
+    }
+}
+
+#[test]
+fn only_a_lasting_difference_without_a_quorum_raises_the_alarm() {
+    with_member(&[], async |member| {
+        member.compare();
+        pass(1000).await;
+        for (bits, wanted) in [([0, 1], "none"), ([1, 2], "alarm")] {
+            member.apply(bits, 1).await;
+            assert_eq!(member.verdict(), "none");
+            pass(3000).await;
+            assert_eq!(member.verdict(), wanted);
+        }
+    });
+}
+
+#[test]
+fn an_idle_member_asks_only_to_learn_of_an_upgrade() {
+    with_member(&[], async |member| {
+        member.tell_store(&[2], member.fill().await);
+        member.compare();
+        member.others.refuse(3, ROLLING_HASH, 404);
+        member.others.delay(1100);
+        pass(25_000).await;
+        assert_eq!(member.others.asked(ROLLING_HASH), [2, 3]);
+        pass(10_000).await;
+        assert_eq!(member.others.asked(ROLLING_HASH), [2, 3]);
+        assert_eq!(member.others.asked(STORE_HASH), [2]);
+    });
+}
+
+#[test]
+fn only_a_published_member_notes_what_others_have_applied() {
+    with_member(&[], async |member| {
+        let (repair, published) = (&member.shared.repair, &member.shared.lifecycle.published);
+        published.send_replace(false);
+        member.compare();
+        pass(1000).await;
+        published.send_replace(true);
+        repair.hashes.lock().push(7, 1);
+        member.tell([RollingHash { state: Some(1), changes: Some(7) }, RollingHash::default()], 1);
+        pass(1000).await;
+        assert_eq!(*repair.applied.lock(), [(2, repair.hashes.lock().last())].into());
+    });
+}
+
+#[test]
+fn a_member_that_is_behind_waits_shortly_for_the_entry() {
+    with_member(&[], async |member| {
+        let hashes = &member.shared.repair.hashes;
+        for (late, wanted) in [(100, Some(7)), (300, None)] {
+            let from = hashes.lock().last();
+            let request = RollingRequest { history: None, caller: caller(2), from, to: from + 1 };
+            let apply = async {
+                pass(late).await;
+                hashes.lock().push(7, 1);
+            };
+            let (answer, ()) =
+                tokio::join!(member.json::<RollingHash>(ROLLING_HASH, &request), apply);
+            assert_eq!(answer.unwrap().changes, wanted);
+        }
+    });
+}
+
+#[test]
+fn two_of_five_voters_stop_nobody() {
+    with_member(&[], async |member| {
+        (4..=5).for_each(|id| member.change(id, |_| ()));
+        member.compare();
+        pass(1000).await;
+        member.apply([1, 1], 1).await;
+        assert_eq!(member.verdict(), "none");
+    });
+}
+
+#[test]
+fn a_store_is_compared_until_each_member_that_was_met_has_answered() {
+    with_member(&[], async |member| {
+        (4..=7).for_each(|id| member.change(id, |_| ()));
+        let own = member.fill().await;
+        member.tell_store(&[2], own);
+        member.compare();
+        pass(300).await;
+        member.tell_store(&[3], own);
+        pass(5000).await;
+        assert_eq!(member.others.asked(STORE_HASH), [2, 3, 2, 3]);
+    });
+}
+
+#[test]
+fn a_member_that_has_joined_without_data_is_repaired_without_earlier_agreement() {
+    with_member(&[], async |member| {
+        member.shared.repair.history.lock().origin = None;
+        member.put().await;
+        member.compare();
+        pass(1000).await;
+        member.apply([1, 1], 1).await;
+        assert_eq!(member.verdict(), "repair");
+    });
+}

@@ -1,0 +1,170 @@
+//! What a member concludes from the answers of the others, and what it remembers of them.
+
+use std::time::Duration;
+
+use http::Response;
+
+use super::others::{Others, assert_has, history, member, removal, urls, view};
+use super::running::{caller, pass};
+use crate::state::clock;
+use crate::state::peers::ask::{CLUSTER_ID, PeerClient};
+use crate::state::repair::callers::Callers;
+use crate::state::repair::damage::Kind;
+use crate::state::repair::files::{PastRepair, Peers};
+use crate::state::repair::forks::Forks;
+use crate::state::repair::history::History;
+use crate::state::repair::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
+use crate::state::repair::removals::Removal;
+use crate::state::repair::repair_state::{RepairState, metrics};
+use crate::state::repair::survey::Survey;
+use crate::state::repair::ticket::{self, JoinSecret};
+
+fn survey(view: ClusterView) -> Survey {
+    Survey(vec![(urls(view.member_id), Ok(Status::Running(view)))])
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_survey_describes_each_kind_of_process() {
+    let (others, members) = (Others::default(), serde_json::to_vec(&[member(1)]).unwrap());
+    others.refuse(2, STATUS, 404);
+    others.respond(
+        2,
+        "/members",
+        Response::builder().header(CLUSTER_ID, "1f").body(members.into()).unwrap(),
+    );
+    others.run(view(3));
+    others.run(ClusterView { is_confirmed: false, ..view(4) });
+    others.wait(5, Standby::default());
+    others.refuse(6, STATUS, 409);
+    let all: Vec<_> = (2..=6).map(urls).collect();
+    let survey = Survey::take(
+        &PeerClient::new(others),
+        &all,
+        &StatusRequest::default(),
+        Duration::from_secs(1),
+    )
+    .await;
+    let etcd = ClusterView { cluster_id: 31, members: vec![member(1)], ..ClusterView::default() };
+    assert_eq!(survey.views().next(), Some(&etcd));
+    for part in [
+        ":2 it runs etcd",
+        ":3 runs;",
+        ":4 runs without a quorum",
+        ":5 has no data",
+        ":6 does not answer: not now",
+    ] {
+        assert_has(&survey.describe().join(";"), part);
+    }
+}
+
+#[test]
+fn another_history_counts_if_its_cluster_works_and_expects_this_member() {
+    let mut restored = History::default();
+    restored.restored = Some(1);
+    let mut unserved = view(2);
+    unserved.members[0].client_urls.clear();
+    for (view, at, is_apart, leads) in [
+        (view(2), 1, true, true),
+        (view(2), 4, true, false),
+        (ClusterView { has_leader: false, ..view(2) }, 1, true, false),
+        (ClusterView { has_leader: false, history: None, ..view(2) }, 1, true, true),
+        (ClusterView { cluster_id: 1, ..view(2) }, 1, false, false),
+        (unserved, 1, false, false),
+    ] {
+        let survey = survey(view);
+        assert_eq!(
+            survey.with_other_history(caller(1), &restored),
+            urls(2)[..usize::from(is_apart)]
+        );
+        assert_eq!(
+            survey.leads_other_history(caller(1), &urls(at), &restored),
+            leads,
+            "{survey:?}"
+        );
+    }
+}
+
+#[test]
+fn a_replaced_member_is_expected_until_an_operator_removes_its_successor() {
+    let is_expected =
+        |view: &ClusterView| survey(view.clone()).has_replaced(caller(4), &urls(4), &history(1, 8));
+    let mut view = view(2);
+    view.removals.add(removal(4, Some(0)));
+    assert!(is_expected(&view));
+    view.removals.add(Removal { peer_urls: urls(4), ..removal(5, None) });
+    assert!(!is_expected(&view));
+    view.removals.cut(removal(4, None).index);
+    assert!(is_expected(&view), "that removal was rolled back");
+}
+
+#[test]
+fn a_history_keeps_the_facts_that_show_a_fork() {
+    let of = |entries: &[(u64, u64, u32)]| {
+        let mut history = History::default();
+        entries.iter().for_each(|(index, term, sum)| history.note(*index, *term, Some(*sum)));
+        history
+    };
+    let own = of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1), (7, 3, 1)]);
+    assert_eq!(own.lasting(), of(&[(4, 2, 1), (5, 2, 1), (6, 3, 1)]));
+    let mut joined = of(&[(9, 3, 1)]);
+    joined.inherit(&own);
+    assert!(joined.contradicts(&of(&[(4, 2, 9)])));
+    for (end, keeps_request) in [(5, false), (6, true), (7, true)] {
+        let mut cut = history(1, 4);
+        cut.note(6, 2, Some(1));
+        cut.cut(end, 2);
+        assert_eq!(cut.contradicts(&of(&[(6, 2, 9)])), keeps_request);
+    }
+    let long = of(&(2..=26).map(|term| (term, term, 1)).collect::<Vec<_>>());
+    assert_eq!(
+        [3, 4, 5].map(|term| long.contradicts(&of(&[(term, term, 9)]))),
+        [true, false, true]
+    );
+}
+
+#[test]
+fn a_removed_member_is_no_longer_apart() {
+    let forks = Forks::default();
+    forks.connected(2, history(7, 4), &history(1, 4));
+    assert!(forks.is_apart(2));
+    forks.forget(2);
+    assert!(!forks.is_apart(2));
+}
+
+#[test]
+fn callers_are_valid_distinct_and_few() {
+    let callers = Callers::default();
+    callers.add("no URL");
+    (2..40).for_each(|number| callers.add(&urls(number / 2)[0]));
+    assert_eq!(callers.take(), (1..=8).map(urls).collect::<Vec<_>>());
+    assert!(callers.take().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_is_under_repair_until_it_connects_again_or_is_silent_for_long() {
+    let (state, asked) =
+        (RepairState::new(Peers::default(), Vec::new(), None, Duration::ZERO), clock::now());
+    (2..=4).for_each(|id| state.note_repair_of(id));
+    pass(29_000).await;
+    assert_eq!(
+        state.others_under_repair(|id| [asked, clock::now()].get(id as usize - 2).copied()),
+        [2, 4]
+    );
+    pass(1000).await;
+    assert_eq!(state.others_under_repair(|_| None), [0; 0]);
+}
+
+#[test]
+fn the_metrics_count_repairs_by_kind() {
+    let text = metrics(&[PastRepair { time: 7, kind: Kind::Store }], true);
+    for line in ["in_progress 1\n", "seconds 7\n", "{kind=\"store\"} 1\n", "{kind=\"member\"} 0\n"]
+    {
+        assert_has(&text, line);
+    }
+}
+
+#[test]
+fn nonces_differ_and_the_secret_is_not_printed() {
+    assert_ne!(ticket::nonce(), ticket::nonce());
+    assert_eq!(format!("{:?}", JoinSecret::new(b"secret")), "JoinSecret(***)");
+}

@@ -1,0 +1,92 @@
+//! Which errors count as damage, and which files a repair removes.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use etched_datadir::error::StartError;
+use etched_datadir::takeover::error::TakeOverError;
+use etched_wal::disk::Disk as _;
+use rustix::io::Errno;
+
+use super::others::damage;
+use super::stopped::{OLD_STORE, Stopped};
+use crate::state::repair::damage::{Damage, Kind};
+use crate::state::repair::files::RepairFiles;
+
+#[test]
+fn only_errors_that_prove_damage_cause_a_repair() {
+    let (RepairFiles { disk, paths }, empty) =
+        (Stopped::with_data(&[]).files, Stopped::empty(&[]).files.disk);
+    let log = |code: Errno| etched_wal::Error::Io {
+        action: "read",
+        path: PathBuf::new(),
+        source: code.into(),
+    };
+    let store = |code: Errno| etched_storage::Error::Io {
+        action: "read",
+        file: String::new(),
+        source: code.into(),
+    };
+    let sector = |path: &Path, code: Errno| StartError::TakeOver {
+        dir: PathBuf::new(),
+        reason: Box::new(TakeOverError::Io {
+            action: "read",
+            path: path.into(),
+            source: code.into(),
+        }),
+    };
+    for (error, wanted) in [
+        (log(Errno::IO).into(), Some(Kind::Member)),
+        (log(Errno::ACCESS).into(), None),
+        (store(Errno::IO).into(), Some(Kind::Store)),
+        (store(Errno::ACCESS).into(), None),
+        (sector(&paths.store, Errno::IO), Some(Kind::Store)),
+        (sector(&paths.store, Errno::ACCESS), None),
+        (sector(&paths.wal, Errno::IO), None),
+        (etched_storage::Error::TooNew { file: String::new(), found: 2, known: 1 }.into(), None),
+        (StartError::LogMissing { dir: PathBuf::new() }, Some(Kind::Member)),
+        (StartError::StoreBehindLog { dir: PathBuf::new(), applied: 1 }, Some(Kind::Store)),
+    ] {
+        let kinds =
+            [&disk, &empty].map(|disk| Damage::of_start(&error, disk, &paths).map(|of| of.kind));
+        assert_eq!(kinds, [wanted, wanted.and(Some(Kind::Member))], "{error}");
+    }
+}
+
+#[test]
+fn the_files_of_the_last_repair_stay_while_two_stores_fit() {
+    let member = Stopped::empty(&[]);
+    let (files, folder) = (&member.files, member.files.paths.store.parent().unwrap());
+    for number in 1..=3 {
+        member.put_store();
+        assert_eq!(files.set_aside(&damage(Kind::Store)).unwrap(), format!("*.damaged-{number}"));
+    }
+    member.put_store();
+    for (lacking, wanted) in [(0, &["db", "db.damaged-3"][..]), (1, &["db"])] {
+        files
+            .disk
+            .set_capacity(Some(files.disk.reserved_bytes() + 2 * OLD_STORE.len() as u64 - lacking));
+        files.free_space();
+        assert_eq!(files.disk.list(folder).unwrap(), wanted);
+    }
+}
+
+#[test]
+fn a_verdict_is_dropped_with_its_store() {
+    let files = Stopped::with_data(&[]).files;
+    files.set_outvoted("why").unwrap();
+    assert_eq!(files.outvoted(false).unwrap().as_deref(), Some("why"));
+    files.disk.remove(&files.paths.store).unwrap();
+    files.disk.set_read_only(true);
+    assert_eq!(files.outvoted(false).unwrap_err().kind(), io::ErrorKind::ReadOnlyFilesystem);
+    files.disk.set_read_only(false);
+    assert_eq!(files.outvoted(false).unwrap(), None);
+}
+
+#[test]
+fn old_repairs_do_not_prevent_a_new_one() {
+    let files = Stopped::with_data(&[]).files;
+    let past = [r#"{"time":1000,"kind":"store"}"#; 5].join(",");
+    files.disk.put(&files.paths.member.join("repairs"), format!("[{past}]").as_bytes()).unwrap();
+    assert_eq!((files.past_repairs().len(), files.refusal()), (5, None));
+}

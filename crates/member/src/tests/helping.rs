@@ -1,0 +1,293 @@
+//! Who gets the store, a new id or a promotion from a running member.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use etched_apply::error::Error;
+use serde_json::json;
+use tokio::task::spawn_local;
+
+use super::others::{history, removal, urls, view};
+use super::running::{Running, SECRET, caller, pass, with_member};
+use crate::integrity::repair::serve::{self, Answer};
+use crate::integrity::repair::{join, promote};
+use crate::state::gate::Gate::{AutoJoin, SelfRepair};
+use crate::state::repair::protocol::{
+    self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
+    STORE_HASH, Standby, Status, StatusRequest, StoreRequest,
+};
+use crate::state::repair::refusal::Refusal;
+use crate::state::repair::ticket::{JoinSecret, Ticket};
+
+/// The status of a damaged process that has sent this ticket to the member `helper`.
+fn standby(ticket: Option<Ticket>, helper: u64) -> Standby {
+    let digest = ticket.map(|ticket| ticket.digest(&urls(helper)));
+    Standby { damage: Some("damage".to_owned()), nonce: 5, digest, log: None }
+}
+
+fn store_request(member: &Running, id: u64) -> StoreRequest {
+    let ticket = Some(Ticket::random());
+    member.others.wait(id, standby(ticket, 1));
+    StoreRequest { caller: caller(id), ticket }
+}
+
+/// The request of a process without data at the URL of this member.
+fn join_request(member: &Running, id: u64) -> JoinRequest {
+    JoinRequest {
+        token: join::token(&member.shared.config),
+        name: format!("m{id}"),
+        peer_urls: urls(id),
+        nonce: 5,
+        ticket: store_request(member, id).ticket,
+        proof: JoinSecret::new(SECRET).prove(&urls(id)),
+        ..JoinRequest::default()
+    }
+}
+
+fn other_process(id: u64) -> Refusal {
+    Refusal::OtherProcess(urls(id).concat())
+}
+
+#[test]
+fn a_path_whose_gate_is_off_does_not_exist() {
+    with_member(&[SelfRepair], async |member| {
+        for path in [JOIN, PROMOTE, ROLLING_HASH, STORE_HASH, STORE] {
+            assert_eq!(member.post(path, &()).await.err(), Some(Refusal::NoSuchPath), "{path}");
+        }
+    });
+}
+
+#[test]
+fn members_of_another_cluster_or_history_get_nothing() {
+    with_member(&[AutoJoin], async |member| {
+        let stranger = Caller { cluster_id: 1, member_id: 2 };
+        for path in [PROMOTE, STORE] {
+            assert_eq!(member.post(path, &stranger).await.err(), Some(Refusal::OtherCluster));
+        }
+        for (caller, origin, wanted) in [
+            (stranger, 1, Some(Refusal::OtherCluster)),
+            (caller(2), 7, Some(Refusal::OtherHistory)),
+            (caller(2), 1, None),
+        ] {
+            let request = json!({ "caller": caller, "history": history(origin, 9), "from": 0, "to": 0, "revision": 0 });
+            for path in [ROLLING_HASH, STORE_HASH] {
+                assert_eq!(member.post(path, &request).await.err(), wanted, "{path}");
+            }
+        }
+    });
+}
+
+#[test]
+fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
+    with_member(&[], async |member| {
+        for id in [1, 4] {
+            assert_eq!(
+                member.post(STORE, &store_request(member, id)).await.err(),
+                Some(Refusal::NoMember(id))
+            );
+        }
+        let request = store_request(member, 2);
+        for status in [
+            Status::Running(view(2)),
+            Status::Standby(standby(None, 1)),
+            Status::Standby(standby(Some(Ticket::random()), 1)),
+            Status::Standby(standby(request.ticket, 3)),
+            Status::Standby(Standby { damage: None, ..standby(request.ticket, 1) }),
+        ] {
+            member.others.answer(2, STATUS, &status);
+            assert_eq!(
+                member.post(STORE, &request).await.err(),
+                Some(other_process(2)),
+                "{status:?}"
+            );
+        }
+        let request = store_request(member, 2);
+        for accused in [0, 1] {
+            member.accuse(accused);
+            assert_eq!(member.post(STORE, &request).await.err(), Some(Refusal::Corrupt));
+        }
+        member.accuse(2);
+        let Ok(Answer::Store(mut rows)) = member.post(STORE, &request).await else {
+            panic!("no store")
+        };
+        let mark = protocol::read_mark(rows.mark.as_bytes()).unwrap();
+        assert_eq!(mark.index, member.shared.log_position().applied);
+        while let Some(part) = rows.parts.recv().await {
+            part.unwrap();
+        }
+        assert_eq!(member.shared.others_under_repair(), [2]);
+        member.expect_audit("member 2");
+    });
+}
+
+#[test]
+fn a_request_without_a_ticket_needs_an_older_release_its_address_and_a_quorum() {
+    with_member(&[], async |member| {
+        let request = StoreRequest { ticket: None, ..store_request(member, 2) };
+        assert_eq!(member.post(STORE, &request).await.err(), Some(other_process(2)));
+        member.others.wait(2, standby(None, 1));
+        let body = serde_json::to_vec(&request).unwrap();
+        let refusal = serve::answer(&member.shared, None, STORE, &body).await.err();
+        assert_eq!(refusal, Some(Refusal::OtherAddress(urls(2).concat())));
+        assert_eq!(member.post(STORE, &request).await.err(), None);
+        pass(100).await;
+        member.lose_quorum();
+        assert_eq!(
+            member.post(STORE, &request).await.err(),
+            Some(Refusal::NoQuorum(Error::Timeout))
+        );
+    });
+}
+
+#[test]
+fn a_refused_joiner_changes_no_member() {
+    with_member(&[AutoJoin], async |member| {
+        let refusal = async |id, change: &dyn Fn(&mut JoinRequest)| {
+            let (mut request, before) = (join_request(member, id), member.shared.members());
+            change(&mut request);
+            let refusal = member.json::<Joined>(JOIN, &request).await.unwrap_err();
+            assert_eq!(member.shared.members(), before);
+            refusal
+        };
+        let proof = |secret, id| JoinSecret::new(secret).prove(&urls(id));
+        let mut config = member.shared.config.clone();
+        config.initial_cluster_token.push('2');
+        let (token, stranger) = (join::token(&config), Caller { cluster_id: 1, member_id: 2 });
+        let moved = Refusal::OtherUrls { id: 2, name: "m2".to_owned(), urls: urls(2).concat() };
+        assert!(matches!(refusal(2, &|of| of.peer_urls.clear()).await, Refusal::Malformed(_)));
+        assert_eq!(refusal(2, &|of| of.proof = proof(SECRET, 3)).await, Refusal::OtherSecret);
+        assert_eq!(refusal(2, &|of| of.proof = proof(b"other", 2)).await, Refusal::OtherSecret);
+        assert_eq!(refusal(2, &|of| of.former = Some(stranger)).await, Refusal::OtherCluster);
+        assert_eq!(refusal(2, &|of| of.token = token).await, Refusal::OtherToken);
+        assert_eq!(
+            refusal(4, &|of| (of.token, of.former) = (token, Some(caller(4)))).await,
+            Refusal::OtherToken
+        );
+        assert_eq!(refusal(2, &|of| of.nonce += 1).await, other_process(2));
+        assert_eq!(refusal(2, &|of| of.ticket = None).await, other_process(2));
+        assert_eq!(refusal(4, &|of| of.name = "m2".to_owned()).await, moved);
+        assert_eq!(refusal(4, &|of| of.former = Some(caller(2))).await, moved);
+        assert_eq!(refusal(1, &|_| ()).await, Refusal::StillConnected(1));
+
+        // Only another member knows these removals.
+        let mut other = member.view(3);
+        other.removals.add(removal(3, Some(0)));
+        other.removals.add(removal(4, None));
+        member.others.run(other);
+        assert_eq!(refusal(4, &|_| ()).await, Refusal::RemovedByOperator(urls(4).concat()));
+        assert_eq!(refusal(2, &|_| ()).await, Refusal::TooManyWithoutLog(2));
+        member.change(5, |_| ());
+        assert_eq!(
+            refusal(2, &|_| ()).await,
+            Refusal::TooManyWithoutLog(2),
+            "two of four are no quorum"
+        );
+        member.change(5, |learner| learner.is_learner = true);
+        assert_eq!(refusal(2, &|_| ()).await, Refusal::TooManyLearners);
+        member.accuse(1);
+        assert_eq!(refusal(2, &|_| ()).await, Refusal::Corrupt);
+        member.lose_quorum();
+        assert_eq!(refusal(2, &|_| ()).await, Refusal::NoQuorum(Error::Timeout));
+    });
+}
+
+#[test]
+fn a_joiner_replaces_only_the_member_at_its_url() {
+    let cases: [fn(&Running, &mut JoinRequest); 5] = [
+        |member, _| member.shared.repair.removals.lock().cut(0),
+        |member, _| member.change(2, |old| old.is_learner = true),
+        |_, request| request.always = true,
+        |_, request| (request.has_log, request.former, request.token) = (true, Some(caller(2)), 0),
+        // It may have voted, although it has never served.
+        |member, request| {
+            member.change(2, |old| old.client_urls.clear());
+            (request.has_log, request.former) = (true, Some(caller(2)));
+        },
+    ];
+    for prepare in cases {
+        with_member(&[AutoJoin], async |member| {
+            let (shared, mut request) = (&member.shared, join_request(member, 2));
+            shared.repair.removals.lock().add(removal(3, Some(0)));
+            prepare(member, &mut request);
+            let Joined { member_id, members, .. } = member.json(JOIN, &request).await.unwrap();
+            let found: Vec<_> = members.iter().map(|of| (of.id, of.is_learner)).collect();
+            assert_eq!(found, [(1, false), (3, false), (member_id, true)]);
+            member.expect_audit(&format!("{member_id:x}"));
+            let next = shared.repair.removals.lock().check_quorum(3, &[&urls(1), &urls(2)], 1);
+            assert_eq!(next.is_ok(), request.has_log, "only a missing log counts");
+            pass(1000).await;
+            let again = member.json::<Joined>(JOIN, &request).await.unwrap();
+            assert_eq!((again.member_id, again.members), (member_id, members));
+        });
+    }
+}
+
+#[test]
+fn a_promotion_without_a_login_needs_the_consent_of_the_learner() {
+    with_member(&[AutoJoin], async |member| {
+        for (status, wanted) in [
+            (view(3), other_process(1)),
+            (ClusterView { admits: false, ..view(1) }, Error::PermissionDenied.into()),
+            (view(1), Error::MemberNotLearner.into()),
+        ] {
+            member.others.answer(1, STATUS, &Status::Running(status));
+            assert_eq!(member.post(PROMOTE, &caller(1)).await.err(), Some(wanted));
+        }
+    });
+}
+
+#[test]
+fn a_client_can_promote_a_voter_only_if_that_has_promoted_itself() {
+    for (gates, promotes_itself, wanted) in [
+        (&[AutoJoin][..], true, Ok(3)),
+        (&[AutoJoin], false, Err(Error::MemberNotLearner)),
+        (&[], true, Err(Error::MemberNotLearner)),
+    ] {
+        with_member(gates, async |member| {
+            member.others.run(ClusterView { promotes_itself, ..view(1) });
+            assert_eq!(
+                promote::for_client(&member.shared, 1, None).await.map(|all| all.len()),
+                wanted
+            );
+        });
+    }
+}
+
+#[test]
+fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
+    for gates in [&[AutoJoin][..], &[]] {
+        with_member(gates, async |Running { shared, others, stop, .. }| {
+            shared.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
+            shared.update_is_learner();
+            shared.lifecycle.published.send_replace(false);
+            let task = spawn_local(promote::run(Arc::clone(shared), stop.subscribe()));
+            pass(1100).await;
+            assert_eq!(others.asked(PROMOTE), [0; 0]);
+            shared.lifecycle.published.send_replace(true);
+            pass(2000).await;
+            assert_eq!(others.asked(PROMOTE), [2, 3].repeat(3 * gates.len()), "the pause doubles");
+            others.answer(2, PROMOTE, &());
+            pass(2000).await;
+            assert!(task.is_finished());
+            assert_eq!(shared.repair.promotes_itself.load(Ordering::Relaxed), !gates.is_empty());
+        });
+    }
+}
+
+#[test]
+fn a_status_is_confirmed_only_by_a_quorum() {
+    with_member(&[], async |member| {
+        let status = async |confirm| match member
+            .json(STATUS, &StatusRequest { confirm, waiting: Vec::new() })
+            .await
+        {
+            Ok(Status::Running(view)) => (view.has_leader, view.is_confirmed),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!([status(true).await, status(false).await], [(true, true), (true, false)]);
+        member.lose_quorum();
+        assert_eq!(status(true).await, (true, false));
+        member.lose_leader();
+        assert_eq!(status(true).await, (false, false));
+    });
+}

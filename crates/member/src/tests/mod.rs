@@ -1,0 +1,13 @@
+//! Tests single decisions of repair. One member is real, and the test writes the answers of all others.
+//!
+//! The disk and the clock are simulated. Whole clusters repair themselves in `crates/sim`.
+
+mod comparing;
+mod facts;
+mod files;
+mod helping;
+mod monitoring;
+mod others;
+mod running;
+mod standby;
+mod stopped;

@@ -1,0 +1,133 @@
+//! What a running member saves about its cluster, what it learns from the others, and when it gives way to them.
+
+use std::sync::Arc;
+
+use tokio::task::spawn_local;
+
+use super::others::{history, removal, urls, view};
+use super::running::{Running, pass, with_member};
+use crate::integrity::repair::monitor;
+use crate::start::standby::was_replaced;
+use crate::state::gate::Gate::{AutoJoin, SelfRepair};
+use crate::state::repair::history::{EMPTY, UNRECORDED};
+use crate::state::repair::protocol::{ClusterView, STATUS};
+
+impl Running {
+    async fn monitor(&self) {
+        spawn_local(monitor::run(
+            Arc::clone(&self.shared),
+            self.files.clone(),
+            self.stop.subscribe(),
+        ));
+        pass(3000).await;
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.shared.repair.finding.get().is_some()
+    }
+}
+
+fn restored(id: u64) -> ClusterView {
+    ClusterView { history: Some(history(7, 20)), ..view(id) }
+}
+
+#[test]
+fn the_members_are_saved_when_they_change_unless_the_server_was_always_alone() {
+    with_member(&[], async |member| {
+        member.shared.cluster.write().members.retain(|id, _| *id == 1);
+        member.monitor().await;
+        assert_eq!(member.files.peers(), None);
+        for (ids, saved) in [(&[1, 2][..], 2), (&[2, 3, 4], 2), (&[1], 1)] {
+            member.shared.cluster.write().members.clear();
+            ids.iter().for_each(|id| member.change(*id, |_| ()));
+            pass(1000).await;
+            assert_eq!(member.files.peers().unwrap().members.len(), saved);
+        }
+        let before = member.files.disk.operations();
+        pass(1000).await;
+        assert_eq!(member.files.disk.operations(), before);
+    });
+}
+
+#[test]
+fn only_a_member_that_gets_nowhere_stops_for_another_history() {
+    let unpublish: fn(&Running) =
+        |member| _ = member.shared.lifecycle.published.send_replace(false);
+    for (gates, prepare, stops) in [
+        (&[][..], unpublish, true),
+        (&[], Running::lose_leader, true),
+        (&[SelfRepair], Running::lose_leader, false),
+        (&[], |_| (), false),
+    ] {
+        with_member(gates, async |member| {
+            prepare(member);
+            member.others.delay(1500);
+            member.others.run(restored(2));
+            member.monitor().await;
+            assert_eq!(member.has_stopped(), stops);
+        });
+    }
+}
+
+#[test]
+fn a_restored_member_that_gets_its_first_entry_during_a_survey_goes_on() {
+    with_member(&[], async |member| {
+        member.lose_leader();
+        member.others.run(member.view(2));
+        member.others.delay(500);
+        member.shared.repair.history.lock().restored = Some(1);
+        tokio::join!(member.monitor(), async {
+            pass(200).await;
+            member.shared.repair.history.lock().restored = None;
+        });
+        assert!(!member.has_stopped());
+    });
+}
+
+#[test]
+fn a_caller_stops_only_a_member_that_may_have_formed_a_second_cluster() {
+    for (gates, origin, stops) in
+        [(&[AutoJoin][..], EMPTY, true), (&[AutoJoin], 5, false), (&[], EMPTY, false)]
+    {
+        with_member(gates, async |member| {
+            member.shared.repair.history.lock().origin = Some(origin);
+            member.shared.repair.callers.add(&urls(4)[0]);
+            member.others.run(restored(4));
+            member.monitor().await;
+            assert_eq!(member.has_stopped(), stops);
+        });
+    }
+}
+
+#[test]
+fn the_origin_is_learned_only_from_members_that_follow_the_same_leader() {
+    for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED)] {
+        with_member(&[], async |member| {
+            member.shared.repair.history.lock().origin = None;
+            let (mut same, mut later) = (member.shared.history(), history(8, 20));
+            same.origin = origin;
+            later.note(30, 3, None);
+            member.others.run(member.view(2));
+            member.others.run(ClusterView { history: Some(later), ..view(3) });
+            member.monitor().await;
+            assert_eq!(member.shared.history().origin, None);
+            assert_eq!(member.others.asked(STATUS), [2, 3].repeat(3), "the pause doubles");
+            member.others.run(ClusterView { history: Some(same), ..view(3) });
+            pass(10_000).await;
+            assert_eq!(member.shared.history().origin, Some(wanted));
+            assert_eq!(member.others.asked(STATUS), [2, 3]);
+        });
+    }
+}
+
+#[test]
+fn a_removed_member_joins_again_only_if_it_was_replaced() {
+    with_member(&[AutoJoin], async |member| {
+        for replaced_at in [None, Some(0)] {
+            let mut other = member.view(2);
+            other.removals.add(removal(1, replaced_at));
+            member.others.run(other);
+            assert_eq!(was_replaced(&member.shared).await, replaced_at.is_some());
+        }
+    });
+}

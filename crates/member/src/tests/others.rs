@@ -1,0 +1,170 @@
+//! The other members, whose answers a test writes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_cluster::member::Member;
+use etched_transport::Error;
+use http::{Request, Response};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use crate::state::config::{Config, Feature};
+use crate::state::gate::Gate;
+use crate::state::peers::calls::{Calls, Pending, Pieces};
+use crate::state::repair::damage::{Damage, Kind};
+use crate::state::repair::history::History;
+use crate::state::repair::protocol::{ClusterView, STATUS, Standby, Status};
+use crate::state::repair::removals::{Removal, Replaced};
+
+pub(super) const CLUSTER: u64 = 9;
+
+#[derive(Clone, Default)]
+pub(super) struct Others(Arc<Mutex<Script>>);
+
+#[derive(Default)]
+struct Script {
+    /// By member and path. A request without an answer fails.
+    answers: BTreeMap<(u64, String), Response<Bytes>>,
+    requests: Vec<(u64, Request<Bytes>)>,
+    delay: Duration,
+}
+
+impl Others {
+    pub(super) fn respond(&self, id: u64, path: &str, response: Response<Bytes>) {
+        self.0.lock().answers.insert((id, path.to_owned()), response);
+    }
+
+    pub(super) fn answer(&self, id: u64, path: &str, body: &impl Serialize) {
+        self.respond(id, path, Response::new(serde_json::to_vec(body).unwrap().into()));
+    }
+
+    pub(super) fn refuse(&self, id: u64, path: &str, status: u16) {
+        self.respond(id, path, Response::builder().status(status).body("not now".into()).unwrap());
+    }
+
+    pub(super) fn run(&self, view: ClusterView) {
+        self.answer(view.member_id, STATUS, &Status::Running(view));
+    }
+
+    pub(super) fn wait(&self, id: u64, standby: Standby) {
+        self.answer(id, STATUS, &Status::Standby(standby));
+    }
+
+    pub(super) fn delay(&self, milliseconds: u64) {
+        self.0.lock().delay = Duration::from_millis(milliseconds);
+    }
+
+    /// The receivers of the requests for this path since the last call.
+    pub(super) fn asked(&self, path: &str) -> Vec<u64> {
+        let requests = &mut self.0.lock().requests;
+        requests.extract_if(.., |(_, request)| request.uri() == path).map(|(id, _)| id).collect()
+    }
+
+    pub(super) fn last_body(&self) -> Bytes {
+        self.0.lock().requests.last().unwrap().1.body().clone()
+    }
+}
+
+impl Calls for Others {
+    fn ask<'a>(
+        &'a self,
+        url: &'a str,
+        request: Request<Bytes>,
+        _: bool,
+        wait: Duration,
+    ) -> Pending<'a, Bytes> {
+        let (id, mut script) = (url.rsplit(':').next().unwrap().parse().unwrap(), self.0.lock());
+        let (answer, delay) =
+            (script.answers.get(&(id, request.uri().to_string())).cloned(), script.delay);
+        script.requests.push((id, request));
+        Box::pin(async move {
+            tokio::time::sleep(delay.min(wait).max(Duration::from_millis(1))).await;
+            answer.filter(|_| delay < wait).ok_or(Error::Timeout("the request"))
+        })
+    }
+
+    fn download<'a>(
+        &'a self,
+        url: &'a str,
+        request: Request<Bytes>,
+        idle: Duration,
+    ) -> Pending<'a, Pieces> {
+        Box::pin(async move {
+            Ok(self.ask(url, request, false, idle).await?.map(|body| {
+                let (sender, pieces) = mpsc::channel(2);
+                sender.try_send(Some(body)).and_then(|()| sender.try_send(None)).unwrap();
+                pieces
+            }))
+        })
+    }
+}
+
+pub(super) fn urls(id: u64) -> Vec<String> {
+    vec![format!("http://127.0.0.1:{id}")]
+}
+
+/// A voter that has served clients.
+pub(super) fn member(id: u64) -> Member {
+    Member {
+        id,
+        peer_urls: urls(id),
+        is_learner: false,
+        name: format!("m{id}"),
+        client_urls: urls(100 + id),
+    }
+}
+
+/// The settings of member 1. These gates do not have their default.
+pub(super) fn config(flipped: &[Gate]) -> Config {
+    Config {
+        name: member(1).name,
+        advertise_peer_urls: urls(1),
+        features: flipped.iter().map(|gate| Feature::of(*gate, !gate.is_on_by_default())).collect(),
+        log_beside: false,
+        strict_reconfig_check: false,
+        ..crate::testing::config()
+    }
+}
+
+/// A log that began at this revision, with entries of term 2 up to `last`.
+pub(super) fn history(origin: i64, last: u64) -> History {
+    let mut history = History::default();
+    history.origin = Some(origin);
+    history.note(last, 2, None);
+    history
+}
+
+/// The view of a follower in a healthy cluster of the members 1 to 3.
+pub(super) fn view(member_id: u64) -> ClusterView {
+    ClusterView {
+        cluster_id: CLUSTER,
+        member_id,
+        members: (1..=3).map(member).collect(),
+        has_leader: true,
+        is_confirmed: true,
+        sends_store: true,
+        admits: true,
+        history: Some(history(1, 20)),
+        last_index: 20,
+        ..ClusterView::default()
+    }
+}
+
+/// The removal of a member by an operator, or its replacement at this time because its log was missing.
+pub(super) fn removal(member_id: u64, replaced_at: Option<u64>) -> Removal {
+    let replaced = replaced_at.map(|time| Replaced { time, without_log: true });
+    Removal { index: 1000 + member_id, member_id, peer_urls: urls(member_id), replaced }
+}
+
+pub(super) fn damage(kind: Kind) -> Damage {
+    Damage { kind, reason: "a wrong checksum".to_owned() }
+}
+
+#[track_caller]
+pub(super) fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "{text:?} lacks {part:?}");
+}

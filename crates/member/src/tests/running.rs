@@ -1,0 +1,165 @@
+//! A running member. Its raft is alone, but its table of members also has the voters 2 and 3.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etched_audit::Audit;
+use etched_proto::etcdserverpb::AlarmType;
+use etched_sim::SimDisk;
+use serde::Serialize;
+use tokio::sync::watch;
+use tokio::task::LocalSet;
+use tokio::time::sleep;
+
+use super::others::{self, Others, config, member};
+use crate::integrity::repair::serve::{self, Answer};
+use crate::pipeline::raft::stepped::{SteppedMember, Thread};
+use crate::start::bootstrap::Process;
+use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use crate::state::network_thread;
+use crate::state::peers::ask::PeerClient;
+use crate::state::repair::files::RepairFiles;
+use crate::state::repair::protocol::{Caller, ClusterView};
+use crate::state::repair::refusal::Refusal;
+use crate::state::repair::ticket::JoinSecret;
+
+pub(super) const SECRET: &[u8] = b"secret";
+
+pub(super) struct Running {
+    pub(super) shared: Arc<MemberState>,
+    pub(super) others: Others,
+    pub(super) files: RepairFiles<SimDisk>,
+    audit: tempfile::NamedTempFile,
+    pub(super) stop: watch::Sender<bool>,
+}
+
+/// Runs `test` beside a new member. Its threads make turns while it has a quorum.
+pub(super) fn with_member(flipped: &[Gate], test: impl AsyncFnOnce(&Running) + Send) {
+    let run = async move || {
+        let (config, disk, others) = (config(flipped), SimDisk::new(), Others::default());
+        let files = RepairFiles::new(disk.clone(), &config);
+        let open = |path: &Path, options| disk.open_store(path, options);
+        let begins = InitialCluster {
+            member_id: 1,
+            cluster_id: others::CLUSTER,
+            first: vec![member(1)],
+            remotes: Vec::new(),
+        };
+        let audit = tempfile::NamedTempFile::new().unwrap();
+        let process = Process {
+            audit: Some(Audit::start("m1", Vec::new(), Box::new(audit.reopen().unwrap())).unwrap()),
+            join_secret: Some(JoinSecret::new(SECRET)),
+            unix_time: Duration::from_secs(1),
+            ..Process::new(PeerClient::new(others.clone()), 1)
+        };
+        let mut parts = crate::testing::open_member(
+            &disk,
+            &open,
+            config,
+            &Default::default(),
+            Some(&begins),
+            process,
+        )
+        .unwrap();
+        parts.raft_thread.start().unwrap();
+        let mut stepped = SteppedMember::new(parts).unwrap();
+        let (shared, local) = (Arc::clone(&stepped.shared), LocalSet::new());
+        shared.cluster.write().members.extend([1, 2, 3].map(|id| (id, member(id))));
+        shared.lifecycle.published.send_replace(true);
+        network_thread::enter::enter(&local, &shared, 0);
+        local.spawn_local(async move {
+            while stepped.shared.repair.finding.get().is_none() {
+                for thread in [Thread::Raft, Thread::Jobs, Thread::Flusher] {
+                    if stepped.shared.raft.status.is_sole_leader.load(Ordering::Acquire)
+                        && stepped.has_work(thread)
+                    {
+                        stepped.turn(thread).and_then(|()| stepped.settle()).unwrap();
+                        // This stands for the quorum, also after a learner has joined.
+                        stepped.shared.raft.status.is_sole_leader.store(true, Ordering::Release);
+                    }
+                }
+                pass(50).await;
+            }
+        });
+        local
+            .run_until(test(&Running {
+                shared,
+                others,
+                files,
+                audit,
+                stop: watch::Sender::new(false),
+            }))
+            .await;
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    // A member keeps timers in variables of its thread.
+    std::thread::scope(|scope| drop(scope.spawn(|| runtime.block_on(run()))));
+}
+
+/// Lets simulated time pass.
+pub(super) async fn pass(milliseconds: u64) {
+    sleep(Duration::from_millis(milliseconds)).await;
+}
+
+pub(super) fn caller(member_id: u64) -> Caller {
+    Caller { cluster_id: others::CLUSTER, member_id }
+}
+
+impl Running {
+    /// Sends a request from a loopback address.
+    pub(super) async fn post(&self, path: &str, body: &impl Serialize) -> Result<Answer, Refusal> {
+        let body = serde_json::to_vec(body).unwrap();
+        serve::answer(&self.shared, "127.0.0.1:1".parse().ok(), path, &body).await
+    }
+
+    pub(super) async fn json<T: serde::de::DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, Refusal> {
+        let Answer::Json(json) = self.post(path, body).await? else {
+            panic!("{path} sends a store")
+        };
+        Ok(serde_json::from_str(&json).unwrap())
+    }
+
+    /// Waits until the audit log has this text.
+    pub(super) fn expect_audit(&self, text: &str) {
+        let is_written = (0..10).any(|_| {
+            self.shared.audit().unwrap().flush();
+            std::fs::read_to_string(&self.audit).unwrap().contains(text)
+        });
+        assert!(is_written, "the audit log lacks {text}");
+    }
+
+    pub(super) fn lose_quorum(&self) {
+        self.shared.raft.status.is_sole_leader.store(false, Ordering::Release);
+    }
+
+    pub(super) fn lose_leader(&self) {
+        self.lose_quorum();
+        self.shared.raft.status.leader.store(0, Ordering::Release);
+    }
+
+    /// Lets the alarm CORRUPT name only this member.
+    pub(super) fn accuse(&self, id: u64) {
+        self.shared.cluster.write().alarms = [(id, AlarmType::Corrupt as i32)].into();
+    }
+
+    pub(super) fn change(&self, id: u64, change: impl FnOnce(&mut etched_cluster::member::Member)) {
+        change(self.shared.cluster.write().members.entry(id).or_insert_with(|| member(id)));
+    }
+
+    /// The view of another member with the same log.
+    pub(super) fn view(&self, id: u64) -> ClusterView {
+        ClusterView { history: Some(self.shared.history()), ..others::view(id) }
+    }
+}

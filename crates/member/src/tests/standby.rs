@@ -1,0 +1,425 @@
+//! When a member starts, waits, takes another store, or gives up its id.
+
+use std::path::Path;
+use std::time::Duration;
+
+use etched_cluster::initial::ClusterState;
+use etched_datadir::error::StartError;
+use etched_wal::HardState;
+use etched_wal::disk::Disk as _;
+
+use super::others::{CLUSTER, assert_has, damage, history, removal, urls, view};
+use super::running::caller;
+use super::stopped::{OLD_STORE, Stopped, mark};
+use crate::integrity::repair::store::OwnLog;
+use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::start::standby::{Start, advice, can_wait};
+use crate::state::gate::Gate::{AutoJoin, SelfRepair};
+use crate::state::raft::lost_entries::Loss;
+use crate::state::repair::damage::{Finding, Kind};
+use crate::state::repair::files::RepairFiles;
+use crate::state::repair::protocol::{
+    ClusterView, JOIN, JoinRequest, Joined, STATUS, STORE, Standby, Status,
+};
+
+const NO_HELP: &str = "no quorum that can help";
+const HOPELESS: &str = "No other member can repair this one";
+const OTHER_HISTORY: &str = "have another history";
+
+type Change = fn(&mut ClusterView);
+const HEALTHY: Change = |_| ();
+const RESTORED: Change = |view| view.history = Some(history(7, 20));
+
+impl Stopped {
+    /// Both others run, and give the id 11 to whoever asks.
+    fn beside(self, change: impl Fn(&mut ClusterView)) -> Self {
+        for id in [2, 3] {
+            let mut view = view(id);
+            change(&mut view);
+            self.others.run(view);
+            self.others.answer(
+                id,
+                JOIN,
+                &Joined { cluster_id: CLUSTER, member_id: 11, members: Vec::new() },
+            );
+        }
+        self
+    }
+
+    fn loss(&self) -> Option<u64> {
+        Loss::read(&self.files.disk, &self.files.paths.wal).map(|loss| loss.index)
+    }
+
+    fn lose(self, index: u64) -> Self {
+        Loss { index, witness: None }.write(&self.files.disk, &self.files.paths.wal).unwrap();
+        self
+    }
+
+    fn status(&self) -> Standby {
+        match serde_json::from_str(&self.pages.take().unwrap().status()).unwrap() {
+            Status::Standby(standby) => standby,
+            Status::Running(_) => panic!("it does not run"),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_store_keeps_the_vote_and_each_entry_that_may_be_committed() {
+    for (index, term, vote, commit, last) in
+        [(4, 2, 3, 8, 10), (5, 2, 3, 8, 10), (9, 2, 3, 8, 10), (20, 2, 3, 20, 20), (9, 3, 0, 9, 9)]
+    {
+        let member = Stopped::with_data(&[]).beside(HEALTHY);
+        member.offer_store(2, index, term);
+        member.others.delay(2500);
+        assert_eq!(member.repair(Kind::Store).await, "starts");
+        let RepairFiles { disk, paths } = &member.files;
+        disk.restart(etched_sim::Loss::Unsynced);
+        let (_, store) = disk.open_store(&paths.store, Default::default()).unwrap();
+        assert_eq!((store.applied.index, store.conf_state), (index, mark(index, term).conf_state));
+        assert_eq!(disk.read(&paths.store.with_added_extension("damaged-1")).unwrap(), OLD_STORE);
+        let newest = etched_wal::valid_snapshots(disk, &paths.wal).unwrap().pop().unwrap();
+        let log = etched_wal::read(disk, &paths.wal, &newest, u64::MAX).unwrap();
+        assert_eq!(log.hard_state, HardState { term, vote, commit });
+        assert_eq!(OwnLog::read(&member.files).unwrap().last(), (last, term));
+        assert_eq!((member.files.damage(), member.files.past_repairs().len()), (None, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_the_log_does_not_continue_is_refused_three_times() {
+    for (index, term) in [(3, 2), (8, 3)] {
+        let member = Stopped::with_data(&[]).beside(HEALTHY);
+        member.offer_store(2, index, term);
+        member.offer_store(3, index, term);
+        assert_has(&member.repair(Kind::Store).await, "the log does not continue");
+        assert_eq!(member.others.asked(STORE), [2, 3, 2, 3, 2]);
+        assert!(member.has_old_store());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_members_of_the_same_log_are_asked_for_their_store() {
+    for (kind, change, asked, wanted) in [
+        (Kind::Divergence, HEALTHY, &[2, 3][..], "not now"),
+        (Kind::Store, |view| view.is_leader = view.member_id == 2, &[3, 2], "not now"),
+        (Kind::Store, |view| view.is_confirmed = view.member_id == 3, &[3, 2], "not now"),
+        (Kind::Divergence, |view| view.is_confirmed = false, &[], NO_HELP),
+        (Kind::Store, |view| (view.is_confirmed, view.history) = (false, None), &[], NO_HELP),
+        (
+            Kind::Store,
+            |view| {
+                (view.is_confirmed, view.history) = (false, Some(history(1, view.member_id + 1)))
+            },
+            &[3],
+            "not now",
+        ),
+        (Kind::Store, |view| view.cluster_id += view.member_id - 2, &[2], "not now"),
+        (Kind::Store, |view| view.cluster_id += 1, &[], HOPELESS),
+        (Kind::Store, |view| view.sends_store = false, &[], "member remove 1,"),
+        (Kind::Store, RESTORED, &[], OTHER_HISTORY),
+        (
+            Kind::Store,
+            |view| (view.has_leader, view.history) = (false, Some(history(7, 20))),
+            &[],
+            NO_HELP,
+        ),
+    ] {
+        let mut member = Stopped::with_data(&[]).beside(change);
+        member.patience = Duration::ZERO;
+        member.others.refuse(2, STORE, 409);
+        member.others.refuse(3, STORE, 409);
+        assert_has(&member.repair(kind).await, wanted);
+        assert_eq!(member.others.asked(STORE), asked);
+        assert!(member.has_old_store());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repair_records_that_the_log_lacks_applied_entries() {
+    let mut member = Stopped::with_data(&[]);
+    for (applied, loss) in [(10, None), (12, Some(12)), (11, Some(12))] {
+        member = member.beside(|view| view.applied = [(1, applied)].into());
+        assert_has(&member.repair(Kind::Store).await, "entries up to 10, committed up to 8");
+        assert_eq!(member.loss(), loss);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_older_copy_starts_only_when_no_member_can_have_the_lost_entry() {
+    let behind =
+        |view: &mut ClusterView| (view.last_index, view.history) = (19, Some(history(1, 19)));
+    let member = Stopped::with_data(&[]).lose(20).beside(|view| view.history = None);
+    assert_has(&member.outcome().await, "must not vote again");
+    let member = member.beside(behind);
+    for last in [None, Some(20), Some(21)] {
+        member
+            .others
+            .wait(3, Standby { log: last.map(|last| (last, history(1, 8))), ..Standby::default() });
+        assert_has(&member.outcome().await, ":3 may have them");
+    }
+    assert_eq!(member.status().log, Some((10, history(1, 8))));
+    member.others.refuse(3, STATUS, 500);
+    assert_has(&member.outcome().await, ":3 may have them");
+    member.save_peers(|peers| peers.members[2].is_learner = true);
+    member.others.run(view(3));
+    assert_has(&member.outcome().await, ":3 may have them");
+    member.others.refuse(3, STATUS, 500);
+    assert_eq!((&*member.outcome().await, member.loss()), ("starts", None));
+
+    // The others are rolled back too, and write another entry at that index.
+    let member = member.lose(20).beside(HEALTHY);
+    assert_has(&member.outcome().await, ":2 may have them");
+    let member = member.beside(|view| view.history.insert(history(1, 8)).note(20, 3, None));
+    assert_eq!((&*member.outcome().await, member.loss()), ("starts", None));
+
+    let unchecked = Stopped::with_data(&[SelfRepair]).lose(20).beside(behind);
+    assert_eq!((&*unchecked.outcome().await, unchecked.loss()), ("starts", Some(20)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn sound_data_are_given_up_only_if_their_member_was_replaced() {
+    let replaced: Change = |view| view.removals.add(removal(1, Some(0)));
+    for (gates, change, wanted) in [
+        (&[AutoJoin][..], HEALTHY, "starts"),
+        (&[AutoJoin], RESTORED, OTHER_HISTORY),
+        (&[AutoJoin, SelfRepair], RESTORED, "starts"),
+        (&[AutoJoin], |view| view.removals.add(removal(1, None)), "starts"),
+        (&[AutoJoin], |view| view.removals.add(removal(2, Some(0))), "starts"),
+        (&[], replaced, "starts"),
+        (&[AutoJoin], replaced, "joins as 11"),
+    ] {
+        let member = Stopped::with_data(gates).beside(change);
+        assert_has(&member.outcome().await, wanted);
+        assert_eq!(member.has_old_store(), wanted != "joins as 11");
+        assert_eq!(member.pages.take().is_none(), wanted == "starts", "it listens only to wait");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_has_met_another_history_keeps_asking_those_who_have_it() {
+    for (others, asked) in [(vec![urls(4)], 4), (Vec::new(), 2)] {
+        let member = Stopped::with_data(&[]);
+        member.others.run(view(asked));
+        let finding = Finding::OtherHistory { history: history(7, 8), others };
+        assert_has(&member.prepare(&mut member.start(Some(finding))).await, OTHER_HISTORY);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_log_stays_until_a_quorum_of_its_own_history_gives_a_new_id() {
+    for (change, wanted) in [
+        (RESTORED, OTHER_HISTORY),
+        (|view| view.is_confirmed = false, NO_HELP),
+        (|view| view.admits = false, HOPELESS),
+    ] {
+        let member = Stopped::with_data(&[AutoJoin]).beside(change);
+        assert_has(&member.repair(Kind::Member).await, wanted);
+        assert!(member.has_old_store() && member.others.asked(JOIN).is_empty());
+    }
+    let member = Stopped::with_data(&[AutoJoin])
+        .lose(20)
+        .beside(|view| view.is_leader = view.member_id == 3);
+    let RepairFiles { disk, paths } = &member.files;
+    disk.set_read_only(true);
+    assert_has(&member.repair(Kind::Member).await, "cannot write to the data directory");
+    disk.set_read_only(false);
+    member.others.delay(2500);
+    assert_eq!(member.repair(Kind::Member).await, "joins as 11");
+    let request: JoinRequest = serde_json::from_slice(&member.others.last_body()).unwrap();
+    let (status, digest) = (member.status(), request.ticket.unwrap().digest(&urls(3)));
+    assert_eq!((status.nonce, status.digest), (request.nonce, Some(digest)));
+    assert_eq!((request.former, request.has_log), (Some(caller(1)), true));
+    assert_eq!(member.others.asked(JOIN), [3]);
+    disk.restart(etched_sim::Loss::Unsynced);
+    assert!(!etched_wal::exists(disk, &paths.wal).unwrap() && !member.has_old_store());
+    assert_eq!((member.loss(), member.files.damage()), (None, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_data_takes_an_id_only_with_the_gate() {
+    for (gates, change, wanted, repairs) in [
+        (&[][..], HEALTHY, "starts", 0),
+        (&[AutoJoin], HEALTHY, "joins as 11", 1),
+        (&[AutoJoin], |view| drop(view.members.remove(0)), "joins as 11", 0),
+        (&[AutoJoin], |view| view.members[0].client_urls.clear(), "joins as 1", 0),
+        (&[AutoJoin], |view| view.admits = false, "starts", 0),
+    ] {
+        let member = Stopped::empty(gates).beside(change);
+        assert_eq!(
+            (&*member.outcome().await, member.files.past_repairs().len()),
+            (wanted, repairs)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_member_does_not_form_a_cluster_with_restored_ones() {
+    let own = InitialCluster::of_new(&Stopped::empty(&[]).config).unwrap();
+    for (gates, origin, cluster_id, wanted) in [
+        (&[][..], 2, own.cluster_id, "was restored from a snapshot"),
+        (&[], 2, CLUSTER, "starts"),
+        (&[], 1, own.cluster_id, "starts"),
+        (&[AutoJoin], 1, own.cluster_id, "starts"),
+    ] {
+        let member = Stopped::empty(gates).beside(|view| {
+            (view.cluster_id, view.members, view.history) =
+                (cluster_id, own.first.clone(), Some(history(origin, 20)));
+        });
+        assert_has(&member.outcome().await, wanted);
+        assert_eq!(member.waited().as_secs(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_member_listens_for_its_cluster_before_it_forms_a_new_one() {
+    for (change, wanted, seconds) in [
+        (HEALTHY, "joins as 11", 0),
+        (|view| view.admits = false, NO_HELP, 3),
+        (|view| drop(view.members.remove(0)), "starts", 2),
+    ] {
+        let mut member = Stopped::empty(&[AutoJoin]).beside(change);
+        member.config.initial_cluster.truncate(1);
+        member.callers = vec![2, 4];
+        assert_has(&member.outcome().await, wanted);
+        assert_eq!(member.waited().as_secs(), seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_member_without_a_log_asks_unknown_callers() {
+    for (mut member, asked) in
+        [(Stopped::empty(&[AutoJoin]), &[2, 3, 4][..]), (Stopped::with_data(&[AutoJoin]), &[2, 3])]
+    {
+        (member.callers, member.patience) = (vec![2, 4], Duration::ZERO);
+        assert_has(&member.repair(Kind::Member).await, NO_HELP);
+        assert_eq!(member.others.asked(STATUS), asked);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_in_an_unexpected_place_are_not_taken_for_lost() {
+    let mut member = Stopped::with_data(&[AutoJoin]).beside(HEALTHY);
+    member.config.wal_dir = Some("/other".into());
+    assert_has(&member.outcome().await, "start it with --wal-dir /data/member/wal");
+    (member.config.wal_dir, member.config.data_dir) = (None, Path::new("/").into());
+    member.config.features.clear();
+    assert_has(&member.outcome().await, "--data-dir=/data");
+    member.config.initial_cluster_state = ClusterState::Existing;
+    assert_eq!(member.outcome().await, "starts");
+
+    for (index, wanted) in [(0, "starts"), (1, "is gone")] {
+        let member = Stopped::empty(&[]);
+        drop(member.create_store(index, index));
+        assert_has(&member.outcome().await, wanted);
+    }
+    let member = Stopped::empty(&[]);
+    member.save_peers(|_| ());
+    assert_eq!(member.outcome().await, "starts");
+    member.files.disk.create_dir(member.files.paths.store.parent().unwrap()).unwrap();
+    member.files.disk.put(&member.files.paths.store, b"").unwrap();
+    assert_has(&member.outcome().await, "is gone");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_verdict_outlasts_a_power_cut_until_an_operator_decides() {
+    for finding in
+        [Finding::Outvoted("outvoted".to_owned()), Finding::Damage(damage(Kind::Divergence))]
+    {
+        let mut member = Stopped::with_data(&[]);
+        member.patience = Duration::from_secs(6);
+        member.start(Some(finding.clone()));
+        member.files.disk.restart(etched_sim::Loss::Unsynced);
+        assert_has(&member.outcome().await, &finding.to_string());
+        member.config.force_new_cluster = true;
+        assert!(!member.start(None).needs_others());
+        member.config.force_new_cluster = false;
+        member.files.disk.restart(etched_sim::Loss::Unsynced);
+        assert_eq!(member.outcome().await, "starts");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_without_help_is_read_again_unless_it_has_caused_a_panic() {
+    let mut member = Stopped::with_data(&[]);
+    member.patience = Duration::from_secs(12);
+    let (RepairFiles { disk, paths }, mut start) = (&member.files, member.start(None));
+    for seconds in [5, 10] {
+        start.failed(StartError::BadRow("a row".to_owned())).unwrap();
+        assert_eq!(
+            (&*member.prepare(&mut start).await, member.waited().as_secs()),
+            ("starts", seconds)
+        );
+        disk.remove(&paths.read_all_records()).unwrap();
+    }
+    let finding = Some(Finding::Damage(damage(Kind::Store)));
+    let mut start = Start::new(&member.config, None, disk.clone(), finding, true).unwrap();
+    assert_has(&member.prepare(&mut start).await, NO_HELP);
+    assert_eq!(member.files.damage(), None);
+    member.files.set_damage(&damage(Kind::Store)).unwrap();
+    for has_panicked in [true, false] {
+        Start::new(&member.config, None, disk.clone(), None, has_panicked).unwrap();
+        assert_eq!(member.files.damage().is_some(), has_panicked);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repairs_are_limited_for_each_start_and_each_day() {
+    let member = Stopped::with_data(&[]).beside(HEALTHY);
+    member.offer_store(2, 9, 2);
+    let (mut start, bad_row) = (member.start(None), || StartError::BadRow("a row".to_owned()));
+    for _ in 0..2 {
+        start.failed(bad_row()).unwrap();
+        assert_eq!(member.prepare(&mut start).await, "starts");
+    }
+    assert!(start.failed(bad_row()).is_err());
+    for _ in 0..3 {
+        assert_eq!(member.files.refusal(), None);
+        member.files.repaired(Kind::Store).unwrap();
+    }
+    assert_has(&member.repair(Kind::Store).await, "repaired 5 times within a day");
+}
+
+#[test]
+fn a_member_waits_only_if_its_gates_allow_it_and_it_has_others() {
+    let findings = [
+        Finding::Damage(damage(Kind::Store)),
+        Finding::Damage(damage(Kind::Member)),
+        Finding::OtherHistory { history: history(1, 8), others: Vec::new() },
+    ];
+    for (gates, members, asks, waits, advised) in [
+        (&[][..], 3, true, [true, false, true], "existing. With --feature-gates=AutoJoin"),
+        (&[], 1, false, [false, false, true], "snapshot restore"),
+        (&[SelfRepair], 3, false, [false; 3], "member remove"),
+        (&[SelfRepair, AutoJoin], 3, true, [false, true, false], "existing\n"),
+    ] {
+        let mut member = Stopped::empty(gates);
+        member.config.initial_cluster.truncate(members);
+        let Stopped { config, files, .. } = &member;
+        assert_eq!(member.start(None).needs_others(), asks);
+        assert_eq!(findings.each_ref().map(|finding| can_wait(config, files, finding)), waits);
+        assert_has(&(advice(config, files, &damage(Kind::Member)) + "\n"), advised);
+    }
+    let waits =
+        |member: Stopped| member.start(None).failed(StartError::Replay(String::new())).is_ok();
+    assert!(waits(Stopped::with_data(&[]).lose(20)) && !waits(Stopped::with_data(&[])));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_log_that_begins_with_a_snapshot_and_has_had_no_leader_counts_as_restored() {
+    for (index, term, origin, wanted) in [
+        (3, 1, 7, (Some(1), Some(7))),
+        (3, 1, 1, (None, None)),
+        (0, 0, 7, (None, None)),
+        (9, 2, 7, (None, Some(7))),
+    ] {
+        let member = Stopped::empty(&[]);
+        let mut wal = member.create_log();
+        wal.save_snapshot(&mark(index, term)).unwrap();
+        wal.save(Some(&HardState { term, vote: 0, commit: index }), &[], true).unwrap();
+        wal.close().unwrap();
+        member.save_peers(|peers| peers.history.origin = Some(origin));
+        assert_has(&member.repair(Kind::Store).await, NO_HELP);
+        let (_, history) = member.status().log.unwrap();
+        assert_eq!((history.restored, history.origin), wanted);
+    }
+}

@@ -1,0 +1,195 @@
+//! The files and the process of member 1 before it runs.
+
+use std::cell::RefCell;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_cluster::initial::InitialMember;
+use etched_datadir::error::StartError;
+use etched_datadir::load::OpenedFile;
+use etched_proto::etcdserverpb::Metadata;
+use etched_proto::raftpb::ConfState;
+use etched_sim::SimDisk;
+use etched_storage::{Applied, Commit, Durability, Options, Storage};
+use etched_wal::disk::Disk as _;
+use etched_wal::{Entry, HardState, SnapshotMark, Wal};
+use http::Response;
+use prost::Message as _;
+
+use super::others::{CLUSTER, Others, config, damage, history, member, urls};
+use crate::start::standby::{Machine, Pages, Start};
+use crate::state::clock;
+use crate::state::config::{Config, wal_options};
+use crate::state::gate::Gate;
+use crate::state::peers::ask::PeerClient;
+use crate::state::repair::damage::{Finding, Kind};
+use crate::state::repair::files::{Peers, RepairFiles};
+use crate::state::repair::protocol::{self, MARK, STORE};
+
+pub(super) const OLD_STORE: &[u8] = b"the old store";
+
+pub(super) struct Stopped {
+    pub(super) config: Config,
+    pub(super) files: RepairFiles<SimDisk>,
+    pub(super) others: Others,
+    /// The time after which a start gives up.
+    pub(super) patience: Duration,
+    /// Those that call as soon as it listens.
+    pub(super) callers: Vec<u64>,
+    pub(super) pages: RefCell<Option<Arc<Pages>>>,
+    pub(super) began: RefCell<Instant>,
+    client: PeerClient,
+}
+
+impl Stopped {
+    pub(super) fn empty(flipped: &[Gate]) -> Self {
+        let initial = |id| InitialMember { name: member(id).name, peer_urls: urls(id) };
+        let config = Config { initial_cluster: (1..=3).map(initial).collect(), ..config(flipped) };
+        let others = Others::default();
+        Self {
+            files: RepairFiles::new(SimDisk::new(), &config),
+            client: PeerClient::new(others.clone()),
+            patience: Duration::from_secs(3),
+            callers: Vec::new(),
+            pages: RefCell::default(),
+            began: clock::now().into(),
+            config,
+            others,
+        }
+    }
+
+    /// Its log has the entries 5 to 10 of term 2, marks at 4 and 6, and a vote for member 3. Entry 8 is committed.
+    pub(super) fn with_data(flipped: &[Gate]) -> Self {
+        let stopped = Self::empty(flipped);
+        let mut wal = stopped.create_log();
+        let entries: Vec<_> =
+            (5..=10).map(|index| Entry { term: 2, index, ..Entry::default() }).collect();
+        wal.save_snapshot(&mark(4, 2)).unwrap();
+        wal.save(Some(&HardState { term: 2, vote: 3, commit: 8 }), &entries, true).unwrap();
+        wal.save_snapshot(&mark(6, 2)).unwrap();
+        wal.close().unwrap();
+        stopped.put_store();
+        stopped.save_peers(|_| ());
+        stopped
+    }
+
+    pub(super) fn create_log(&self) -> Wal<SimDisk> {
+        let RepairFiles { disk, paths } = &self.files;
+        let metadata = Metadata { node_id: Some(1), cluster_id: Some(CLUSTER) }.encode_to_vec();
+        disk.create_dir(&paths.member).unwrap();
+        Wal::create(disk.clone(), &paths.wal, &metadata, &wal_options(&self.config)).unwrap()
+    }
+
+    pub(super) fn put_store(&self) {
+        let RepairFiles { disk, paths } = &self.files;
+        disk.create_dir(paths.store.parent().unwrap()).unwrap();
+        disk.put(&paths.store, OLD_STORE).unwrap();
+    }
+
+    pub(super) fn has_old_store(&self) -> bool {
+        self.files.disk.read(&self.files.paths.store).is_ok_and(|bytes| bytes == OLD_STORE)
+    }
+
+    pub(super) fn save_peers(&self, change: impl FnOnce(&mut Peers)) {
+        let members = (1..=3).map(member).collect();
+        let mut peers = Peers {
+            cluster_id: CLUSTER,
+            member_id: 1,
+            members,
+            history: history(1, 8),
+            ..Peers::default()
+        };
+        change(&mut peers);
+        self.files.set_peers(&peers).unwrap();
+    }
+
+    /// Lets another member send a store at this position.
+    pub(super) fn offer_store(&self, id: u64, index: u64, term: u64) {
+        let (store, mut rows) = (Self::empty(&[]).create_store(index, term), Vec::new());
+        let send = |part| {
+            rows.extend(part);
+            Ok(())
+        };
+        etched_datadir::rows::write(&store.view(), &|| true, send).unwrap();
+        let response = Response::builder().header(MARK, protocol::write_mark(mark(index, term)));
+        self.others.respond(id, STORE, response.body(rows.into()).unwrap());
+    }
+
+    pub(super) fn create_store(&self, index: u64, term: u64) -> Storage {
+        let RepairFiles { disk, paths } = &self.files;
+        disk.create_dir(paths.store.parent().unwrap()).unwrap();
+        let (store, _) = disk.open_store(&paths.store, Options::default()).unwrap();
+        store
+            .commit(
+                &Commit { applied: Applied { index, term }, ..Commit::default() },
+                Durability::Checkpoint,
+            )
+            .unwrap();
+        store
+    }
+
+    pub(super) fn start(&self, finding: Option<Finding>) -> Start<'_, SimDisk> {
+        Start::new(&self.config, None, self.files.disk.clone(), finding, false).unwrap()
+    }
+
+    /// Returns "starts", "joins as ID", or the error.
+    pub(super) async fn prepare(&self, start: &mut Start<'_, SimDisk>) -> String {
+        self.began.replace(clock::now());
+        self.pages.take();
+        match start.prepare(self).await.map(|briefing| briefing.joined) {
+            Ok(None) => "starts".to_owned(),
+            Ok(Some(joined)) => format!("joins as {}", joined.member_id),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    pub(super) async fn outcome(&self) -> String {
+        self.prepare(&mut self.start(None)).await
+    }
+
+    pub(super) async fn repair(&self, kind: Kind) -> String {
+        self.prepare(&mut self.start(Some(Finding::Damage(damage(kind))))).await
+    }
+
+    pub(super) fn waited(&self) -> Duration {
+        clock::since(*self.began.borrow())
+    }
+}
+
+impl Machine for Stopped {
+    fn client(&self) -> &PeerClient {
+        &self.client
+    }
+
+    fn listen(&self, pages: Arc<Pages>) -> Result<(), StartError> {
+        self.callers.iter().for_each(|id| pages.callers.add(&urls(*id)[0]));
+        assert!(self.pages.replace(Some(pages)).is_none(), "the port is in use");
+        Ok(())
+    }
+
+    fn gives_up(&self) -> bool {
+        self.waited() >= self.patience
+    }
+
+    fn open_store(
+        &self,
+    ) -> impl Fn(&Path, Options) -> etched_storage::Result<OpenedFile> + Send + 'static {
+        let disk = self.files.disk.clone();
+        move |path, options| disk.open_store(path, options)
+    }
+
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        std::thread::spawn(work).join().unwrap()
+    }
+}
+
+pub(super) fn mark(index: u64, term: u64) -> SnapshotMark {
+    let members = ConfState {
+        voters: vec![1, 2, 3],
+        learners: vec![4],
+        auto_leave: Some(false),
+        ..ConfState::default()
+    };
+    SnapshotMark { index, term, conf_state: Some(members) }
+}
