@@ -130,6 +130,8 @@ struct Lease {
     /// is no second one until it is applied. So if a checkpoint of 0 is applied first, the one above 0 still follows in
     /// the log and sets the TTL again.
     checkpointing: bool,
+    /// Seconds of pauses that it has got back since its last renewal, each rounded up.
+    given_back: u16,
     keys: Chain,
 }
 
@@ -297,10 +299,11 @@ impl Lessor {
         }
         let run_out = self.run_out(now);
         let now = nanos(now);
-        let lease = self.leases.get(&id).ok_or(RenewError::LeaseNotFound)?;
+        let lease = self.leases.get_mut(&id).ok_or(RenewError::LeaseNotFound)?;
         if lease.expiry <= run_out {
             return Err(RenewError::Expired);
         }
+        lease.given_back = 0;
         let ttl = lease.ttl;
         let clear_checkpoint = lease.remaining_ttl > 0 || lease.checkpointing;
         // Renewed at once, even if the answer must wait: the lease must not expire during that time.
@@ -337,6 +340,7 @@ impl Lessor {
         self.checkpoints.clear();
         for lease in self.leases.values_mut() {
             lease.expiry = FOREVER;
+            lease.given_back = 0;
             lease.offer_at = FOREVER;
             lease.checkpoint_at = FOREVER;
             lease.checkpointing = false;
@@ -359,16 +363,24 @@ impl Lessor {
     /// A gap of a second or more was a pause, in which no client could renew; the clients may have been paused too. A
     /// lease that has less than half of its TTL left gets the time of the pause back. The others are renewed in time
     /// anyway. No lease gets more than its TTL, and none that had expired before the pause returns.
+    ///
+    /// When the pauses since its last renewal add up to its TTL, a lease gets no more. So the lease of a dead client
+    /// also expires on a machine that is paused again and again.
     pub fn note_running(&mut self, now: Duration) {
         let now = nanos(now);
         let pause = self.ran_at.replace(now).map_or(0, |before| now.saturating_sub(before));
         if pause < PAUSE_MIN || !self.primary {
             return;
         }
-        let extended = self.leases.iter().filter_map(|(id, lease)| {
+        let seconds = u16::try_from(pause.div_ceil(NANOS_PER_SECOND)).unwrap_or(u16::MAX);
+        let extended = self.leases.iter_mut().filter_map(|(id, lease)| {
             let full = after_seconds(now, lease.ttl);
             let needs_time = lease.expiry > self.run_out && lease.expiry < now.midpoint(full);
-            needs_time.then(|| (*id, lease.expiry.saturating_add(pause).min(full)))
+            let has_credit = lease.given_back < u16::try_from(lease.ttl).unwrap_or(u16::MAX);
+            (needs_time && has_credit).then(|| {
+                lease.given_back = lease.given_back.saturating_add(seconds);
+                (*id, lease.expiry.saturating_add(pause).min(full))
+            })
         });
         for (id, expiry) in extended.collect::<Vec<_>>() {
             self.expire_at(id, expiry);
@@ -543,6 +555,7 @@ impl Lease {
             offer_at: FOREVER,
             checkpoint_at: FOREVER,
             checkpointing: false,
+            given_back: 0,
             keys: Chain::EMPTY,
         }
     }

@@ -642,3 +642,16 @@ fn a_member_that_runs_late_but_is_not_paused_extends_no_lease() {
     }
     assert_eq!(lessor.expired(START + secs(9), 9), [1]);
 }
+
+#[test]
+fn repeated_pauses_keep_only_a_lease_that_is_renewed() {
+    for (pause, expires_after) in [(1, 10), (20, 2)] {
+        let mut lessor = with_leases(2, 5);
+        for step in 0..=expires_after {
+            let now = START + secs(step * pause);
+            lessor.note_running(now);
+            lessor.renew(2, now).expect("it gets each pause back");
+            assert_eq!(lessor.expired(now, 9) == [1], step == expires_after, "{pause} {step}");
+        }
+    }
+}
