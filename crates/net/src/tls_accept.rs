@@ -71,6 +71,7 @@ pub struct TlsClient<S> {
     /// also asks for a certificate, but ignores the name in it, as in etcd.
     pub common_name: Option<String>,
     _confirmation: Option<Confirmation>,
+    _presence: Option<etched_tls::Presence>,
 }
 
 impl TlsAcceptor {
@@ -149,11 +150,14 @@ impl TlsAcceptor {
             Some(leaf) => Some(self.identify(leaf, remote).await?),
         };
         let (common_name, confirmation) = identified.unzip();
+        let presence =
+            leaf.map(|leaf| self.side.tls.note_caller(leaf, remote.map(|from| from.ip())));
         let names_users = self.side.tls.info().client_cert_auth;
         Ok(TlsClient {
             stream,
             common_name: common_name.filter(|_| names_users),
             _confirmation: confirmation.flatten(),
+            _presence: presence,
         })
     }
 
@@ -169,7 +173,6 @@ impl TlsAcceptor {
             None => Ok(None),
         };
         let confirmation = confirmation.map_err(Refusal::Because)?;
-        self.side.tls.note_caller(leaf);
         Ok((identity.common_name, confirmation))
     }
 

@@ -102,7 +102,7 @@ impl Credentials {
                 roots.retry();
             }
             let old = Arc::clone(roots.value());
-            let own = self.pair.as_ref().map(|(cert, _, pair)| (cert.as_path(), pair.value()));
+            let own = self.pair.as_ref().map(|(cert, key, pair)| (&**cert, &**key, pair.value()));
             changed |= roots.refresh(|| {
                 let new = Roots::load(path)?;
                 match rules.fault_of_roots(&old, &new, own) {
@@ -145,7 +145,7 @@ impl Rules {
         &self,
         old: &Roots,
         new: &Roots,
-        own: Option<(&Path, &Pair)>,
+        own: Option<(&Path, &Path, &Pair)>,
     ) -> Option<&'static str> {
         let now = UnixTime::now();
         if !old.has_valid(now) {
@@ -157,19 +157,23 @@ impl Rules {
         if new.is_empty() {
             return Some("the file has no certificate");
         }
-        // The removed CA may be in the wrong hands, so its removal counts even if it locks everybody out.
-        if new.certificates().all(|certificate| old.contains(certificate)) {
+        // A file that keeps a CA was edited on purpose. A removed CA may be in the wrong hands, so its removal counts even if
+        // it locks everybody out.
+        if new.certificates().any(|certificate| old.contains(certificate)) {
             return None;
         }
         if !new.has_valid(now) {
             return Some("each CA of the file has expired or is not yet valid");
         }
-        let (cert, pair) = own.filter(|_| self.expected.is_mutual)?;
+        let (cert, key, pair) = own.filter(|_| self.expected.is_mutual)?;
         let trusts = |roots, chain: &[_]| self.distrust(roots, chain).is_none();
         let in_use = &pair.certified.cert;
         let fits = !trusts(old, in_use)
             || trusts(new, in_use)
-            || files::certificates(cert).is_ok_and(|renewed| trusts(new, &renewed));
+            || files::pair(cert, key, &self.provider).is_ok_and(|renewed| {
+                trusts(new, &renewed.certified.cert)
+                    && self.fault_of_pair(pair, &renewed, Some(new)).is_none()
+            });
         (!fits).then_some("no CA of the file has signed the certificate of this member")
     }
 
@@ -178,7 +182,21 @@ impl Rules {
             return None;
         }
         let mut faults = self.faults(old, roots).into_iter().zip(self.faults(new, roots));
-        faults.find_map(|(old, new)| new.filter(|_| old.is_none()))
+        faults
+            .find_map(|(old, new)| new.filter(|_| old.is_none()))
+            .or_else(|| self.lost_issuer(old, new, roots))
+    }
+
+    /// The CAs of clients are unknown. But if they were sent an intermediate CA so far, they need it for the renewal too.
+    fn lost_issuer(&self, old: &Pair, new: &Pair, roots: Option<&Roots>) -> Option<String> {
+        let chain = &new.certified.cert;
+        let ((old_issuer, was_sent), (issuer, is_sent)) =
+            (issuer(&old.certified.cert)?, issuer(chain)?);
+        let is_lost = issuer == old_issuer
+            && was_sent
+            && !is_sent
+            && roots.is_none_or(|roots| self.distrust(roots, chain).is_some());
+        is_lost.then(|| "the file lacks a valid certificate of the intermediate CA".to_owned())
     }
 
     /// The result of each check, in a fixed order.
@@ -208,6 +226,18 @@ impl Rules {
         let verified = chain::verify(roots, leaf, rest, self.purpose, algorithms, UnixTime::now());
         verified.err().map(|error| go_errors::reason(&error))
     }
+}
+
+/// The name of the leaf's issuer, and whether the chain has a valid intermediate CA of that name.
+fn issuer(chain: &[CertificateDer<'_>]) -> Option<(Vec<u8>, bool)> {
+    let mut parsed = chain.iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1));
+    let name = parsed.next()?.issuer().as_raw().to_vec();
+    let is_sent = parsed.any(|ca| {
+        ca.subject().as_raw() == name
+            && ca.issuer().as_raw() != name
+            && chain::check_time(&ca, UnixTime::now()).is_ok()
+    });
+    Some((name, is_sent))
 }
 
 fn time_fault(certificate: &CertificateDer<'_>) -> Option<String> {

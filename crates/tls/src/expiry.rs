@@ -3,7 +3,8 @@
 //! Names come from certificates of others, and reach logs, metrics and the console. So they are short, have no quotes,
 //! commas, markup or control characters, and their number is limited.
 
-use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -30,7 +31,7 @@ const REPORTED_MAX: usize = 16;
 pub struct Expiry {
     /// Seconds since 1970.
     pub time: i64,
-    /// The common name, or else the first host name, or else the serial number.
+    /// The common name, or else the first host name, organizational unit or organization, or else the serial number.
     pub name: String,
     /// Seconds for which the certificate was issued.
     life: i64,
@@ -56,7 +57,11 @@ impl Expiry {
 
     pub(crate) fn in_parsed(parsed: &X509Certificate<'_>) -> Self {
         let identity = Identity::in_parsed(parsed).unwrap_or_default();
-        let mut names = std::iter::once(identity.common_name).chain(identity.dns_names);
+        let subject = parsed.subject();
+        let groups = subject.iter_organizational_unit().chain(subject.iter_organization());
+        let groups = groups.filter_map(|name| Some(name.as_str().ok()?.to_owned()));
+        let mut names =
+            std::iter::once(identity.common_name).chain(identity.dns_names).chain(groups);
         let name = names.find(|name| !name.is_empty());
         let name = name.unwrap_or_else(|| parsed.raw_serial_as_string());
         let is_plain = |letter: char| letter.is_alphanumeric() || " .:@/_-*+()".contains(letter);
@@ -95,27 +100,52 @@ pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry>
     chosen
 }
 
-/// The last accepted certificate of each name. A connection can last for months, so distant expiries are kept too.
+/// A connection holds this while it is open.
+#[derive(Debug, Clone, Default)]
+pub struct Presence(Arc<()>);
+
+/// The last accepted certificate of each name, and those with which other addresses are still connected. A connection
+/// can last for months, so distant expiries are kept too.
 #[derive(Debug, Default)]
-pub(crate) struct Callers(BTreeMap<String, Expiry>);
+pub(crate) struct Callers(Vec<Caller>);
+
+#[derive(Debug)]
+struct Caller {
+    expiry: Expiry,
+    address: Option<IpAddr>,
+    presence: Presence,
+    /// Whether no other address has used this name since.
+    is_last: bool,
+}
+
+impl Caller {
+    fn counts(&self) -> bool {
+        self.is_last || Arc::strong_count(&self.presence.0) > 1
+    }
+}
 
 impl Callers {
-    pub(crate) fn add(&mut self, expiry: Expiry) {
-        // Such a certificate is often made for one job, and is meant to expire.
-        if expiry.life <= SHORT_LIFE && !expiry.is_near() {
-            self.0.remove(&expiry.name);
-            return;
+    pub(crate) fn add(&mut self, expiry: Expiry, address: Option<IpAddr>) -> Presence {
+        let is_same = |known: &Caller| known.address == address && known.expiry.name == expiry.name;
+        let before = self.0.iter().position(is_same).map(|at| self.0.swap_remove(at));
+        let presence = before.map(|known| known.presence).unwrap_or_default();
+        self.0.retain_mut(|known| {
+            known.is_last &= known.expiry.name != expiry.name;
+            known.counts()
+        });
+        // A short-lived certificate is often made for one job, and is meant to expire.
+        if expiry.life > SHORT_LIFE || expiry.is_near() {
+            self.0.push(Caller { expiry, address, presence: presence.clone(), is_last: true });
         }
-        self.0.insert(expiry.name.clone(), expiry);
-        if self.0.len() > CALLERS_MAX
-            && let Some(last) = self.0.values().max().cloned()
-        {
-            self.0.remove(&last.name);
+        if self.0.len() > CALLERS_MAX {
+            self.0.sort_by_key(|known| known.expiry.time);
+            self.0.pop();
         }
+        presence
     }
 
     pub(crate) fn near_expiry(&mut self) -> Vec<Expiry> {
-        self.0.retain(|_, expiry| expiry.left() > -DAY);
-        earliest(self.0.values().filter(|expiry| expiry.is_near()))
+        self.0.retain(|known| known.counts() && known.expiry.left() > -DAY);
+        earliest(self.0.iter().map(|known| &known.expiry).filter(|expiry| expiry.is_near()))
     }
 }

@@ -46,7 +46,7 @@ mod tests;
 pub use client::Client;
 pub use credentials::Expected;
 pub use error::Error;
-pub use expiry::{Expiry, Report};
+pub use expiry::{Expiry, Presence, Report};
 pub use files::key_in;
 pub use go_errors::{PlainClient, reason, refusal};
 pub use hello::Hello;

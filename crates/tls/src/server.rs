@@ -1,5 +1,6 @@
 //! The accepting side: the rules for each handshake, with the current files.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,7 +12,7 @@ use rustls::{ServerConfig, SupportedProtocolVersion};
 
 use crate::chain::Purpose;
 use crate::credentials::{Credentials, Expected};
-use crate::expiry::{Callers, Expiry, Report};
+use crate::expiry::{Callers, Expiry, Presence, Report};
 use crate::reloadable::Reloadable;
 use crate::revoked::Revoked;
 use crate::verifier::{Allowed, Revocation, Verifier};
@@ -110,10 +111,10 @@ impl Server {
     }
 
     /// Remembers the certificate of an accepted caller, for [`Self::report`].
-    pub fn note_caller(&self, certificate: &CertificateDer<'_>) {
-        if let Some(expiry) = Expiry::of(certificate) {
-            locked(&self.callers).add(expiry);
-        }
+    pub fn note_caller(&self, certificate: &CertificateDer<'_>, from: Option<IpAddr>) -> Presence {
+        Expiry::of(certificate)
+            .map(|expiry| locked(&self.callers).add(expiry, from))
+            .unwrap_or_default()
     }
 
     /// Reads changed files, and returns the state of the certificates.

@@ -49,7 +49,7 @@ fn callers_are_named_until_they_renew_and_their_names_are_few_and_plain() {
     let folder = CertificateFolder::new();
     let server = folder.server();
     let named_after = |name: &str, from, to| {
-        server.note_caller(&folder.client_ca.signs(during(from, to, with(name, |_| {}))).der);
+        server.note_caller(&folder.client_ca.signs(during(from, to, with(name, |_| {}))).der, None);
         server.report().callers.into_iter().map(|expiry| expiry.name).collect::<Vec<_>>()
     };
     assert!(named_after("for a day", -1, 23).is_empty());
@@ -59,4 +59,27 @@ fn callers_are_named_until_they_renew_and_their_names_are_few_and_plain() {
         let names = named_after(&number.to_string(), -900, 400 - number);
         assert!(names.len() <= 16 && names[0] == number.to_string());
     }
+}
+
+#[test]
+fn a_renewal_at_one_address_does_not_hide_a_connected_caller_of_the_same_name() {
+    let folder = CertificateFolder::new();
+    let server = folder.server();
+    let connect = |host: u8, hours| {
+        let own = folder.client_ca.signs(during(-900, hours, with("api", |_| {})));
+        server.note_caller(&own.der, Some([192, 0, 2, host].into()))
+    };
+    let (forgotten, _renewed) = (connect(1, 48), [connect(2, 48), connect(2, 2400)]);
+    assert_eq!(server.report().callers.len(), 1);
+    drop(forgotten);
+    assert_eq!(server.report().callers, []);
+}
+
+#[test]
+fn a_certificate_without_a_common_name_is_named_by_its_unit() {
+    let nameless = root(with("", |params| {
+        params.subject_alt_names.clear();
+        params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, "web");
+    }));
+    assert_eq!(crate::Expiry::of(&nameless.der).unwrap().name, "web");
 }

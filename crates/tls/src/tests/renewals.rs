@@ -106,3 +106,45 @@ fn a_ca_and_its_certificate_may_arrive_in_any_order() {
         assert_eq!(member.1.report().authorities[0].name, "new");
     }
 }
+
+#[test]
+fn a_removal_takes_effect_even_if_the_same_change_adds_a_ca() {
+    let folder = CertificateFolder::new();
+    let (member, kept) = (Member::new(&folder, params("m")), root(authority("kept")).pem);
+    folder.write("ca.pem", kept.clone() + &folder.client_ca.pem);
+    assert!(member.works());
+    folder.write("ca.pem", kept + &root(authority("added")).pem);
+    assert!(!member.works() && !member.refuses_files());
+}
+
+#[test]
+fn a_new_ca_waits_until_its_certificate_can_be_used() {
+    let (folder, ca) = (CertificateFolder::new(), root(authority("new")));
+    let member = Member::new(&folder, params("m"));
+    folder.write("ca.pem", &ca.pem);
+    let mut with_another_key = ca.signs(params("m"));
+    with_another_key.pem = ca.signs(params("m")).pem;
+    for renewed in [with_another_key, ca.signs(params("not allowed"))] {
+        folder.serve(&renewed);
+        assert!(member.works() && member.refuses_files());
+    }
+}
+
+#[test]
+fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
+    let folder = CertificateFolder::new();
+    let (server, ca) = (folder.server(), &folder.server_ca);
+    let (middle, old) = (ca.signs(authority("middle")), ca.signs(expired(authority("middle"))));
+    for (issuer, rest, is_refused) in [
+        (&middle, &*middle.pem, false),
+        (&middle, "", true),
+        (&old, &*old.pem, true),
+        (ca, &*ca.pem, false),
+        (ca, "", false),
+    ] {
+        let mut renewed = issuer.signs(params("server"));
+        renewed.pem += rest;
+        folder.serve(&renewed);
+        assert_eq!(server.report().has_refused_files, is_refused);
+    }
+}
