@@ -114,7 +114,7 @@ test "$(ssh n1 'stat -c %a /etc/etched/*.key /etc/etched/root-password' | uniq)"
 fails curl: ask cluster/members/n1/peer-ca.crt cluster/clients/web 2380/version
 cp -r cluster/admin first-admin
 expiry() { ask cluster/admin/ca.crt cluster/admin 2379/metrics | grep 'seconds{port="peer"}'; }
-etchedutl cluster renew root --days 500
+etchedutl cluster renew --days 500
 before=$(expiry)
 ssh n1 'echo ETCD_MAX_TXN_OPS=200 >> /etc/etched.env; cp /etc/etched.env settings'
 @Renew the certificates

@@ -20,6 +20,9 @@ const CA_DAYS: u16 = 3650;
 /// A certificate is valid from so much earlier, for machines whose clocks are behind.
 const BACKDATED: Duration = Duration::hours(1);
 
+/// A name, and its place in the subject of a certificate.
+pub(super) type Name<'a> = (DnType, &'a str);
+
 /// The paths of a certificate and of its key.
 pub(super) struct Pair {
     pub(super) certificate: PathBuf,
@@ -96,7 +99,7 @@ pub(super) fn make_authority(pair: &Pair, name: &str, days: u16) -> Result<(), F
 pub(super) fn issue(
     authority: &Pair,
     pair: &Pair,
-    name: Option<&str>,
+    (kind, name): Name<'_>,
     hosts: Vec<String>,
     days: u16,
 ) -> Result<(), Failure> {
@@ -109,7 +112,8 @@ pub(super) fn issue(
         return Err(failure(&authority.certificate, text));
     }
     let serves = (!hosts.is_empty()).then_some(ExtendedKeyUsagePurpose::ServerAuth);
-    let mut own = parameters(name, hosts, days)?;
+    let mut own = parameters(None, hosts, days)?;
+    own.distinguished_name.push(kind, name);
     own.not_after =
         own.not_after.min(OffsetDateTime::UNIX_EPOCH + Duration::seconds(ca.expiry.as_second()));
     own.is_ca = IsCa::ExplicitNoCa;

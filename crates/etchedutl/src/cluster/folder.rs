@@ -14,8 +14,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use rcgen::DnType;
 
-use super::certificates::{self, Facts, Pair};
+use super::certificates::{self, Facts, Name, Pair};
 use super::files::{self, PUBLIC, SECRET, failed, failure};
 use super::plan::{Client, FORMAT, Member, Plan, ROOT};
 use super::settings::{self, PASSWORD};
@@ -28,6 +29,8 @@ const PEER: &str = "peer";
 
 pub(super) struct Folder {
     pub(super) plan: Plan,
+    /// The days of the certificates that this command makes, if they are not those of the plan.
+    pub(super) days: Option<u16>,
     path: PathBuf,
     /// Keeps other commands out.
     _lock: File,
@@ -38,7 +41,7 @@ impl Folder {
     pub(super) fn create(path: &Path, plan: Plan) -> Result<Self, Failure> {
         plan.check()?;
         files::make_folder(path)?;
-        let folder = Self { plan, path: path.to_owned(), _lock: lock(path)? };
+        let folder = Self { plan, days: None, path: path.to_owned(), _lock: lock(path)? };
         if path.read_dir().map_err(failed(path))?.next().is_some() {
             return Err(failure(path, "the folder is not empty; choose another one with --dir"));
         }
@@ -63,7 +66,7 @@ impl Folder {
             return Err(failure(&file, "this format needs a newer etchedutl"));
         }
         plan.check()?;
-        Ok(Self { plan, path: path.to_owned(), _lock: lock })
+        Ok(Self { plan, days: None, path: path.to_owned(), _lock: lock })
     }
 
     pub(super) fn of_member(&self, name: &str) -> PathBuf {
@@ -106,7 +109,7 @@ impl Folder {
         for (kind, name, bundle) in [(CLIENT, "server", "ca.crt"), (PEER, "peer", "peer-ca.crt")] {
             let pair = Pair::new(&folder, name);
             if renews || !pair.exists() {
-                self.issue(kind, &pair, Some(&common_name), hosts(member, kind))?;
+                self.issue(kind, &pair, (DnType::CommonName, &common_name), hosts(member, kind))?;
             }
             self.write_trusted(kind, &folder.join(bundle))?;
         }
@@ -134,7 +137,10 @@ impl Folder {
         let folder = std::path::absolute(&folder).map_err(failed(&folder))?;
         let (pair, trusted) = (Pair::new(&folder, "client"), folder.join("ca.crt"));
         if renews || !pair.exists() {
-            self.issue(CLIENT, &pair, client.is_user.then_some(&client.name), Vec::new())?;
+            // A common name would be taken for a user. Warnings of an expiry also find the name in the other place.
+            let place =
+                if client.is_user { DnType::CommonName } else { DnType::OrganizationalUnitName };
+            self.issue(CLIENT, &pair, (place, &client.name), Vec::new())?;
         }
         self.write_trusted(CLIENT, &trusted)?;
         let variables = settings::of_client(&self.plan, &trusted, &pair);
@@ -145,11 +151,11 @@ impl Folder {
         &self,
         kind: &str,
         pair: &Pair,
-        name: Option<&str>,
+        name: Name<'_>,
         hosts: Vec<String>,
     ) -> Result<(), Failure> {
         let authority = self.authority(kind, self.plan.signing_ca);
-        certificates::issue(&authority, pair, name, hosts, self.plan.days)
+        certificates::issue(&authority, pair, name, hosts, self.days.unwrap_or(self.plan.days))
     }
 
     fn write_trusted(&self, kind: &str, path: &Path) -> Result<(), Failure> {
@@ -170,8 +176,12 @@ impl Folder {
         Ok(())
     }
 
-    /// The expiry and the path of each certificate in use, the earliest first.
-    pub(super) fn expiries(&self) -> Result<Vec<(Timestamp, String)>, Failure> {
+    /// The keys that are not in the folder any more.
+    pub(super) fn missing_keys(&self) -> Vec<PathBuf> {
+        self.pairs().into_iter().map(|pair| pair.key).filter(|key| !files::exists(key)).collect()
+    }
+
+    fn pairs(&self) -> Vec<Pair> {
         let mut pairs = Vec::new();
         for number in self.plan.trusted() {
             pairs.extend([CLIENT, PEER].map(|kind| self.authority(kind, number)));
@@ -184,10 +194,15 @@ impl Folder {
         pairs.extend(
             self.plan.all_clients().map(|one| Pair::new(&self.of_client(&one.name), "client")),
         );
+        pairs
+    }
+
+    /// The expiry and the path of each certificate in use, the earliest first.
+    pub(super) fn expiries(&self) -> Result<Vec<(Timestamp, String)>, Failure> {
         let read = |Pair { certificate, .. }| {
             Facts::read(&certificate).map(|facts| (facts.expiry, certificate.display().to_string()))
         };
-        let mut all: Vec<_> = pairs.into_iter().map(read).collect::<Result<_, _>>()?;
+        let mut all: Vec<_> = self.pairs().into_iter().map(read).collect::<Result<_, _>>()?;
         all.sort();
         Ok(all)
     }

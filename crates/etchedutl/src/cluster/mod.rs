@@ -38,7 +38,7 @@ const DAYS: Flag = flag(
 );
 const RENEWED_DAYS: Flag = Flag {
     default: "",
-    help: "Days for which these and later certificates are valid (default: as before)",
+    help: "Days for which these certificates are valid; without names, also later ones (default: as before)",
     ..DAYS
 };
 const CLIENT_PORT: Flag = flag("client-port", Kind::Number32, "2379", "The port for clients");
@@ -97,8 +97,9 @@ pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, 
     if format == Format::Json && command.name() != "list" {
         return Err(Failure::Format("only cluster list has the format json".to_owned()));
     }
-    let open = || Folder::open(path);
-    match (command.name(), &given.words[..]) {
+    let mut missing = Vec::new();
+    let mut open = || Folder::open(path).inspect(|folder| missing = folder.missing_keys());
+    let said = match (command.name(), &given.words[..]) {
         ("init", [_, ..]) => init(path, given),
         ("add-member", [member]) => add_member(open()?, Member::parse(member)?),
         ("move-member", [member]) => move_member(open()?, &Member::parse(member)?),
@@ -112,7 +113,14 @@ pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, 
             "expected: etchedutl cluster {}",
             command.usage_line
         ))),
-    }
+    }?;
+    let notes = missing.iter().filter(|key| files::exists(key)).map(|key| {
+        format!(
+            "{} was missing, so it is new. The new certificate needs this key.\n",
+            key.display()
+        )
+    });
+    Ok(notes.chain([said]).collect())
 }
 
 fn number(given: &ParsedArguments, flag: &Flag) -> Result<u16, Failure> {
@@ -201,7 +209,12 @@ fn renew(mut folder: Folder, given: &ParsedArguments) -> Result<String, Failure>
     let names = &given.words;
     folder.plan.require(names)?;
     if !given.text(&RENEWED_DAYS).is_empty() {
-        folder.plan.days = number(given, &RENEWED_DAYS)?;
+        let days = number(given, &RENEWED_DAYS)?;
+        if names.is_empty() {
+            folder.plan.days = days;
+        } else {
+            folder.days = Some(days);
+        }
     }
     folder.save(|name| names.is_empty() || names.iter().any(|chosen| chosen == name))?;
     Ok(INSTALL_ALL.to_owned())

@@ -105,3 +105,25 @@ fn a_plan_of_format_1_is_read_and_a_later_one_is_refused() {
     std::fs::write(&file, PLAN.replacen('1', "2", 1)).unwrap();
     assert!(run(folder.path(), "renew").unwrap_err().contains("newer etchedutl"));
 }
+
+#[test]
+fn the_days_for_one_name_are_not_those_of_later_renewals() {
+    let folder = tempfile::tempdir().unwrap();
+    for line in ["init a=192.0.2.1", "renew root --days 2", "renew"] {
+        run(folder.path(), line).unwrap();
+    }
+    let rows: serde_json::Value =
+        serde_json::from_str(&run(folder.path(), "list -w json").unwrap()).unwrap();
+    assert!(rows[0]["daysLeft"].as_i64() > Some(300));
+}
+
+#[test]
+fn a_key_that_had_to_be_made_again_is_named() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), "init a=192.0.2.1").unwrap();
+    for line in ["renew", "add-client web"] {
+        std::fs::remove_file(folder.path().join("admin/client.key")).unwrap();
+        assert!(run(folder.path(), line).unwrap().contains("admin/client.key was missing"));
+    }
+    assert!(!run(folder.path(), "renew").unwrap().contains("missing"));
+}
