@@ -93,7 +93,7 @@ impl Endpoint {
     pub async fn connect(&self, tls: &etched_tls::Client) -> io::Result<Box<dyn AsyncStream>> {
         match &self.address {
             Address::Tcp(address) => {
-                let stream = TcpStream::connect(address).await?;
+                let stream = etched_transport::connect_tcp(address).await?;
                 stream.set_nodelay(true)?;
                 probe(&stream)?;
                 self.secured(tls, stream).await

@@ -20,3 +20,4 @@ pub use access::{Access, Timeouts};
 pub use channel::{Channel, ClusterStatus};
 pub use client::Client;
 pub use error::{Error, is_too_large};
+pub use etched_transport::connect_tcp;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use etched_client::discovery::clients::{ClientUrl, find_client_urls};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::StartError;
@@ -76,7 +75,7 @@ impl Discovery {
                 errors.push(format!("{endpoint:?} is insecure"));
                 continue;
             };
-            let reason = match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+            let reason = match timeout(DIAL_TIMEOUT, etched_client::connect_tcp(address)).await {
                 Ok(Ok(_)) => {
                     valid.insert((*endpoint).to_owned());
                     continue;

@@ -60,4 +60,5 @@ pub use pipeline::PIPELINE_QUEUE_MAX;
 pub use raft::{MessageRefused, Raft, SnapshotRefused};
 pub use snapshot::{SNAPSHOT_MESSAGE_BYTES_MAX, SnapshotBody, SnapshotSource};
 pub use stream_writer::{APPENDS_BYTES_MAX, MESSAGES_BYTES_MAX, STREAM_QUEUE_MAX};
+pub use tcp::connect_tcp;
 pub use transport::Transport;

@@ -15,6 +15,14 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// Addresses that are tried. Further ones are ignored.
 const ADDRESSES_MAX: usize = 32;
 
+/// Connects to `host:port`. The caller limits the time. All attempts begin within a second after the look-up.
+///
+/// # Errors
+/// The name is unknown, or all its addresses refuse the connection.
+pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    connect(None, tokio::net::lookup_host(address).await?.collect(), Duration::from_secs(2)).await
+}
+
 /// Connects from `local`, if there is one. All attempts begin in the first half of `timeout`.
 pub(crate) async fn connect(
     local: Option<IpAddr>,

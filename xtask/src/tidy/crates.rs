@@ -111,7 +111,7 @@ const RULES: [CrateRule; 38] = [
     },
     CrateRule {
         name: "etched-client",
-        may_use: &["etched-proto", "etched-tls"],
+        may_use: &["etched-proto", "etched-tls", "etched-transport"],
         must_not_reach: &["raft", "redb"],
     },
     CrateRule {

@@ -112,7 +112,7 @@ impl Endpoint {
 
     async fn connect(&self) -> Result<TcpStream, String> {
         let address = &self.address;
-        match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+        match timeout(DIAL_TIMEOUT, etched_client::connect_tcp(address)).await {
             Ok(connected) => {
                 connected.map_err(|error| format!("dial tcp {address}: connect: {error}"))
             }
