@@ -77,3 +77,12 @@ func (r *PeerRelay) Refuse(id uint64) {
 func (r *PeerRelay) Mute() {
 	r.network.Set(relay.Rules{{0, behind}: {Hole: true}, {behind, 0}: {Hole: true}})
 }
+
+// Narrow passes no piece above `bytes` between the server and the members with these ids.
+func (r *PeerRelay) Narrow(bytes int, ids ...uint64) {
+	rules := relay.Rules{}
+	for _, id := range ids {
+		rules[[2]uint64{id, behind}], rules[[2]uint64{behind, id}] = relay.Rule{MTU: bytes}, relay.Rule{MTU: bytes}
+	}
+	r.network.Set(rules)
+}

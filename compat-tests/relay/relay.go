@@ -23,6 +23,8 @@ type Rule struct {
 	Hole bool
 	// Cut closes connections and refuses new ones.
 	Cut bool
+	// MTU makes a piece of more bytes hang, with all that follows it on its connection. 0 is no limit.
+	MTU int
 	// Delay of each piece.
 	Delay time.Duration
 	// Loss is how likely a piece is to end the connection.
@@ -252,7 +254,7 @@ func (n *Network) pass(p *pipe, piece []byte, dst io.Writer, there bool) bool {
 			p.lost = true
 			n.mu.Unlock()
 			return true
-		case now.Hang:
+		case now.Hang, now.MTU > 0 && len(piece) > now.MTU:
 			select {
 			case <-changed:
 				continue

@@ -9,6 +9,11 @@
 //!
 //! A heartbeat and its answer can be marked in `rejectHint`, which etcd ignores too. A marked heartbeat says that the leader
 //! binds proposals to its term. A marked answer says that the follower avoids the leadership.
+//!
+//! A leader that asks for a successor puts its time into the `index` of its heartbeats. A follower that could lead returns
+//! this time in its answer, with its lateness above the mark. Both are milliseconds, and etcd ignores them.
+
+use std::time::Duration;
 
 use etched_proto::raftpb;
 use raft::eraftpb;
@@ -133,6 +138,35 @@ pub(crate) const MARK: u64 = 1;
 /// Whether a heartbeat or its answer is marked.
 pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
     message.reject_hint & MARK != 0
+}
+
+/// A follower's statement that it could lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Offer {
+    /// The leader's time in the question that this answers.
+    pub(crate) asked: Duration,
+    /// How late the follower's ticks are on average.
+    pub(crate) lateness: Duration,
+}
+
+/// The leader's time, if this heartbeat asks for offers.
+pub(crate) fn question(heartbeat: &eraftpb::Message) -> Option<Duration> {
+    (heartbeat.index != 0).then(|| Duration::from_millis(heartbeat.index))
+}
+
+pub(crate) const fn set_question(heartbeat: &mut eraftpb::Message, now: Duration) {
+    heartbeat.index = now.as_millis() as u64;
+}
+
+/// The offer in an answer to a heartbeat.
+pub(crate) fn offer(answer: &eraftpb::Message) -> Option<Offer> {
+    let lateness = Duration::from_millis(answer.reject_hint >> 1);
+    Some(Offer { asked: question(answer)?, lateness })
+}
+
+pub(crate) const fn set_offer(answer: &mut eraftpb::Message, offer: Offer) {
+    set_question(answer, offer.asked);
+    answer.reject_hint |= (offer.lateness.as_millis() as u64) << 1;
 }
 
 /// The field for the term of a vote's commit index.

@@ -272,6 +272,7 @@ impl Node {
             }
             _ => {}
         }
+        self.tell_fitness(&mut message);
         self.flow.sent(&message);
         output.messages.push(message::to_wire(message));
     }

@@ -113,7 +113,7 @@ impl Transport {
         let answer = match request.uri().path() {
             "/raft" => self.take_message(remote, request).await,
             snapshot::PATH | snapshot::ROWS_PATH => self.receive_snapshot(remote, request).await,
-            probe::PATH => Ok(probed()),
+            probe::PATH => Ok(probed(request.headers())),
             "/raft/stream" => Ok(to_streams(request.method())),
             path if path.starts_with(STREAMS) => self.open_stream(&request),
             _ => Ok(text(StatusCode::NOT_FOUND, "404 page not found")),
@@ -344,10 +344,13 @@ fn not_processed() -> Response<Body> {
     answer
 }
 
-fn probed() -> Response<Body> {
+fn probed(request: &HeaderMap) -> Response<Body> {
     let mut answer = Response::new(Body::Full(Some(probe::answer().into())));
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     answer.headers_mut().insert(CONTENT_TYPE, plain);
+    if let Some(padding) = request.get(probe::PADDING) {
+        answer.headers_mut().insert(probe::PADDING, padding.clone());
+    }
     answer
 }
 

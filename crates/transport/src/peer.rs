@@ -71,10 +71,14 @@ impl Peer {
             self.link.local.raft.report_snapshot(self.link.id, false);
             return;
         }
+        self.spawn(snapshot::send(Arc::clone(&self.link), message, source));
+    }
+
+    /// Runs a task that is cancelled when the peer is removed.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
-        let sending = snapshot::send(Arc::clone(&self.link), message, source);
-        tasks.spawn_on(sending, &self.link.local.config.runtime);
+        tasks.spawn_on(task, &self.link.local.config.runtime);
     }
 
     /// The peer asks for a stream.

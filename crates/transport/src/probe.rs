@@ -1,12 +1,14 @@
 //! Asks a peer for its time every few seconds, to measure the round trip and the difference of the clocks.
 //!
 //! etcd runs two such probes, one for each of its two kinds of connections. etched has one kind.
+//!
+//! Raft can also ask for a large probe, which shows whether a link carries full packets.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::HOST;
+use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::client::conn::http1::SendRequest;
@@ -14,11 +16,12 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::connect::send;
 use crate::link::Link;
 use crate::local::Hex;
 use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
-use crate::{Dialer, Error, IO_TIMEOUT};
+use crate::{Dialer, Error, IO_TIMEOUT, wire};
 
 /// Path of a probe.
 pub(crate) const PATH: &str = "/raft/probing";
@@ -33,6 +36,11 @@ const DRIFT_MAX: Duration = Duration::from_secs(1);
 const ANSWER_BYTES_MAX: usize = 4 << 10;
 /// Weight of a new round trip in the smoothed one: one part of as many.
 const SMOOTHING: u32 = 8;
+
+/// The header that makes a probe large. etched returns it in the answer.
+pub(crate) const PADDING: HeaderName = HeaderName::from_static("x-etched-padding");
+/// More than a jumbo frame, and less than TCP sends in its first round trip.
+const PADDING_BYTES: usize = 10_000;
 
 /// The results of the last probes of a peer.
 #[derive(Default)]
@@ -69,14 +77,7 @@ async fn probe(
     results: &mut ProbeResults,
 ) -> Result<(), Error> {
     let name = url.to_string();
-    let mut sender = match dialer.kept.take(&name, timeout) {
-        Some(sender) => sender,
-        None => {
-            let (sender, connection) = dialer.dial(url, timeout + IO_TIMEOUT).await?;
-            tokio::spawn(connection);
-            sender
-        }
-    };
+    let mut sender = kept_or_new(dialer, &name, url, timeout).await?;
     let answered = tokio::time::timeout(timeout, one(&mut sender, url, results)).await;
     answered.map_err(|_| Error::Timeout("probe"))??;
     dialer.kept.put(&name, sender);
@@ -88,12 +89,8 @@ async fn one(
     url: &PeerUrl,
     results: &mut ProbeResults,
 ) -> Result<(), Error> {
-    let mut request = Request::new(RequestBody::Empty);
-    *request.uri_mut() = http::Uri::from_static(PATH);
-    request.headers_mut().insert(HOST, url.authority.clone());
     let began = Instant::now();
-    sender.ready().await?;
-    let response = sender.send_request(request).await?;
+    let response = send(sender, request(url)).await?;
     if response.status() != StatusCode::OK {
         return Err(Error::Status(response.status()));
     }
@@ -105,6 +102,50 @@ async fn one(
     let drift = OffsetDateTime::now_utc() - their_time - results.round_trip / 2;
     results.drift = drift.unsigned_abs();
     Ok(())
+}
+
+/// Sends a large probe, and reports how long the answer took, or None after an error. A timeout is not reported.
+pub(crate) async fn large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
+    let (dialer, url, began) = (&link.local.config.dialer, link.picker.pick(), Instant::now());
+    // A lost packet blocks its connection for good, so no other request may need that one.
+    let (name, timeout) = (format!("{url} large"), 2 * dialer.timeout);
+    let probing = async {
+        let mut sender = kept_or_new(dialer, &name, &url, timeout).await?;
+        let mut request = request(&url);
+        let padding = HeaderValue::from_bytes(&[b'x'; PADDING_BYTES]).expect("letters");
+        request.headers_mut().insert(PADDING, padding);
+        request.headers_mut().insert(wire::SERVER_FROM, link.local.headers.id.clone());
+        // Each status shows that the request has arrived.
+        let body = send(&mut sender, request).await?.into_body();
+        Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|_| Error::Probe)?;
+        dialer.kept.put(&name, sender);
+        Ok::<_, Error>(())
+    };
+    match tokio::time::timeout(timeout, probing).await {
+        Err(_) | Ok(Err(Error::Timeout(_))) => {}
+        Ok(result) => report(result.ok().map(|()| began.elapsed())),
+    }
+}
+
+async fn kept_or_new(
+    dialer: &Dialer,
+    name: &str,
+    url: &PeerUrl,
+    timeout: Duration,
+) -> Result<SendRequest<RequestBody>, Error> {
+    if let Some(sender) = dialer.kept.take(name, timeout) {
+        return Ok(sender);
+    }
+    let (sender, connection) = dialer.dial(url, timeout + IO_TIMEOUT).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+fn request(url: &PeerUrl) -> Request<RequestBody> {
+    let mut request = Request::new(RequestBody::Empty);
+    *request.uri_mut() = http::Uri::from_static(PATH);
+    request.headers_mut().insert(HOST, url.authority.clone());
+    request
 }
 
 /// The answer to a probe.

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use etched_proto::raftpb::{Message, MessageType};
 use parking_lot::RwLock;
@@ -13,7 +14,7 @@ use crate::metrics::Metrics;
 use crate::peer::{Peer, Remote};
 use crate::snapshot::SnapshotSource;
 use crate::url::PeerUrl;
-use crate::{Error, Raft, wire};
+use crate::{Error, Raft, probe, wire};
 
 /// Members that are remembered because they sent a request, although they are no peers yet. A further one replaces the
 /// oldest, which is remembered again at its next request.
@@ -81,6 +82,15 @@ impl Transport {
         match self.members.read().peers.get(&to) {
             Some(peer) => peer.send_snapshot(message, database),
             None => self.local.raft.report_snapshot(to, false),
+        }
+    }
+
+    /// Sends a peer a probe that is larger than any packet. `report` gets the time of the answer, or None after an error.
+    /// It is not called if the probe times out.
+    pub fn probe_large(&self, id: u64, report: impl FnOnce(Option<Duration>) + Send + 'static) {
+        match self.peer(id) {
+            Some(peer) => peer.spawn(probe::large(Arc::clone(&peer.link), report)),
+            None => report(None),
         }
     }
 

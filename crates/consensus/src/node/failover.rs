@@ -79,6 +79,10 @@ impl Node {
         self.failover.ticks.is_some()
     }
 
+    pub(super) fn is_down(&self, peer: u64) -> bool {
+        self.failover.down.contains_key(&peer)
+    }
+
     pub(super) fn tick_failover(&mut self) {
         let (failover, now) = (&mut self.failover, self.now);
         failover.down.retain(|_, reported| now < *reported + REPORT_HOLDS);

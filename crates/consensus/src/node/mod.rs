@@ -1,6 +1,7 @@
 //! One member's raft state machine. A follower forwards proposals to the leader here.
 
 mod failover;
+mod fitness;
 mod flow;
 mod forwarded;
 mod preference;
@@ -29,6 +30,7 @@ use crate::reads::ReadContexts;
 use crate::{Error, logger, message};
 
 use failover::Failover;
+use fitness::Fitness;
 use flow::Flow;
 pub use flow::FlowLimits;
 use forwarded::Forwarded;
@@ -123,6 +125,8 @@ pub struct Node {
     pub(crate) reads: ReadContexts,
     pub(crate) flow: Flow,
     pub(crate) stall: Stall,
+    /// See [`Self::replace_useless_leaders`].
+    fitness: Option<Fitness>,
     failover: Failover,
     forwarded: Forwarded,
     preference: Preference,
@@ -194,6 +198,7 @@ impl Node {
             reads: ReadContexts::new(config.id, config.boot),
             flow: Flow::new(config.flow),
             stall: Stall::default(),
+            fitness: None,
             failover: Failover::default(),
             forwarded: Forwarded::default(),
             preference: Preference::default(),
@@ -218,9 +223,13 @@ impl Node {
         self.send_commit_index();
         self.tick_failover();
         self.tick_preference();
-        if self.disk_stalls() {
+        self.hand_over_if_useless();
+        if self.stalls() {
             self.give_up_leading();
-        } else if self.is_leader() || self.may_campaign() || !self.campaign_is_due() {
+        } else if self.is_leader()
+            || self.may_campaign() && !self.yields()
+            || !self.campaign_is_due()
+        {
             self.raw.tick();
         }
         self.settle();
@@ -245,6 +254,7 @@ impl Node {
             self.settle();
             return Ok(());
         }
+        self.note_fitness(&message);
         let (from, is_marked) = (message.from, message::is_marked(&message));
         match kind {
             Type::MsgProp if message.term != 0 && !self.unbind(&mut message) => return Ok(()),

@@ -1,11 +1,16 @@
-//! Takes the leadership from a member whose disk hangs.
+//! Takes the leadership from a member whose disk hangs, whose links lose large packets, or that gets too little
+//! processor time. `fitness` finds the last two.
 //!
-//! Its followers hear its heartbeats and start no election, but no proposal to it is answered. So it transfers the
-//! leadership. If no member takes it within an election timeout, the leader becomes a follower and its heartbeats stop.
+//! Its followers hear its heartbeats and start no election, but proposals to it wait. So it transfers the leadership. If no
+//! member takes it within an election timeout, the leader becomes a follower. Only a starved one goes on leading then.
 
 use std::time::Duration;
 
+use raft::eraftpb::{Message, MessageType};
+
 use super::Node;
+use super::fitness::{Facts, Fitness, Trouble, Verdict};
+use crate::message;
 
 /// A leader gives up if its oldest append is not on disk after this time.
 pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
@@ -15,11 +20,13 @@ pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Stall {
     /// Ticks since another member was asked to become leader.
     ticks: Option<usize>,
+    /// Whether its entries do not reach the other members.
+    is_cut_off: bool,
 }
 
 impl Stall {
     pub(crate) fn clear(&mut self) {
-        self.ticks = None;
+        *self = Self::default();
     }
 }
 
@@ -29,9 +36,9 @@ impl Node {
         self.unsynced.front().map_or(Duration::ZERO, |append| self.now.saturating_sub(append.since))
     }
 
-    /// Whether this leader has waited too long for its disk, and other members could lead.
-    pub(crate) fn disk_stalls(&mut self) -> bool {
-        let stalls = self.disk_waits() >= DISK_STALL_MAX
+    /// Whether this leader has waited too long for its disk or its links, and other members could lead.
+    pub(crate) fn stalls(&mut self) -> bool {
+        let stalls = (self.disk_waits() >= DISK_STALL_MAX || self.stall.is_cut_off)
             && self.is_leader()
             && !self.raw.raft.prs().is_singleton();
         if !stalls {
@@ -40,7 +47,7 @@ impl Node {
         stalls
     }
 
-    /// Replaces a tick of a leader whose disk hangs. No heartbeats are sent.
+    /// Replaces a tick of a leader that stalls. No heartbeats are sent.
     pub(crate) fn give_up_leading(&mut self) {
         let ticks = self.stall.ticks.map_or(0, |ticks| ticks + 1);
         self.stall.ticks = Some(ticks);
@@ -61,5 +68,98 @@ impl Node {
         let Some(peer) = others.iter().cycle().nth(attempt) else { return false };
         self.transfer_leader(peer.id);
         true
+    }
+
+    /// Lets this member give up the leadership when another one would do better, and take it from such a leader.
+    /// `heartbeat` is the time between two ticks. The caller must then send [`Self::probes_wanted`].
+    pub fn replace_useless_leaders(&mut self, heartbeat: Duration) {
+        self.fitness = Some(Fitness::new(heartbeat, self.config.election_ticks));
+    }
+
+    /// The members that should get a probe now that is larger than any packet. Call it after each tick.
+    pub fn probes_wanted(&mut self) -> Vec<u64> {
+        self.fitness.as_mut().map(Fitness::take_probes).unwrap_or_default()
+    }
+
+    /// Reports how long such a probe took, or None if it was refused. A probe that times out is not reported.
+    pub fn report_probe(&mut self, peer: u64, took: Option<Duration>) {
+        if let Some(fitness) = &mut self.fitness {
+            fitness.probed(peer, took, self.now);
+        }
+    }
+
+    /// Notes the question in a heartbeat, or the offer in its answer.
+    pub(super) fn note_fitness(&mut self, message: &Message) {
+        let is_current = message.term == self.term();
+        let Some(fitness) = self.fitness.as_mut().filter(|_| is_current) else { return };
+        if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
+            fitness.answered(message.from, message::offer(message), self.now);
+        } else if message.get_msg_type() == MessageType::MsgHeartbeat
+            && let Some(asked) = message::question(message)
+        {
+            fitness.asked(message.term, asked, self.now);
+        }
+    }
+
+    /// Adds the question to a heartbeat, or the offer to its answer.
+    pub(crate) fn tell_fitness(&self, message: &mut Message) {
+        let Some(fitness) = &self.fitness else { return };
+        if message.get_msg_type() == MessageType::MsgHeartbeat && fitness.asks() {
+            message::set_question(message, self.now);
+        } else if message.get_msg_type() == MessageType::MsgHeartbeatResponse
+            && let Some(offer) = fitness.offer(message.term)
+        {
+            message::set_offer(message, offer);
+        }
+    }
+
+    pub(super) fn hand_over_if_useless(&mut self) {
+        if self.is_alone() || self.is_handing_over() {
+            return;
+        }
+        let facts = self.facts();
+        let verdict = self.fitness.as_mut().and_then(|fitness| fitness.tick(&facts));
+        let Some(Verdict { trouble, successor }) = verdict else { return };
+        let what = match trouble {
+            Trouble::Starved => "this member gets too little processor time",
+            Trouble::LosesLargePackets => "this member's links lose large packets (check the MTU)",
+        };
+        tracing::error!(
+            "transferee-member-id" = %format!("{successor:x}"),
+            "{what}: another member is to lead"
+        );
+        self.raw.transfer_leader(successor);
+        if trouble == Trouble::LosesLargePackets {
+            self.stall = Stall { ticks: Some(0), is_cut_off: true };
+            // A transfer waits until the successor has all entries, which cannot happen. The votes protect the committed ones.
+            self.raw.raft.send_timeout_now(successor);
+        }
+    }
+
+    /// Whether this member has just given up the leadership, and starts no election yet.
+    pub(super) fn yields(&self) -> bool {
+        self.fitness.as_ref().is_some_and(|fitness| fitness.yields(self.now))
+    }
+
+    fn facts(&self) -> Facts {
+        let raft = &self.raw.raft;
+        let voters = raft.prs().conf().voters().ids();
+        let others = voters.iter().filter(|id| *id != raft.id && !self.is_down(*id));
+        let mut others: Vec<_> =
+            others.filter_map(|id| Some((id, raft.prs().get(id)?.matched))).collect();
+        others.sort_unstable();
+        Facts {
+            now: self.now,
+            term: raft.term,
+            is_leader: self.is_leader(),
+            leader: raft.leader_id,
+            is_willing: raft.promotable() && !self.config.avoids_leadership && self.may_campaign(),
+            disk_waits: self.disk_waits(),
+            applied: raft.raft_log.applied(),
+            commit: self.commit(),
+            last: self.last_index(),
+            others,
+            needed: voters.len() / 2,
+        }
     }
 }

@@ -51,6 +51,7 @@ gates! {
     CompactNearQuota, Own, false, "compact the oldest revisions near the quota";
     KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of log in memory for them";
     HoldClusterVersion, Own, false, "keep the cluster version of an older etcd, so that this etcd can come back";
+    ReplaceUselessLeader, Own, true, "transfer the leadership if the leader is starved, or its links lose large packets";
 }
 
 impl Gate {

@@ -17,7 +17,7 @@ use crate::host::{Failed, Host, Running, cluster_member};
 use crate::links::Call;
 use crate::plan::{Action, Kind};
 use crate::watches::Watch;
-use crate::world::World;
+use crate::world::{HEARTBEAT_STEPS, World};
 use crate::{progress, repair, requests, state};
 
 /// Most members, with those that have left.
@@ -88,6 +88,11 @@ impl<'r> Cluster<'r> {
         self.world.step += 1;
         self.world.draws = 0;
         self.end_removed();
+        for id in &self.world.starved {
+            let period = u64::from(4 * HEARTBEAT_STEPS);
+            self.hosts[*id as usize - 1].sleeps_until = self.world.step.next_multiple_of(period);
+        }
+        self.answer_probes();
         self.deliver(self.world.step);
         self.report_down();
         loop {
@@ -102,6 +107,23 @@ impl<'r> Cluster<'r> {
             }
         }
         self.drop_watches();
+    }
+
+    fn answer_probes(&mut self) {
+        let (step, hosts) = (self.world.step, &self.hosts);
+        let awake = |id: u64| hosts.get(id as usize - 1)?.awake(step);
+        for (due, from, to) in std::mem::take(&mut self.world.probes) {
+            let world = &mut self.world;
+            let late = world.step_time() * step.saturating_sub(due) as u32;
+            let is_lost = world.is_narrow(from, to) || !world.network.connects(from, to);
+            match awake(from).filter(|_| due <= step && awake(to).is_some()) {
+                _ if is_lost || late > world.config.election_timeout => {}
+                Some(up) => {
+                    up.member.shared.tell_raft(Event::Probed(to, Some(world.round_trip() + late)))
+                }
+                None => world.probes.push((due, from, to)),
+            }
+        }
     }
 
     /// Tells the members whose processes have ended, when their last messages have arrived.
@@ -309,6 +331,8 @@ impl<'r> Cluster<'r> {
     pub(crate) fn calm(&mut self) {
         self.world.network.heal();
         self.world.network.weather = FaultRates::default();
+        self.world.narrow.clear();
+        self.world.starved.clear();
         for host in &mut self.hosts {
             host.sleeps_until = 0;
             host.repair_disks();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
 
-use crate::cluster::{Cluster, with_clock};
-use crate::progress::{Fault, serve};
+use crate::cluster::{Cluster, HANGS, with_clock};
+use crate::progress::{Fault, put_large, serve};
 use crate::world::{Timing, World};
 use crate::{failover, full_volume, membership};
 
@@ -110,6 +110,53 @@ fn a_leader_whose_log_hangs_hands_over() {
 fn a_leader_whose_store_hangs_hands_over() {
     survives(LOOPBACK, Fault::HangingLeaderFlusher);
     survives(ROUND_TRIP_150_MS, Fault::HangingLeaderStore);
+}
+
+fn term(cluster: &Cluster<'_>) -> u64 {
+    cluster.leader().expect("the cluster works").member.node().term()
+}
+
+#[test]
+fn a_useless_leader_hands_over_with_one_election_and_no_lease_is_lost() {
+    for fault in [Fault::StarvedLeader, Fault::LeaderLosesLargeMessages] {
+        for (members, timing) in [(3, LOOPBACK), (5, ROUND_TRIP_150_MS)] {
+            run(members, timing, 1, |cluster, rng| {
+                let before = term(cluster);
+                serve(cluster, fault, rng);
+                assert_eq!(term(cluster), before + 1, "{fault:?}");
+            });
+        }
+    }
+}
+
+#[test]
+fn the_leader_stays_if_no_other_member_would_do_better() {
+    /// Gets the leader and its followers.
+    type Trouble = fn(&mut Cluster<'_>, [u64; 3]);
+    let troubles: [Trouble; 7] = [
+        |cluster, all| cluster.world.starved = all.into(),
+        |cluster, all| cluster.world.starved = all[1..].into(),
+        |cluster, all| cluster.world.narrow = all.into(),
+        |cluster, all| cluster.world.narrow = all[..2].into(),
+        |cluster, all| cluster.world.narrow = all[2..].into(),
+        |cluster, all| {
+            all[1..].iter().for_each(|id| cluster.hosts[*id as usize - 1].delays.log = HANGS)
+        },
+        |cluster, [leader, follower, _]| {
+            cluster.world.starved.push(leader);
+            cluster.hosts[follower as usize - 1].crash(0, &cluster.world);
+        },
+    ];
+    for (number, trouble) in troubles.into_iter().enumerate() {
+        run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
+            let leader = cluster.leader().expect("the cluster works").member.shared.member_id;
+            let (before, until) = (term(cluster), cluster.world.now() + Duration::from_secs(30));
+            trouble(cluster, [leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
+            put_large(cluster);
+            cluster.run_until(HANGS, "time stands still", |cluster| cluster.world.now() >= until);
+            assert_eq!(term(cluster), before, "trouble {number}");
+        });
+    }
 }
 
 #[test]

@@ -23,6 +23,9 @@ use crate::host::{Failed, Running, member_id};
 use crate::snapshots::Body;
 use crate::world::World;
 
+/// Bytes of the largest message that passes a narrow link.
+pub(crate) const NARROW_BYTES: usize = 1400;
+
 /// What a member has sent in its last turns.
 #[derive(Clone, Default)]
 pub(crate) struct Outbox(Arc<Mutex<Vec<Sent>>>);
@@ -31,6 +34,7 @@ enum Sent {
     Message(Message),
     Snapshot(Message, Arc<View>),
     Call(Box<Call>),
+    Probe(u64),
 }
 
 /// An HTTP request or its response, on its way to a member.
@@ -55,6 +59,10 @@ impl Network for Link {
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
         self.outbox.0.lock().push(Sent::Snapshot(message, view));
         true
+    }
+
+    fn probe_large(&self, id: u64) {
+        self.outbox.0.lock().push(Sent::Probe(id));
     }
 
     fn active_since(&self, _: u64) -> Option<Instant> {
@@ -93,6 +101,10 @@ impl Running {
                 Sent::Message(message) => self.send(message, world),
                 Sent::Snapshot(message, view) => self.send_snapshot(message, &view, world)?,
                 Sent::Call(call) => calls.push(*call),
+                Sent::Probe(to) => {
+                    let answered = world.step + 2 * world.distance;
+                    world.probes.push((answered, self.member.shared.member_id, to));
+                }
             }
         }
         for (_, to, arrived) in self.snapshots_sent.extract_if(.., |(at, ..)| *at <= world.step) {
@@ -103,6 +115,9 @@ impl Running {
 
     fn send(&self, message: Message, world: &mut World) {
         let (to, mut rng) = (message.to(), world.rng(message.from()));
+        if world.is_narrow(message.from(), to) && message.encoded_len() > NARROW_BYTES {
+            return;
+        }
         if message.r#type() == MessageType::MsgProp && message.term() == 0 {
             let requests =
                 message.entries.iter().map(|entry| InternalRaftRequest::decode(entry.data()));

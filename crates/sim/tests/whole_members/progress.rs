@@ -27,6 +27,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::{Cluster, HANGS, is_voter};
 use crate::full_volume;
 use crate::host::{Delays, Running};
+use crate::links::NARROW_BYTES;
 use crate::world::Observer;
 
 /// The leases that one client keeps alive, and their TTL.
@@ -52,6 +53,8 @@ pub(crate) enum Fault {
     /// Only writes of the store's file hang.
     HangingLeaderFlusher,
     HangingLeaderStore,
+    StarvedLeader,
+    LeaderLosesLargeMessages,
     HangingFollower,
     /// A follower is down for a while, and the leader's flusher is behind when it returns.
     FollowerReturns,
@@ -196,6 +199,7 @@ fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
         Fault::HangingLeaderFlusher => DISK_STALL_MAX + handover + 4 * request,
         // Apply hangs at its first read, and the flusher may notice first.
         Fault::HangingLeaderStore => config.request_timeout() + handover + 4 * request,
+        Fault::StarvedLeader | Fault::LeaderLosesLargeMessages => 8 * config.election_timeout,
         _ => Duration::ZERO,
     };
     let from = world.now() + outage;
@@ -208,6 +212,11 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
     let (slow, mut delays) = (Duration::from_secs(3), Delays::default());
     match fault {
         Fault::None => {}
+        Fault::StarvedLeader => cluster.world.starved.push(cluster.hosts[leader].id),
+        Fault::LeaderLosesLargeMessages => {
+            cluster.world.narrow.push(cluster.hosts[leader].id);
+            put_large(cluster);
+        }
         Fault::SlowLeaderLog => delays.log = Duration::from_millis(1300),
         Fault::SlowLeaderStore => (delays.store_write, delays.store_read) = (slow, slow),
         Fault::HangingLeaderLog => delays.log = HANGS,
@@ -235,6 +244,13 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
             .flush
             .limit_memory(MEMORY_BYTES);
     }
+}
+
+/// Proposes an entry that passes no narrow link.
+pub(crate) fn put_large(cluster: &mut Cluster<'_>) {
+    let value = vec![1; NARROW_BYTES].into();
+    let put = Some(pb::PutRequest { key: "large".into(), value, ..Default::default() });
+    cluster.propose_as_root(InternalRaftRequest { put, ..Default::default() });
 }
 
 /// Starts a follower after a while. It must get the entries or a snapshot soon.

@@ -53,6 +53,12 @@ pub(crate) struct World {
     pub(crate) distance: u64,
     /// Whether a leader renews only one lease for each request, as etcd does.
     pub(crate) renews_singly: bool,
+    /// The members whose links lose large messages.
+    pub(crate) narrow: Vec<u64>,
+    /// The members that run for only one step in four heartbeat intervals.
+    pub(crate) starved: Vec<u64>,
+    /// Large probes under way: the step of the answer, the sender and the receiver.
+    pub(crate) probes: Vec<(u64, u64, u64)>,
     /// The settings of all members.
     pub(crate) config: Config,
     pub(crate) flow: FlowLimits,
@@ -78,6 +84,9 @@ impl World {
             network: Network::new(weather),
             distance: 0,
             renews_singly: rng.chance(20),
+            narrow: Vec::new(),
+            starved: Vec::new(),
+            probes: Vec::new(),
             config,
             flow: FlowLimits::default(),
             observer: Observer { checks: Rc::new(RefCell::new(checks)), began: clock::now() },
@@ -109,6 +118,10 @@ impl World {
 
     pub(crate) fn round_trip(&self) -> Duration {
         self.step_time() * 2 * self.distance as u32
+    }
+
+    pub(crate) fn is_narrow(&self, from: u64, to: u64) -> bool {
+        self.narrow.contains(&from) || self.narrow.contains(&to)
     }
 
     pub(crate) fn checks(&self) -> std::cell::RefMut<'_, Checks> {

@@ -100,6 +100,11 @@ impl Network for TransportHandle {
             .is_ok()
     }
 
+    fn probe_large(&self, id: u64) {
+        let events = TransportEvents { shared: Weak::clone(&self.shared) };
+        self.transport.probe_large(id, move |took| events.tell(Event::Probed(id, took)));
+    }
+
     fn active_since(&self, id: u64) -> Option<Instant> {
         Some(self.transport.active_since(id)?.into_std())
     }

@@ -30,6 +30,7 @@ use crate::pipeline::apply::Apply;
 use crate::pipeline::apply::thread::{ApplyThread, Job};
 use crate::pipeline::peers::send_snapshot::SnapshotSender;
 use crate::pipeline::root_user;
+use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::state::raft::event::{Event, Waiter};
 use crate::state::{clock, report};
@@ -123,6 +124,9 @@ impl<D: Disk> RaftThread<D> {
         let shared = log.state();
         let budgets = etched_budgets::get();
         node.limit_memory(budgets.log, budgets.log_for_snapshot);
+        if shared.config.has(Gate::ReplaceUselessLeader) {
+            node.replace_useless_leaders(shared.config.heartbeat_interval);
+        }
         let (now, waiters) = (clock::now(), Arc::<Waiters>::default());
         let apply = Apply::new(applier, Arc::clone(&shared), Arc::clone(&waiters), applied);
         Self {
@@ -248,6 +252,7 @@ impl<D: Disk> RaftThread<D> {
                 self.node.report_down(id);
             }
             Event::Connected(id) => self.on_connected(id),
+            Event::Probed(id, took) => self.node.report_probe(id, took),
             Event::Resign(to) => self.resign(to),
             Event::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
             Event::Transfer(to) => self.node.transfer_leader(to),

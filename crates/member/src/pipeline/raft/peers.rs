@@ -194,6 +194,9 @@ impl<D: Disk> RaftThread<D> {
         let since = self.shared.lifecycle.started;
         self.node.tick(now.duration_since(since));
         self.next_tick = now + interval;
+        for peer in self.node.probes_wanted() {
+            self.shared.peers.network.probe_large(peer);
+        }
         if self.node.is_leader() {
             self.hand_over_if_store_hangs(now);
         }

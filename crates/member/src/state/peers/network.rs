@@ -17,6 +17,10 @@ pub trait Network: Send + Sync {
     /// [`Event::SnapshotSent`](crate::state::raft::event::Event::SnapshotSent) later.
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool;
 
+    /// Sends a member a probe that is larger than any packet. Unless it gets lost, the raft thread gets
+    /// [`Event::Probed`](crate::state::raft::event::Event::Probed) later.
+    fn probe_large(&self, _id: u64) {}
+
     /// The time since which a member is connected without a break.
     fn active_since(&self, id: u64) -> Option<Instant>;
 

@@ -34,6 +34,8 @@ pub enum Event {
     Down(u64),
     /// That member has opened a new stream.
     Connected(u64),
+    /// That member has answered a large probe after this time, or the probe was refused.
+    Probed(u64, Option<std::time::Duration>),
     /// A snapshot has reached that member (true), or has not.
     SnapshotSent(u64, bool),
     /// Transfer the leadership to that member.
