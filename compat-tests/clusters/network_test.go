@@ -4,10 +4,12 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/netip"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -19,6 +21,7 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 
 	. "etched.local/compat-tests/harness"
+	"etched.local/compat-tests/process"
 )
 
 // withPeerTLS are the flags for a peer certificate and a file of CAs, which may be none.
@@ -145,9 +148,9 @@ func TestAClusterFormsIfTheFirstAddressOfEachMemberIsSilent(t *testing.T) {
 	WithNames(t, func(*Names) {
 		ReplaceFile(t, fileWith(t, "::1 peers.test\n127.0.0.1 peers.test\n"), "/etc/hosts")
 		members := twoMembers(t)
-		for _, s := range members {
+		for _, address := range []string{members[0].Peer, members[1].Peer, members[0].Client} {
 			// A listener whose queue is full answers nothing.
-			port := int(netip.MustParseAddrPort(s.Peer).Port())
+			port := int(netip.MustParseAddrPort(address).Port())
 			socket, err := syscall.Socket(syscall.AF_INET6, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0)
 			require.NoError(t, err)
 			defer syscall.Close(socket)
@@ -158,6 +161,17 @@ func TestAClusterFormsIfTheFirstAddressOfEachMemberIsSilent(t *testing.T) {
 			defer queued.Close()
 		}
 		startNamed(t, "peers.test", members)
+
+		// The proxies and the tools connect in the same way.
+		for _, kind := range []string{"gateway", "grpc-proxy"} {
+			address, endpoint := FreePort(t), strings.Replace(members[0].Client, "127.0.0.1", "peers.test", 1)
+			command := exec.Command(Binary(string(Etched)), kind, "start", "--listen-addr="+address, "--endpoints="+endpoint)
+			command.Dir = t.TempDir()
+			proxy, err := process.Start(command, io.Discard)
+			require.NoError(t, err)
+			defer proxy.Kill()
+			get(t, client(t, &Server{Client: address}), "k", "v")
+		}
 	})
 }
 
@@ -210,6 +224,54 @@ func TestABadRenewalLocksNoMemberOut(t *testing.T) {
 		awaitLine(t, s, "lacks the usage clientAuth")
 		awaitLine(t, s, "the file has no certificate")
 	}
+}
+
+func TestWorkingCertificatesAreKeptOverARestartOnASnapshot(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	ca := NewAuthority(t)
+	own := ca.Sign(t, "peer")
+	flags := append(withPeerTLS(own, ca.File), "--snapshot-count=5", "--snapshot-catchup-entries=1")
+	members, relays := behindRelays(t, []Kind{Etched, Etched, Etched}, 0, flags...)
+	require.NoError(t, os.Truncate(own.CertFile, 0))
+	require.NoError(t, os.Truncate(ca.File, 0))
+	lags, writer := members[2], client(t, members[0])
+	Within(t, 2*time.Minute, "a snapshot", func() bool {
+		signal(t, lags, syscall.SIGSTOP)
+		for _, relay := range relays {
+			relay.Reset()
+		}
+		for range 20 {
+			put(t, writer, "k", "v")
+		}
+		// A leader keeps the entries that its store's file lacks.
+		for _, s := range members[:2] {
+			_, _ = client(t, s).Defragment(soon(t), s.Client)
+		}
+		put(t, writer, "k", "v")
+		signal(t, lags, syscall.SIGCONT)
+		get(t, client(t, lags), "k", "v")
+		return hasSnapshot(lags)
+	})
+	put(t, client(t, lags), "after", "v")
+	Eventually(t, "the metric", func() bool {
+		return strings.Contains(page(lags, "/metrics"), `etched_certificate_reload_failed{port="peer"} 1`)
+	})
+}
+
+func TestMembersIgnoreTheVariablesForProxies(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(names *Names) {
+		names.Host("peers.test")
+		ca := NewAuthority(t)
+		members := twoMembers(t, withPeerTLS(ca.Sign(t, "peer", "peers.test"), ca.File)...)
+		for _, s := range members {
+			s.SetEnv("HTTPS_PROXY=http://proxy.test:1", "HTTP_PROXY=http://proxy.test:1", "NO_PROXY=")
+		}
+		startNamed(t, "peers.test", members)
+		require.False(t, names.Asked("proxy.test"))
+	})
 }
 
 func TestAPauseOfTheServerDoesNotCountAgainstALease(t *testing.T) {
