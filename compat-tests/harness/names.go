@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -36,20 +37,12 @@ type Names struct {
 // server that the body gets. Only for top-level tests.
 func WithNames(t *testing.T, body func(names *Names)) {
 	t.Helper()
-	if os.Getenv(inOwnNetwork) != "" {
+	if HasOwnNetwork() {
 		body(listen(t))
 		return
 	}
 	Needs(t, "namespaces")
-	command := []string{"--net", "--mount"}
-	if !hasRoot() {
-		command = append(command, "--map-root-user")
-	}
-	command = append(command, os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
-	again := exec.Command("unshare", command...)
-	again.Env = append(os.Environ(), inOwnNetwork+"=1")
-	again.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	output, err := again.CombinedOutput()
+	output, err := InOwnNetwork(os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v").CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v\n%s", err, output)
 	}
@@ -58,32 +51,62 @@ func WithNames(t *testing.T, body func(names *Names)) {
 	}
 }
 
-func listen(t *testing.T) *Names {
-	t.Helper()
-	if err := loopbackUp(); err != nil {
-		t.Fatal("the loopback device: ", err)
+// InOwnNetwork prepares a command that gets network and mount namespaces of its own.
+func InOwnNetwork(command ...string) *exec.Cmd {
+	flags := []string{"--net", "--mount"}
+	if !hasRoot() {
+		flags = append(flags, "--map-root-user")
 	}
-	file := filepath.Join(t.TempDir(), "resolv.conf")
-	if err := os.WriteFile(file, []byte("nameserver 127.0.0.1\noptions timeout:2 attempts:2\n"), 0o644); err != nil {
-		t.Fatal(err)
+	again := exec.Command("unshare", append(flags, command...)...)
+	again.Env = append(os.Environ(), inOwnNetwork+"=1")
+	again.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	return again
+}
+
+// HasOwnNetwork is whether InOwnNetwork has started this process.
+func HasOwnNetwork() bool { return os.Getenv(inOwnNetwork) != "" }
+
+const resolverSettings = "/etc/resolv.conf"
+
+// ServeNames starts the only name server of a process with its own network. It writes one file into `folder`.
+func ServeNames(folder string) (*Names, error) {
+	if !HasOwnNetwork() {
+		return nil, errors.New("the name server would be that of the whole machine")
 	}
-	ReplaceFile(t, file, "/etc/resolv.conf")
+	file := filepath.Join(folder, "resolv.conf")
+	err := errors.Join(loopbackUp(),
+		os.WriteFile(file, []byte("nameserver 127.0.0.1\noptions timeout:2 attempts:2\n"), 0o644),
+		unix.Mount(file, resolverSettings, "", unix.MS_BIND, ""))
+	if err != nil {
+		return nil, err
+	}
 	n := &Names{
 		hosts: map[string][4]byte{}, services: map[string][]dnsmessage.SRVResource{}, asked: map[string]bool{},
 	}
-	var err error
 	if n.socket, err = net.ListenPacket("udp4", "127.0.0.1:53"); err != nil {
+		return nil, err
+	}
+	go n.serve()
+	return n, nil
+}
+
+func listen(t *testing.T) *Names {
+	t.Helper()
+	if _, err := os.Stat(resolverSettings); err != nil {
+		t.Skipf("[needs %s] %v", resolverSettings, err)
+	}
+	n, err := ServeNames(t.TempDir())
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { n.socket.Close() })
-	go n.serve()
 	return n
 }
 
 // ReplaceFile shows `file` at the path of another one. Only for a test that has a mount namespace of its own.
 func ReplaceFile(t *testing.T, file, path string) {
 	t.Helper()
-	if os.Getenv(inOwnNetwork) == "" {
+	if !HasOwnNetwork() {
 		t.Fatal("the file is replaced for the whole machine")
 	}
 	target, err := filepath.EvalSymlinks(path)
@@ -113,7 +136,7 @@ func loopbackUp() error {
 // AddAddress gives the loopback device of a test's own network a further address, which is no loopback address to programs.
 func AddAddress(t *testing.T, number int, address string) {
 	t.Helper()
-	if os.Getenv(inOwnNetwork) == "" {
+	if !HasOwnNetwork() {
 		t.Fatal("the whole machine would get the address")
 	}
 	socket, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM, 0)

@@ -13,6 +13,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/relay"
 )
 
@@ -23,6 +24,7 @@ type cluster struct {
 	plan     plan
 	network  *relay.Network
 	history  *history
+	names    *harness.Names
 
 	mu      sync.Mutex
 	members []*member
@@ -48,6 +50,11 @@ func startCluster(all programs, dir string, h *history, p plan) (*cluster, error
 			return c, err
 		}
 		c.members = append(c.members, m)
+	}
+	if p.Names {
+		if err := c.giveNames(); err != nil {
+			return c, err
+		}
 	}
 	for _, m := range c.members {
 		c.configure(m, "new")
@@ -84,6 +91,11 @@ func (c *cluster) configure(m *member, existing string) {
 		"--listen-peer-urls", "http://" + m.peer, "--initial-advertise-peer-urls", m.advertised(),
 		"--initial-cluster", strings.Join(initial, ","), "--initial-cluster-state", existing,
 	}, c.plan.allFlags()...)
+	if c.plan.Names {
+		m.flags = append(m.flags, "--listen-peer-urls", "https://"+m.peer, "--peer-client-cert-auth",
+			"--peer-cert-file", c.fileOf(m, "peer.crt"), "--peer-key-file", c.fileOf(m, "peer.key"),
+			"--peer-trusted-ca-file", c.fileOf(m, "peer-ca.crt"))
+	}
 }
 
 // list of the members that there are now.

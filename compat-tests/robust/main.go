@@ -11,6 +11,7 @@
 // by chance begins with one, plays the migration of a cluster from etcd to etched and back.
 //
 // The members of some rounds are up to 600 ms of round trip apart. One round in six checks progress: see progress.go.
+// One in twelve has host names, a faulty name server and renewals of certificates: see names.go.
 //
 // Disks are made slow or hung for the log, the store or both, and failing or full. For that this program needs root
 // (CAP_SYS_ADMIN) and Linux 5.19; without them it leaves out those rounds and counts them as skipped. Only syncs wait:
@@ -30,6 +31,7 @@ import (
 	"time"
 
 	"etched.local/compat-tests/disks"
+	"etched.local/compat-tests/harness"
 )
 
 type settings struct {
@@ -49,7 +51,7 @@ func main() {
 	flag.StringVar(&s.programs.under, "server", os.Getenv("ETCHED_BIN"), "the program under test")
 	flag.StringVar(&s.programs.beside, "etcd", os.Getenv("ETCD_BIN"), "real etcd, for members of the other kind")
 	flag.StringVar(&s.programs.tool, "etchedutl", os.Getenv("ETCHEDUTL_BIN"), "what makes etched's data etcd's")
-	flag.StringVar(&s.only, "only", "", "this fault only, by its name; or progress")
+	flag.StringVar(&s.only, "only", "", "this fault only, by its name; or progress, or names")
 	flag.StringVar(&s.kept, "kept", "robust-kept", "where rounds have their folders; those of failed ones stay")
 	flag.BoolVar(&s.all, "all", false, "keep the folders of rounds that passed too")
 	flag.Float64Var(&s.minutes, "minutes", 5, "no round begins later than this")
@@ -65,12 +67,17 @@ func main() {
 		}
 		return
 	}
-	if s.only != "" && s.only != progress && !slices.ContainsFunc(faults(), func(f fault) bool { return f.name == s.only }) {
+	if s.only != "" && s.only != progress && s.only != withNames && !slices.ContainsFunc(faults(), func(f fault) bool { return f.name == s.only }) {
 		fmt.Printf("no fault is called %q; there are:\n", s.only)
 		for _, f := range faults() {
 			fmt.Println(" ", f.name)
 		}
 		os.Exit(2)
+	}
+	if harness.HasOwnNetwork() {
+		var one totals
+		s.round(s.seed, &one)
+		os.Exit(one.failed)
 	}
 	s.surroundings()
 	if s.seed == 0 {
@@ -138,13 +145,17 @@ func (s *settings) round(seed int64, all *totals) {
 	p := newPlan(seed, s.only)
 	// A follower of etcd renews one lease in each round trip.
 	isEtcd := s.programs.under == s.programs.beside
-	if s.noDisks != nil && p.disks() || isEtcd && p.Progress != nil {
+	if s.noDisks != nil && (p.disks() || p.Names) || isEtcd && (p.Progress != nil || p.Names) {
 		all.mu.Lock()
 		defer all.mu.Unlock()
 		all.skipped++
 		if !isEtcd {
 			fmt.Printf("SKIP seed %d: [needs root]\n", seed)
 		}
+		return
+	}
+	if p.Names && !harness.HasOwnNetwork() {
+		s.roundInOwnNetwork(seed, all)
 		return
 	}
 	dir := filepath.Join(s.kept, fmt.Sprint("seed-", seed))

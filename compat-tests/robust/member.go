@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -70,6 +71,9 @@ func newMember(n *relay.Network, dir, name string, k kind, p plan) (*member, err
 
 // advertised is the peer URL by which others reach the member.
 func (m *member) advertised() string {
+	if m.plan.Names {
+		return "https://" + strings.Replace(m.proxy.Address, "127.0.0.1", m.name+domain, 1)
+	}
 	if m.plan.direct() {
 		return "http://" + m.peer
 	}

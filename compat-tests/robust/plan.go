@@ -31,6 +31,8 @@ type plan struct {
 	RoundTrip time.Duration `json:",omitempty"`
 	// Progress takes the place of faults in a round of progress.
 	Progress *condition `json:",omitempty"`
+	// Names is whether members have host names and peer certificates: see names.go.
+	Names bool `json:",omitempty"`
 	// Users is whether clients have to say who they are.
 	Users bool `json:",omitempty"`
 	// Calm is a round in which members restart and nothing else disturbs: each call that fails is asked for its reason.
@@ -55,7 +57,7 @@ const shortElection = 500 * time.Millisecond
 // least the default, so that a busy machine causes few elections.
 func (p plan) election() time.Duration {
 	least := shortElection
-	if p.Progress != nil {
+	if p.Progress != nil || p.Names {
 		least = time.Second
 	}
 	return max(least, 5*p.RoundTrip+3*p.Progress.logTime()).Truncate(10 * time.Millisecond)
@@ -69,7 +71,7 @@ func (p plan) allFlags() []string {
 		// Several members may lose their volumes in one round.
 		all = append(all, "--feature-gates=AutoJoin=true,AlwaysJoin=true")
 	}
-	if p.Progress != nil && !p.disks() {
+	if (p.Progress != nil || p.Names) && !p.disks() {
 		// No bound holds for the machine's own disk.
 		all = append(all, "--unsafe-no-fsync")
 	}
@@ -84,6 +86,9 @@ func newPlan(seed int64, only string) plan {
 	}
 	if only == progress || only == "" && seed%progressEvery == 3 {
 		return progressPlan(seed, rng)
+	}
+	if only == withNames || only == "" && seed >= firstWithNames && (seed-firstWithNames)%namesEvery == 0 {
+		return namesPlan(seed, rng)
 	}
 	p := plan{Seed: seed, Kinds: kinds(rng), Flags: flags(rng), Users: rng.Intn(4) == 0}
 	var fit []fault
@@ -154,7 +159,7 @@ func besides(members int) []fault {
 }
 
 func named(name string) fault {
-	all := faults()
+	all := slices.Concat(faults(), nameServerFaults, certificateFaults)
 	return all[slices.IndexFunc(all, func(f fault) bool { return f.name == name })]
 }
 
@@ -190,7 +195,7 @@ func (p plan) direct() bool {
 	ofNetwork := func(one planned) bool {
 		return slices.ContainsFunc(networkFaults(), func(f fault) bool { return f.name == one.Name })
 	}
-	return p.RoundTrip == 0 && p.Progress == nil && !slices.ContainsFunc(p.Faults, ofNetwork)
+	return p.RoundTrip == 0 && p.Progress == nil && !p.Names && !slices.ContainsFunc(p.Faults, ofNetwork)
 }
 
 // disks is whether some fault needs members with disks of their own.
@@ -200,6 +205,9 @@ func (p plan) disks() bool {
 
 func (p plan) String() string {
 	text := fmt.Sprintf("%d members", len(p.Kinds))
+	if p.Names {
+		text += " with names"
+	}
 	if p.Users {
 		text += " with users"
 	}

@@ -81,6 +81,8 @@ func (r *round) play() []error {
 	}
 	if r.plan.Progress != nil {
 		err = r.checkProgress()
+	} else if r.plan.Names {
+		err = r.checkNames()
 	} else {
 		err = r.plan.disturb(working, r.cluster)
 	}
