@@ -281,10 +281,10 @@ func TestAPauseOfTheServerDoesNotCountAgainstALease(t *testing.T) {
 	c := client(t, s)
 	abandoned, err := c.Grant(soon(t), 2)
 	require.NoError(t, err)
-	kept, err := c.Grant(soon(t), 6)
+	kept, err := c.Grant(soon(t), 9)
 	require.NoError(t, err)
 	signal(t, s, syscall.SIGSTOP)
-	time.Sleep(6500 * time.Millisecond) // The pause itself.
+	time.Sleep(9500 * time.Millisecond) // The pause itself.
 	signal(t, s, syscall.SIGCONT)
 	Eventually(t, "the expiry of the shorter lease", func() bool {
 		left, err := c.TimeToLive(soon(t), abandoned.ID)
