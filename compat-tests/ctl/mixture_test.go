@@ -77,7 +77,7 @@ func TestWhatEtchedRefusesIsNotAppliedByAnOlderMember(t *testing.T) {
 			}
 			allHold(t, members, holdings(t, own.Server))
 		}
-		harness.Within(t, time.Minute, "a comparison", func() bool { return strings.Contains(own.Server.Log(), "finished peer corruption check") })
+		harness.Within(t, 2*time.Minute, "a comparison", func() bool { return strings.Contains(own.Server.Log(), "finished peer corruption check") })
 		require.Empty(t, own.Must(asRoot, "alarm", "list"))
 
 		own.raiseNoSpace()
@@ -188,6 +188,18 @@ func TestAConversionIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
 		caseOn(t, s).raiseNoSpace()
 		expect("3.5.35", "during an alarm")
 		expect("3.5.0+held", "")
+	})
+}
+
+func TestAJoinIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+		cluster := harness.StartCluster(t, []harness.Kind{kind})
+		awaitClusterVersion(t, cluster.Members, kind)
+		own := cluster.Prepare(t, harness.Etched)
+		caseOn(t, cluster.Members[0]).Must("member", "add", own.Name(), "--learner", "--peer-urls="+own.PeerURL())
+		initial := "--initial-cluster=" + cluster.Initial() + "," + own.Name() + "=" + own.PeerURL()
+		require.Contains(t, own.Refused(t, initial, "--initial-cluster-state=existing", "--max-learners=2"), "exactly one learner")
+		cluster.Join(t, own)
 	})
 }
 

@@ -347,3 +347,15 @@ func TestKeysOfTheV2APIAreLeftBehindOnlyWithConsent(t *testing.T) {
 		}
 	})
 }
+
+func TestAnOldVariableForLockedMemoryDoesNotPreventTheStart(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	harness.Needs(t, "namespaces")
+	// In a user namespace, the limit also applies to root.
+	limited := func(program string) []string {
+		return []string{"unshare", "--map-root-user", "prlimit", "--memlock=0", program}
+	}
+	s := harness.StartBy(t, harness.Etched, harness.Way{Env: []string{"ETCD_EXPERIMENTAL_MEMORY_MLOCK=true"}, Through: limited})
+	require.Contains(t, s.Log(), "MEMORY_MLOCK is a setting of an older etcd; it has no effect")
+}
