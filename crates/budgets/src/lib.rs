@@ -4,8 +4,8 @@
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
 //! CPU quota, GOMAXPROCS ──> Limits::cores
 //! ```
-//! The limits apply from the call of [`adopt`] on. Tools and simulations do not call it, so they behave the same on each
-//! machine. Each member has budgets of these sizes for itself, so it never waits for another member in its process.
+//! The server reads the limits with [`adopt`]. Tools and simulations do not, so they behave the same on each machine.
+//! Each member gets its own [`Budgets`] at its start, so it never waits for another member in its process.
 //!
 //! This crate enforces nothing. Each user of a budget says what happens when it is used up.
 
@@ -62,6 +62,12 @@ pub struct Budgets {
     pub peer_messages: usize,
     /// Proposals of other members that are held back.
     pub held_proposals: usize,
+}
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Self::within(None)
+    }
 }
 
 impl Budgets {

@@ -41,6 +41,7 @@ pub struct Builder {
     config: Config,
     audit: Option<AuditLog>,
     join_secret: Option<JoinSecret>,
+    memory_limit: Option<usize>,
 }
 
 /// The settings of an audit log: one line of JSON for each write, refusal and login.
@@ -72,7 +73,7 @@ impl fmt::Debug for AuditLog {
 impl Builder {
     /// A member with these settings.
     pub const fn new(config: Config) -> Self {
-        Self { config, audit: None, join_secret: None }
+        Self { config, audit: None, join_secret: None, memory_limit: None }
     }
 
     /// Makes the member write an audit log.
@@ -83,6 +84,12 @@ impl Builder {
     /// With [`Gate::AutoJoin`]: admits only members that have the same secret.
     pub fn join_secret(self, secret: impl AsRef<[u8]>) -> Self {
         Self { join_secret: Some(JoinSecret::new(secret.as_ref())), ..self }
+    }
+
+    /// Sizes the queues and caches of this member for so many bytes, as `GOMEMLIMIT` does for all members of the
+    /// process. A lower limit of the process still applies.
+    pub fn memory_limit(self, bytes: usize) -> Self {
+        Self { memory_limit: Some(bytes), ..self }
     }
 
     /// Switches a feature gate on or off.
@@ -118,7 +125,10 @@ impl Builder {
         let action = "start the audit log".to_owned();
         let audit = self.audit.map(start).transpose();
         let audit = audit.map_err(|source| StartError::Io { action, source })?;
-        Ok((self.config, Extras { audit, join_secret: self.join_secret }))
+        Ok((
+            self.config,
+            Extras { audit, join_secret: self.join_secret, memory_limit: self.memory_limit },
+        ))
     }
 }
 

@@ -310,7 +310,7 @@ pub(crate) async fn serve(
                 let _ = probe(&stream);
                 #[cfg(target_os = "linux")]
                 if endpoint.service != Service::Http(PortKind::Peer) {
-                    crate::memory_limit::limit_socket(&stream);
+                    crate::memory_limit::limit_socket(&stream, shared.budgets().limit);
                 }
                 let remote = stream.peer_addr().ok().map(tcp::canonical);
                 // Only spans use this address.
@@ -479,7 +479,7 @@ where
     let settings = http2::Settings {
         max_streams: config.max_concurrent_streams,
         keepalive,
-        memory_limit: etched_budgets::get().limit,
+        memory_limit: api.budgets().limit,
     };
     let answer = move |request| answer(Arc::clone(&shared), &connection, request);
     let mut connection = http2::Connection::new(socket.handle(), remote, settings, answer);

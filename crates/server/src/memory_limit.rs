@@ -1,8 +1,9 @@
-//! Fits a member into the limits of its process, logs what it chose, and warns if the keys need too much memory.
+//! Fits a member into its limits, logs what it chose, and warns if the keys need too much memory.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_budgets::{Budgets, Limit};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use tokio::sync::watch;
@@ -14,21 +15,33 @@ const VERSION_BYTES: usize = 32;
 /// Time between two looks at the number of keys.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reads the limits of the process, and lowers the settings of `config` that do not fit.
-pub(crate) fn adopt(mut config: Config) -> Config {
+/// The lower one of the member's `own` limit and that of the process.
+fn lowest(own: Option<usize>) -> Option<Limit> {
+    let own = own.map(|value| Limit { value, source: "builder" });
+    own.into_iter().chain(etched_budgets::adopt().memory).min_by_key(|limit| limit.value)
+}
+
+/// Chooses the budgets of a member, and lowers the settings of `config` that do not fit.
+pub(crate) fn adopt(mut config: Config, own: Option<usize>) -> (Config, Budgets) {
+    let budgets = Budgets::within(lowest(own).map(|limit| limit.value));
     for (name, value) in &etched_budgets::adopt().ignored {
         tracing::warn!(name, value, "ignored an environment variable whose value is not valid");
     }
-    config.cache_bytes = config.cache_bytes.min(etched_budgets::get().cache.unwrap_or(usize::MAX));
-    config
+    config.cache_bytes = config.cache_bytes.min(budgets.cache.unwrap_or(usize::MAX));
+    (config, budgets)
 }
 
 /// Logs the limits, and what follows from them.
-pub(crate) fn report(config: &Config, network_threads: usize) {
-    let (limits, budgets) = (etched_budgets::adopt(), etched_budgets::get());
+pub(crate) fn report(
+    config: &Config,
+    budgets: Budgets,
+    own: Option<usize>,
+    network_threads: usize,
+) {
+    let limits = etched_budgets::adopt();
     tracing::info!(
         "memory-limit-bytes" = budgets.limit,
-        "memory-limit-source" = limits.memory.map_or("none", |limit| limit.source),
+        "memory-limit-source" = lowest(own).map_or("none", |limit| limit.source),
         cores = limits.cores.value,
         "cores-source" = limits.cores.source,
         "network-threads" = network_threads,
@@ -45,10 +58,10 @@ pub(crate) fn report(config: &Config, network_threads: usize) {
 /// A cgroup also counts the bytes in sockets, and a client that does not read leaves megabytes there. This limits only
 /// the bytes that are not on their way yet. A small buffer would slow down distant clients.
 #[cfg(target_os = "linux")]
-pub(crate) fn limit_socket(stream: &tokio::net::TcpStream) {
+pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>) {
     /// So many full sockets would take the whole limit.
     const SOCKETS: usize = 4096;
-    if let Some(limit) = etched_budgets::get().limit {
+    if let Some(limit) = limit {
         let bytes = (limit / SOCKETS).clamp(32 << 10, 4 << 20) as u32;
         // A socket that refuses the option still works.
         let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(bytes);
@@ -57,7 +70,7 @@ pub(crate) fn limit_socket(stream: &tokio::net::TcpStream) {
 
 /// Warns when the key index needs half of the limit, and again each time it has grown by a quarter.
 pub(crate) async fn watch_keys(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
-    let Some(limit) = etched_budgets::get().limit else { return };
+    let Some(limit) = shared.budgets().limit else { return };
     let (mut warns_at, mut measured_keys, mut key_bytes) = (limit / 2, 0, 0);
     loop {
         let keys = shared.reader.keys();

@@ -20,6 +20,7 @@ use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_authentication::HasCredentials;
+use etched_budgets::Budgets;
 use etched_member::state::member::MemberState;
 use etched_member::state::network_thread::deadlines::{Elapsed, within};
 use tokio::time::Instant;
@@ -47,6 +48,7 @@ const WAITING_BYTES: usize = 8 << 10;
 
 /// The rule for proposals.
 pub(crate) struct Window {
+    size_max: usize,
     flusher_is_behind: Box<dyn Fn() -> bool + Send>,
     /// Whether a task checks the flusher.
     checks_flusher: bool,
@@ -61,9 +63,10 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    fn new(flusher_is_behind: impl Fn() -> bool + Send + 'static) -> Self {
+    fn new(budgets: Budgets, flusher_is_behind: impl Fn() -> bool + Send + 'static) -> Self {
         Self {
             flusher_is_behind: Box::new(flusher_is_behind),
+            size_max: budgets.unstored / 2,
             checks_flusher: false,
             durations: [None; 3],
             was_full: false,
@@ -77,7 +80,7 @@ impl Window {
     fn size(&self) -> usize {
         let duration = self.durations.iter().flatten().min().copied().unwrap_or_default();
         let size = WINDOW as f64 * duration.div_duration_f64(WINDOW_TIME);
-        (size as usize).min(etched_budgets::get().unstored / 2).max(WINDOW)
+        (size as usize).min(self.size_max).max(WINDOW)
     }
 
     /// Whether the window has to become empty, so that one write can be measured.
@@ -131,7 +134,8 @@ pub(crate) struct Writes {
 impl Writes {
     pub(crate) fn new(member: Arc<MemberState>) -> Self {
         let watched = Arc::clone(&member);
-        Self { member, turns: Turns::new(Window::new(move || watched.flusher_is_behind())) }
+        let turns = Turns::new(Window::new(*member.budgets(), move || watched.flusher_is_behind()));
+        Self { member, turns }
     }
 
     /// Proposes a request when it is its turn. `work` is what apply has to read and delete for it, in bytes.
@@ -174,7 +178,7 @@ impl Writes {
     }
 
     async fn wait(&self, caller: CallerId, claim: Claim) -> Result<Turn<Window>, Error> {
-        if self.turns.has_too_many(caller, etched_budgets::get().requests / WAITING_BYTES) {
+        if self.turns.has_too_many(caller, self.member.budgets().requests / WAITING_BYTES) {
             return Err(Error::TooManyRequests);
         }
         let queued = self.turns.take(caller, claim);
@@ -264,7 +268,8 @@ mod tests {
 
     #[test]
     fn one_long_write_is_under_way_at_a_time_and_small_ones_pass() {
-        let (turns, long) = (Turns::new(Window::new(|| false)), Claim::of(40 << 20));
+        let (turns, long) =
+            (Turns::new(Window::new(Budgets::default(), || false)), Claim::of(40 << 20));
         let first = turns.try_take(BUSY, long).expect("the window is empty");
         assert!(turns.try_take(QUIET, long).is_none());
         assert!(turns.try_take(QUIET, SMALL).is_some());
@@ -274,7 +279,7 @@ mod tests {
 
     #[test]
     fn while_the_flusher_is_behind_only_deletions_and_a_few_small_writes_pass() {
-        let turns = Turns::new(Window::new(|| true));
+        let turns = Turns::new(Window::new(Budgets::default(), || true));
         let passed: Vec<_> = std::iter::from_fn(|| turns.try_take(BUSY, SMALL)).collect();
         assert_eq!(passed.len(), FREE_WRITES);
         let _waits = turns.take(BUSY, SMALL);
@@ -288,7 +293,8 @@ mod tests {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
         LocalSet::new().block_on(&runtime, async {
-            let (turns, start) = (Turns::new(Window::new(|| false)), Instant::now());
+            let (turns, start) =
+                (Turns::new(Window::new(Budgets::default(), || false)), Instant::now());
             let state = Rc::new(Cell::new((0, Duration::ZERO, start)));
             for _ in 0..2000 {
                 let (turns, state) = (turns.clone(), Rc::clone(&state));

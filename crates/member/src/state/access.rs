@@ -34,6 +34,11 @@ pub struct LogPosition {
 }
 
 impl MemberState {
+    /// The memory that this member has for each use.
+    pub const fn budgets(&self) -> &etched_budgets::Budgets {
+        &self.raft.budgets
+    }
+
     pub fn log_position(&self) -> LogPosition {
         let status = &self.raft.status;
         let [commit, term, applied] =

@@ -73,6 +73,7 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Extras {
     pub(crate) audit: Option<Audit>,
     pub(crate) join_secret: Option<JoinSecret>,
+    pub(crate) memory_limit: Option<usize>,
 }
 
 /// A member's threads.
@@ -256,13 +257,13 @@ pub(crate) fn start_on<D: Disk>(
     ports: &Ports,
     received: &ReceivedSnapshots,
     briefing: Briefing,
-    Extras { audit, join_secret }: Extras,
+    Extras { audit, join_secret, memory_limit }: Extras,
 ) -> Result<Running, StartError> {
     let io = |action: &str| {
         let action = action.to_owned();
         move |source| StartError::Io { action, source }
     };
-    let config = memory_limit::adopt(config);
+    let (config, budgets) = memory_limit::adopt(config, memory_limit);
     let has_log = etched_wal::exists(&disk, &config.paths().wal)?;
     if !has_log {
         root_user::check(&config)?;
@@ -291,7 +292,7 @@ pub(crate) fn start_on<D: Disk>(
         listen::bind_all(&config, &tls, &connection_limits, ports)?
     };
     let threads = network_threads(&config);
-    memory_limit::report(&config, threads);
+    memory_limit::report(&config, budgets, memory_limit, threads);
     let tokens = TokenProvider::new(&config.auth).map_err(StartError::AuthToken)?;
     let (storage, etcd_lock) = open_storage(&config, &disk, &Storage::open, received)?;
     limits::defragment(&config, &storage.storage)?;
@@ -316,6 +317,7 @@ pub(crate) fn start_on<D: Disk>(
         audit,
         tracer,
         join_secret,
+        budgets,
         ..bootstrap::Process::new(peer_client, threads + 1)
     };
     let mut booted =

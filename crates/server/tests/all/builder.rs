@@ -1,8 +1,31 @@
 //! A member that another program starts with the builder.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 
-use etched_server::{AuditLog, Builder, Config, ErrorKind, Gate};
+use etched_server::{AuditLog, Builder, Config, ErrorKind, Gate, Handle};
+
+fn post(member: &Handle, method: &str, body: &str) -> std::io::Result<String> {
+    let mut socket = std::net::TcpStream::connect(&member.addresses()[0])?;
+    let head = format!("POST /v3/kv/{method} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
+    write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+    std::io::read_to_string(socket)
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn each_member_of_a_process_has_its_own_memory_limit()
+-> Result<(), Box<dyn std::error::Error>> {
+    let dir = tempfile::tempdir()?;
+    let builder = |name| Builder::new(Config::in_directory(dir.path().join(name)));
+    let (small, other) =
+        (builder("small").memory_limit(1 << 20).start()?, builder("other").start()?);
+    for (member, expected) in [(&small, "memory limit of 1048576 bytes"), (&other, "200 OK")] {
+        member.ready().await?;
+        post(member, "put", &format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(600_000)))?;
+        let answer = post(member, "txn", r#"{"success":[{"request_range":{"key":"YQ=="}}]}"#)?;
+        assert!(answer.contains(expected), "{answer:.500}");
+    }
+    Ok(())
+}
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_member_that_has_stopped_has_written_its_audit_log()
@@ -15,10 +38,7 @@ async fn a_member_that_has_stopped_has_written_its_audit_log()
     member.ready().await?;
     // The keys "a" and "b".
     for body in [r#"{"key":"YQ=="}"#, r#"{"key":"Yg=="}"#] {
-        let mut socket = std::net::TcpStream::connect(&member.addresses()[0])?;
-        let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-        write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
-        socket.read_to_end(&mut Vec::new())?;
+        post(&member, "put", body)?;
     }
     member.stop();
     let log = std::fs::read_to_string(path)?;

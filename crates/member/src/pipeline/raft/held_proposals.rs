@@ -20,10 +20,9 @@ pub(super) struct HeldProposals {
 impl HeldProposals {
     /// Holds a proposal. `since` is the earliest time at which its client may have sent it. Returns false if too many
     /// wait already. The proposal is dropped then: raft messages may get lost.
-    pub(super) fn hold(&mut self, message: Message, since: Instant) -> bool {
+    pub(super) fn hold(&mut self, message: Message, since: Instant, bytes_max: usize) -> bool {
         let bytes = self.bytes + message.encoded_len();
-        let fits =
-            self.messages.len() < WAITING_MAX && bytes <= etched_budgets::get().held_proposals;
+        let fits = self.messages.len() < WAITING_MAX && bytes <= bytes_max;
         if fits {
             self.bytes = bytes;
             self.messages.push((since, message));
@@ -61,6 +60,8 @@ impl HeldProposals {
 mod tests {
     use super::*;
 
+    const BYTES_MAX: usize = 1 << 20;
+
     #[test]
     fn what_waits_is_bounded_and_old_proposals_are_nobodys() {
         let (mut held, now, timeout) =
@@ -69,13 +70,13 @@ mod tests {
             context: Some(vec![0; context].into()),
             ..Message::default()
         };
-        held.hold(message(1), now);
-        held.hold(message(etched_budgets::get().held_proposals), now);
-        held.hold(message(2), now + timeout);
+        held.hold(message(1), now, BYTES_MAX);
+        held.hold(message(BYTES_MAX), now, BYTES_MAX);
+        held.hold(message(2), now + timeout, BYTES_MAX);
         let taken = held.take(now + timeout, timeout);
         assert_eq!(taken, [message(2)]);
         for _ in 0..=WAITING_MAX {
-            held.hold(message(0), now);
+            held.hold(message(0), now, BYTES_MAX);
         }
         assert_eq!(held.take(now, timeout).len(), WAITING_MAX);
         assert_eq!(held.take(now, timeout), []);

@@ -14,6 +14,7 @@ use etched_apply::state::ReplicatedState;
 use etched_apply::users::Users;
 use etched_audit::Audit;
 use etched_authentication::{Auth, TokenProvider};
+use etched_budgets::Budgets;
 use etched_cluster::conf_change;
 use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
@@ -83,6 +84,7 @@ pub struct Process {
     pub seed: Option<u64>,
     /// The simulation sets smaller limits, so that it reaches them.
     pub flow: FlowLimits,
+    pub budgets: Budgets,
     pub audit: Option<Audit>,
     pub tracer: Option<Tracer>,
     pub join_secret: Option<JoinSecret>,
@@ -99,6 +101,7 @@ impl Process {
             unix_time,
             seed: None,
             flow: FlowLimits::default(),
+            budgets: Budgets::default(),
             audit: None,
             tracer: None,
             join_secret: None,
@@ -124,6 +127,7 @@ pub fn boot<D: Disk>(
         network_threads,
         unix_time: now,
         flow,
+        budgets,
         seed,
         audit,
         tracer,
@@ -204,8 +208,8 @@ pub fn boot<D: Disk>(
                 cluster: Arc::clone(&state.cluster),
                 leases: Leases::new(Arc::clone(&state.lessor), network_threads),
                 store: Store::new(storage, file_sizes, config.commit_bytes, checkpoint_log),
-                raft: RaftHandle::new(network_threads, ids, replayed),
-                peers: PeerHandles::new(peer_client, network, PEER_HASHES_MAX),
+                raft: RaftHandle::new(network_threads, ids, replayed, budgets),
+                peers: PeerHandles::new(peer_client, network, PEER_HASHES_MAX, budgets),
                 lifecycle: Lifecycle::begin(),
                 repair: RepairState::new(saved, files.past_repairs(), join_secret, now),
                 metrics: Metrics::new(member_id),

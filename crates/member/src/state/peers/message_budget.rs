@@ -10,20 +10,25 @@ use prost::Message as _;
 pub const WAITING_MAX: usize = 16 << 10;
 
 /// Counts the messages of other members that wait for the raft thread.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct MessageBudget {
     messages: AtomicUsize,
     bytes: AtomicUsize,
+    bytes_max: usize,
 }
 
 impl MessageBudget {
+    pub(crate) const fn new(bytes_max: usize) -> Self {
+        Self { messages: AtomicUsize::new(0), bytes: AtomicUsize::new(0), bytes_max }
+    }
+
     /// Counts a message that is about to wait. Returns false if too many wait already.
     pub(crate) fn try_add(&self, message: &Message) -> bool {
         let bytes = message.encoded_len();
         let (messages, waiting) =
             (self.messages.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed));
         let is_full = messages >= WAITING_MAX
-            || messages > 0 && waiting.saturating_add(bytes) > etched_budgets::get().peer_messages;
+            || messages > 0 && waiting.saturating_add(bytes) > self.bytes_max;
         if !is_full {
             self.messages.fetch_add(1, Ordering::Relaxed);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -8,6 +8,7 @@ pub mod received_snapshots;
 
 use std::sync::Arc;
 
+use etched_budgets::Budgets;
 use tokio::sync::Semaphore;
 
 use ask::PeerClient;
@@ -29,11 +30,16 @@ pub(crate) struct PeerHandles {
 }
 
 impl PeerHandles {
-    pub(crate) fn new(client: PeerClient, network: Box<dyn Network>, hashes_max: usize) -> Self {
+    pub(crate) fn new(
+        client: PeerClient,
+        network: Box<dyn Network>,
+        hashes_max: usize,
+        budgets: Budgets,
+    ) -> Self {
         Self {
             client,
             network,
-            incoming: MessageBudget::default(),
+            incoming: MessageBudget::new(budgets.peer_messages),
             received: ReceivedSnapshots::default(),
             hash_turns: Arc::new(Semaphore::new(hashes_max)),
         }

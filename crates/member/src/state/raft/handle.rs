@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use etched_apply::fatal::Fatal;
+use etched_budgets::Budgets;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -27,10 +28,17 @@ pub(crate) struct RaftHandle {
     pub(crate) alarm_raised: Notify,
     /// Entries up to this index are older than this start. Their changes are not logged again.
     pub(crate) replayed: u64,
+    /// The memory for entries on their way, and for the other uses of this member.
+    pub(crate) budgets: Budgets,
 }
 
 impl RaftHandle {
-    pub(crate) fn new(network_threads: usize, ids: IdGenerator, replayed: u64) -> Self {
+    pub(crate) fn new(
+        network_threads: usize,
+        ids: IdGenerator,
+        replayed: u64,
+        budgets: Budgets,
+    ) -> Self {
         Self {
             inbox: Inbox::new(),
             mailboxes: (0..network_threads).map(|_| Arc::default()).collect(),
@@ -40,6 +48,7 @@ impl RaftHandle {
             leader_changed: Notify::new(),
             alarm_raised: Notify::new(),
             replayed,
+            budgets,
         }
     }
 
