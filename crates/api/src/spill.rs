@@ -1,14 +1,18 @@
-//! A file for answers whose clients read slowly while others wait for the memory.
+//! A file for answers and events whose clients read slowly while others need the memory.
 //!
 //! All answers of a member share the file, so that they need one descriptor. It has no name, so nothing stays of it after
-//! a crash. It is closed when the last answer has left it.
+//! a crash. On Linux, the blocks of each answer go back to the disk. The file is closed when the last answer has left it.
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
+use etched_member::state::member::MemberState;
+use etched_watch::{Overflow, Overflowed};
 use parking_lot::Mutex;
 
 /// The file is given out in blocks of this size.
@@ -19,8 +23,12 @@ const FILE_BYTES_MAX: u64 = 1 << 30;
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// See the module.
-#[derive(Debug, Default)]
-pub(crate) struct SpillFile(Mutex<Weak<Open>>);
+#[derive(Debug, Clone)]
+pub(crate) struct SpillFile {
+    /// Weak, because the member's watch hub has a clone of this.
+    member: Weak<MemberState>,
+    open: Arc<Mutex<Weak<Open>>>,
+}
 
 #[derive(Debug)]
 struct Open {
@@ -36,32 +44,41 @@ struct Space {
 }
 
 /// Bytes in the file, until this is dropped.
-pub(crate) struct Spilled {
+#[derive(Debug)]
+struct Spilled {
     open: Arc<Open>,
+    /// In ascending order.
     blocks: Vec<u64>,
-    pub(crate) bytes: usize,
+    bytes: usize,
+}
+
+impl Overflow for SpillFile {
+    fn write(
+        &self,
+        bytes: usize,
+        part: &dyn Fn(Range<usize>) -> Bytes,
+    ) -> io::Result<Box<dyn Overflowed>> {
+        let member =
+            self.member.upgrade().ok_or_else(|| io::Error::other("the member has stopped"))?;
+        let path = member.config.paths().member.join(format!("answer-{:x}", member.next_id()));
+        Ok(Box::new(self.open(&path)?.write(member.disk_available_bytes(), bytes, part)?))
+    }
 }
 
 impl SpillFile {
-    /// Stores `data`. If there is no file yet, it is created at `path`, on a disk with so many `available` bytes.
-    pub(crate) fn write(&self, path: &Path, available: u64, data: &[u8]) -> io::Result<Spilled> {
-        let open = self.open(path)?;
-        let blocks = open.space.lock().take(data.len().div_ceil(BLOCK), available)?;
-        let spilled = Spilled { open, blocks, bytes: data.len() };
-        for (part, at) in data.chunks(BLOCK).zip(&spilled.blocks) {
-            spilled.open.file.write_all_at(part, *at)?;
-        }
-        Ok(spilled)
+    pub(crate) fn new(member: Weak<MemberState>) -> Self {
+        Self { member, open: Arc::default() }
     }
 
+    /// If there is no file yet, it is created at `path`.
     fn open(&self, path: &Path) -> io::Result<Arc<Open>> {
-        if let Some(open) = self.0.lock().upgrade() {
+        if let Some(open) = self.open.lock().upgrade() {
             return Ok(open);
         }
         let file =
             File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
         std::fs::remove_file(path)?;
-        let mut known = self.0.lock();
+        let mut known = self.open.lock();
         // Another thread may have been faster.
         let open =
             known.upgrade().unwrap_or_else(|| Arc::new(Open { file, space: Mutex::default() }));
@@ -70,33 +87,70 @@ impl SpillFile {
     }
 }
 
-impl Space {
-    fn take(&mut self, blocks: usize, available: u64) -> io::Result<Vec<u64>> {
-        let growth = (blocks.saturating_sub(self.free.len()) * BLOCK) as u64;
-        if self.length + growth > FILE_BYTES_MAX {
-            return Err(io::Error::other("too many answers are there"));
+impl Open {
+    /// Stores so many `bytes`, on a disk with so many `available` bytes.
+    fn write(
+        self: Arc<Self>,
+        available: u64,
+        bytes: usize,
+        part: &dyn Fn(Range<usize>) -> Bytes,
+    ) -> io::Result<Spilled> {
+        let blocks = self.space.lock().take(bytes.div_ceil(BLOCK), available)?;
+        let spilled = Spilled { open: self, blocks, bytes };
+        for (start, at) in (0..bytes).step_by(BLOCK).zip(&spilled.blocks) {
+            spilled.open.file.write_all_at(&part(start..bytes.min(start + BLOCK)), *at)?;
         }
-        if growth > available.saturating_sub(FREE_BYTES_MIN.max(self.length + growth)) {
-            return Err(io::ErrorKind::StorageFull.into());
+        Ok(spilled)
+    }
+
+    /// The blocks are free only after they have become holes. Otherwise a hole could replace another answer.
+    fn release(&self, mut blocks: Vec<u64>) {
+        #[cfg(target_os = "linux")]
+        for run in blocks.chunk_by(|block, next| block + BLOCK as u64 == *next) {
+            use rustix::fs::{FallocateFlags, fallocate};
+            let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            // A file system without holes gets the blocks back when the file is closed.
+            let _ = fallocate(&self.file, hole, run[0], (run.len() * BLOCK) as u64);
         }
-        self.free.extend((self.length..self.length + growth).step_by(BLOCK));
-        self.length += growth;
-        Ok(self.free.split_off(self.free.len() - blocks))
+        self.space.lock().free.append(&mut blocks);
     }
 }
 
-impl Spilled {
-    /// Reads up to `most` bytes from position `at`, but not beyond the end of a block.
-    pub(crate) fn read(&self, at: usize, most: usize) -> io::Result<Vec<u8>> {
+impl Space {
+    fn take(&mut self, blocks: usize, available: u64) -> io::Result<Vec<u64>> {
+        let [wanted, free] = [blocks, self.free.len()].map(|blocks| (blocks * BLOCK) as u64);
+        let used = self.length - free + wanted;
+        if used > FILE_BYTES_MAX {
+            return Err(io::Error::other("the file for slow clients is full"));
+        }
+        if wanted > available.saturating_sub(FREE_BYTES_MIN.max(used)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.free.extend((self.length..used).step_by(BLOCK));
+        self.length = self.length.max(used);
+        let mut taken = self.free.split_off(self.free.len() - blocks);
+        taken.sort_unstable();
+        Ok(taken)
+    }
+}
+
+impl Overflowed for Spilled {
+    /// Does not read beyond the end of a block.
+    fn read(&self, at: usize, most: usize) -> io::Result<Bytes> {
         let mut piece = vec![0; most.min(BLOCK - at % BLOCK).min(self.bytes - at)];
         self.open.file.read_exact_at(&mut piece, self.blocks[at / BLOCK] + (at % BLOCK) as u64)?;
-        Ok(piece)
+        Ok(piece.into())
     }
 }
 
 impl Drop for Spilled {
     fn drop(&mut self) {
-        self.open.space.lock().free.append(&mut self.blocks);
+        let (open, blocks) = (Arc::clone(&self.open), std::mem::take(&mut self.blocks));
+        match tokio::runtime::Handle::try_current() {
+            // A network thread must not wait for the disk.
+            Ok(runtime) => drop(runtime.spawn_blocking(move || open.release(blocks))),
+            Err(_) => open.release(blocks),
+        }
     }
 }
 
@@ -105,20 +159,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_share_the_file_and_a_full_disk_allows_only_free_blocks() {
+    fn answers_share_the_file_and_use_the_blocks_of_earlier_ones() {
+        const BYTES: usize = 2 * BLOCK + 7;
         let path = std::env::temp_dir().join(format!("etched-spill-{}", std::process::id()));
-        let data = |step| (0..2 * BLOCK + 7).map(|at| (at * step % 251) as u8).collect::<Vec<_>>();
-        let file = SpillFile::default();
-        let [first, second] = [1, 2].map(|step| file.write(&path, u64::MAX, &data(step)).unwrap());
-        assert!(!path.exists() && file.write(&path, FREE_BYTES_MIN, &data(3)).is_err());
+        let data =
+            |step, range: Range<usize>| range.map(|at| (at * step % 251) as u8).collect::<Bytes>();
+        let file = SpillFile::new(Weak::new());
+        let write =
+            |step: usize| file.open(&path)?.write(u64::MAX, BYTES, &|range| data(step, range));
+        let [first, second] = [1, 2].map(|step| write(step).unwrap());
+        assert!(!path.exists());
         drop(first);
-        for (spilled, step) in [(file.write(&path, 0, &data(3)).unwrap(), 3), (second, 2)] {
+        for (spilled, step) in [(write(3).unwrap(), 3), (second, 2)] {
             let mut read = Vec::new();
-            while read.len() < spilled.bytes {
+            while read.len() < BYTES {
                 read.extend(spilled.read(read.len(), 10_000).unwrap());
             }
-            assert!(read == data(step));
+            assert!(read == data(step, 0..BYTES));
+            assert_eq!(spilled.open.space.lock().length, 6 * BLOCK as u64);
         }
-        assert!(file.0.lock().upgrade().is_none());
+        assert!(file.open.lock().upgrade().is_none());
+    }
+
+    #[test]
+    fn the_file_leaves_space_for_the_store() {
+        let fits = |mebibytes: usize, free: u64| {
+            Space::default().take((mebibytes << 20) / BLOCK, free << 20).is_ok()
+        };
+        for (most, free) in [(44, 300), (400, 800), (1024, 9000)] {
+            assert!(fits(most, free) && !fits(most + 1, free), "{free}");
+        }
     }
 }

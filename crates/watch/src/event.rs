@@ -16,6 +16,7 @@ const EVENT_TYPE: u8 = 1 << 3;
 const EVENT_KV: u8 = 2 << 3 | 2;
 const EVENT_PREV_KV: u8 = 3 << 3 | 2;
 const DELETE: u8 = 1;
+const RESPONSE_EVENTS: u8 = 11 << 3 | 2;
 
 /// One change, for the watchers of its key.
 #[derive(Debug)]
@@ -136,7 +137,18 @@ fn put_message(out: &mut BytesMut, tag: u8, body: &[u8]) {
     out.put_slice(body);
 }
 
-fn put_varint(out: &mut BytesMut, mut value: u64) {
+/// Bytes of an event as a field of a `WatchResponse`.
+pub(super) const fn field_len(event: &Bytes) -> usize {
+    1 + varint_len(event.len()) + event.len()
+}
+
+/// Writes the bytes that come before an event in a `WatchResponse`.
+pub(super) fn put_field_head(event: &Bytes, out: &mut impl BufMut) {
+    out.put_u8(RESPONSE_EVENTS);
+    put_varint(out, event.len() as u64);
+}
+
+fn put_varint(out: &mut impl BufMut, mut value: u64) {
     while value >= 0x80 {
         out.put_u8(value as u8 | 0x80);
         value >>= 7;
@@ -145,7 +157,7 @@ fn put_varint(out: &mut BytesMut, mut value: u64) {
 }
 
 /// How many bytes a length takes as a varint.
-pub(super) const fn varint_len(value: usize) -> usize {
+const fn varint_len(value: usize) -> usize {
     let bits = usize::BITS - (value | 1).leading_zeros();
     bits.div_ceil(7) as usize
 }

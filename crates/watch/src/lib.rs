@@ -20,7 +20,7 @@
 //! 3. The hub's revision is the last one that was notified. All synced watchers have been offered its events.
 //! 4. An outbox has events of at most twice its limit and two revisions, for any behaviour of the client. Answers to
 //!    the client's requests come in addition, so the caller asks [`Stream::poll_capacity`] before it reads the next
-//!    request.
+//!    request. [`Hub::add_shelf`] also limits the memory of large revisions.
 //!
 //! This crate does not use gRPC, a runtime or a clock. Its callers have the threads and the timers.
 
@@ -32,6 +32,7 @@ mod hub;
 mod index;
 mod interval;
 mod outbox;
+mod shelf;
 mod slab;
 #[cfg(test)]
 mod tests;
@@ -40,4 +41,5 @@ mod watcher;
 pub use guard::{Access, Guard};
 pub use history::History;
 pub use hub::{Backlog, Budget, CatchUp, Counters, Hub, Round, Stream, WatchCreateError};
-pub use outbox::{Limits, Wakes};
+pub use outbox::{Limits, ShelvedReply, Wakes};
+pub use shelf::{Overflow, Overflowed, ShelfLimits, ShelvedEvents};

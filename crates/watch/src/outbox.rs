@@ -18,7 +18,11 @@ use parking_lot::Mutex;
 use etched_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use etched_proto::raw::{WatchReply, Wire};
 
-use super::event::varint_len;
+use super::event::field_len;
+use super::shelf::{Shelf, ShelvedEvents};
+
+/// A large reply without its events, and these events.
+pub type ShelvedReply = (WatchResponse, ShelvedEvents);
 
 /// The limits of a stream.
 #[derive(Debug, Clone, Copy)]
@@ -86,6 +90,8 @@ pub(super) enum Item {
         fragment: bool,
         events: Events,
     },
+    /// One message with many bytes of events, and the revision of its header.
+    Shelved(i64, Box<ShelvedReply>),
 }
 
 /// Encoded events. Watchers that get the same events share them.
@@ -99,6 +105,7 @@ pub(super) enum Events {
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: Limits,
+    shelf: Option<Arc<Shelf>>,
     state: Mutex<State>,
 }
 
@@ -124,8 +131,8 @@ pub(super) struct Drained {
 }
 
 impl Outbox {
-    pub(super) fn new(limits: Limits) -> Self {
-        Self { limits, state: Mutex::default() }
+    pub(super) fn new(limits: Limits, shelf: Option<Arc<Shelf>>) -> Self {
+        Self { limits, shelf, state: Mutex::default() }
     }
 
     /// Queues an item, even if the stream is full.
@@ -187,6 +194,7 @@ impl Outbox {
         header: &ResponseHeader,
         max_bytes: usize,
         out: &mut Vec<WatchReply>,
+        last: &mut Option<ShelvedReply>,
     ) -> Poll<Drained> {
         let mut items = Vec::new();
         let (drained, requester) = {
@@ -201,7 +209,7 @@ impl Outbox {
             waker.wake();
         }
         for item in items {
-            item.into_replies(header, self.limits.fragment_bytes, out);
+            *last = item.into_replies(header, self.limits.fragment_bytes, out);
         }
         Poll::Ready(drained)
     }
@@ -224,9 +232,23 @@ impl Outbox {
         if state.closed {
             return;
         }
-        state.bytes += item.cost();
+        let cost = item.cost();
         state.events += item.events();
-        state.queue.push_back(item);
+        match (item, &self.shelf) {
+            (Item::Events { watch_id, revision, fragment, events }, Some(shelf))
+                if shelf.takes(cost) =>
+            {
+                let limit = if fragment { self.limits.fragment_bytes } else { usize::MAX };
+                for item in shelve(shelf, watch_id, revision, events.as_slice(), limit) {
+                    state.bytes += item.cost();
+                    state.queue.push_back(item);
+                }
+            }
+            (item, _) => {
+                state.bytes += cost;
+                state.queue.push_back(item);
+            }
+        }
         wakes.0.extend(state.reader.take().map(|waker| (self.limits.group, waker)));
     }
 
@@ -245,6 +267,9 @@ impl Outbox {
             state.events -= item.events();
             state.events_taken += item.events() as u64;
             items.extend(state.queue.pop_front());
+            if matches!(items.last(), Some(Item::Shelved(..))) {
+                break;
+            }
         }
         state.bytes -= taken;
         if state.queue.is_empty() && state.queue.capacity() > QUEUE_CAPACITY_MAX {
@@ -290,15 +315,30 @@ impl Events {
 impl Item {
     /// Bytes of the limit that this item uses.
     fn cost(&self) -> usize {
-        let Self::Events { events, .. } = self else { return ITEM_BYTES };
-        ITEM_BYTES + events.as_slice().iter().map(|event| EVENT_BYTES + event.len()).sum::<usize>()
+        ITEM_BYTES
+            + self.events() * EVENT_BYTES
+            + match self {
+                Self::Events { events, .. } => events.as_slice().iter().map(Bytes::len).sum(),
+                Self::Shelved(_, reply) => reply.1.remaining(),
+                Self::Control(..) | Self::Progress { .. } => 0,
+            }
     }
 
     fn events(&self) -> usize {
-        if let Self::Events { events, .. } = self { events.as_slice().len() } else { 0 }
+        match self {
+            Self::Events { events, .. } => events.as_slice().len(),
+            Self::Shelved(_, reply) => reply.1.count,
+            Self::Control(..) | Self::Progress { .. } => 0,
+        }
     }
 
-    fn into_replies(self, header: &ResponseHeader, limit: usize, out: &mut Vec<WatchReply>) {
+    /// Adds its replies to `out`, or returns the one whose events are on the shelf.
+    fn into_replies(
+        self,
+        header: &ResponseHeader,
+        limit: usize,
+        out: &mut Vec<WatchReply>,
+    ) -> Option<ShelvedReply> {
         let header = |revision| Some(ResponseHeader { revision, ..*header });
         match self {
             Self::Control(revision, head) => {
@@ -320,29 +360,54 @@ impl Item {
                     out.push(reply);
                 }
             }
+            Self::Shelved(revision, mut reply) => {
+                reply.0.header = header(revision);
+                return Some(*reply);
+            }
         }
+        None
     }
 }
 
-/// Splits a reply into replies below `limit` bytes. A single event is never split. All replies but the last say that
-/// more follows, and their sizes include that flag.
+/// Splits a reply into replies below `limit` bytes. All replies but the last say that more follows, and their sizes
+/// include that flag.
 fn split(reply: WatchReply, limit: usize, out: &mut Vec<WatchReply>) {
     let head = WatchResponse { fragment: true, ..reply.head };
-    let head_len = head.wire_len();
-    let mut part = WatchReply { head: head.clone(), events: Vec::new() };
-    let mut size = head_len;
-    for event in reply.events {
-        let event_len = 1 + varint_len(event.len()) + event.len();
-        if !part.events.is_empty() && size + event_len >= limit {
-            out.push(std::mem::replace(
-                &mut part,
-                WatchReply { head: head.clone(), events: vec![] },
-            ));
-            size = head_len;
-        }
-        size += event_len;
-        part.events.push(event);
+    for (events, fragment) in fragments(&reply.events, limit.saturating_sub(head.wire_len())) {
+        let head = WatchResponse { fragment, ..head.clone() };
+        out.push(WatchReply { head, events: events.to_vec() });
     }
-    part.head.fragment = false;
-    out.push(part);
+}
+
+/// Puts events on the shelf, and returns their messages, each below `limit` bytes.
+fn shelve(
+    shelf: &Shelf,
+    watch_id: i64,
+    revision: i64,
+    events: &[Bytes],
+    limit: usize,
+) -> impl Iterator<Item = Item> {
+    /// The header is not known yet. The fields before the events have at most so many bytes.
+    const HEAD_BYTES_MAX: usize = 64;
+    let (handle, mut end) = (shelf.add(events), 0);
+    fragments(events, limit.saturating_sub(HEAD_BYTES_MAX)).map(move |(events, fragment)| {
+        let range = end..end + events.iter().map(field_len).sum::<usize>();
+        end = range.end;
+        let events = ShelvedEvents { handle: Arc::clone(&handle), range, count: events.len() };
+        let head = WatchResponse { watch_id, fragment, ..Default::default() };
+        Item::Shelved(revision, Box::new((head, events)))
+    })
+}
+
+/// Runs of events below `limit` bytes, and for each whether more follow. A single event is never split.
+fn fragments(mut events: &[Bytes], limit: usize) -> impl Iterator<Item = (&[Bytes], bool)> {
+    std::iter::from_fn(move || {
+        let mut size = 0;
+        let fitting = events.iter().take_while(|event| {
+            size += field_len(event);
+            size < limit
+        });
+        let run = events.split_off(..fitting.count().max(1))?;
+        Some((run, !events.is_empty()))
+    })
 }

@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etched_budgets::Budgets;
+use etched_watch::ShelfLimits;
 use tokio::time::Instant;
 
-use crate::spill::SpillFile;
 use crate::turns::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
 use etched_net::origin::Origin;
 
@@ -51,12 +51,10 @@ pub(crate) struct Memory {
     pub(crate) events: usize,
     /// Has a reference for each answer that is sent piece by piece.
     pub(crate) senders: Arc<()>,
-    pub(crate) spill: SpillFile,
 }
 
-impl Default for Memory {
-    fn default() -> Self {
-        let Budgets { limit, requests, answers, .. } = etched_budgets::get();
+impl Memory {
+    pub(crate) fn new(Budgets { limit, requests, answers, .. }: Budgets) -> Self {
         Self {
             limit,
             // The last fifth is for requests that wait.
@@ -67,12 +65,16 @@ impl Default for Memory {
             unsent: MemoryPool::new(answers / 9),
             events: answers / 9,
             senders: Arc::default(),
-            spill: SpillFile::default(),
         }
     }
-}
 
-impl Memory {
+    /// The limits for large events. Without a memory limit, they all stay in memory.
+    pub(crate) fn shelf(&self) -> Option<ShelfLimits> {
+        let outboxes = self.events;
+        let part = |count| self.limit.map(|limit: usize| usize::max(limit / 32, outboxes) * count);
+        Some(ShelfLimits { outboxes, budget: part(2)?, most: part(8)? })
+    }
+
     /// Bytes of the largest answer that a caller may get in one piece now.
     pub(crate) fn one_piece_max(&self, caller: CallerId) -> usize {
         self.unsent.room(caller).clamp(SMALL_BYTES, LARGE_BYTES)

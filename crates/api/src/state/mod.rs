@@ -16,6 +16,7 @@ use etched_member::state::member::MemberState;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
+use crate::spill::SpillFile;
 use crate::turns::writes::Writes;
 use crate::v3rpc::slow_reads::SlowReads;
 use etched_net::grpc::{Method, MethodCounters};
@@ -37,6 +38,7 @@ pub struct Api {
     pub(super) watch_streams: AtomicUsize,
     /// The memory for requests and answers.
     pub(super) memory: Memory,
+    pub(super) spill: SpillFile,
     /// Keys that calls of Lock and Campaign use.
     pub(super) held_keys: HeldKeys,
     pub(super) slow_reads: SlowReads,
@@ -77,11 +79,17 @@ impl Deref for Api {
 impl Api {
     /// Makes the services of a new member.
     pub fn new(member: Arc<MemberState>) -> Self {
+        let (memory, spill) =
+            (Memory::new(*member.budgets()), SpillFile::new(Arc::downgrade(&member)));
+        if let Some(limits) = memory.shelf() {
+            member.hub.add_shelf(limits, spill.clone());
+        }
         Self {
             writes: Writes::new(Arc::clone(&member)),
             watch_streams: AtomicUsize::new(0),
             member,
-            memory: Memory::default(),
+            memory,
+            spill,
             held_keys: HeldKeys::default(),
             slow_reads: SlowReads::new(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),

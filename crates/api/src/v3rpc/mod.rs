@@ -26,6 +26,7 @@ mod snapshot;
 mod traced;
 mod watch;
 mod watch_chunks;
+mod watch_shelved;
 mod whole_answer;
 mod write;
 

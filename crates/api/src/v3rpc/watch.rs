@@ -29,8 +29,12 @@ use tonic::Status;
 use super::call::{Call, decode_streamed};
 use super::intake;
 use super::watch_chunks::Chunks;
+use super::watch_shelved::ShelvedMessage;
 use crate::state::Api;
-use etched_net::grpc::{Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method};
+use crate::turns::CallerId;
+use etched_net::grpc::{
+    Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method, gzip_chunk,
+};
 
 use pb::watch_request::RequestUnion;
 
@@ -50,7 +54,7 @@ pub(super) fn watch(
     let shared = Arc::clone(&call.shared);
     let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
     let outbox_bytes = shared.memory.limit.map_or(OUTBOX_BYTES, |_| shared.memory.events / streams);
-    let stream = Arc::new(shared.hub.open_stream(Limits {
+    let stream = Arc::new(shared.hub.open_stream_with_shelf(Limits {
         outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
         fragment_bytes: shared.config.message_limit(),
         group: network_thread::current(),
@@ -69,6 +73,8 @@ pub(super) fn watch(
         ticker: tokio::task::spawn_local(ticker),
         requests_ended: false,
         chunks: Chunks::default(),
+        shelved: None,
+        caller: call.caller,
         delay: None,
         encoding,
     };
@@ -134,6 +140,9 @@ struct Replies {
     ticker: JoinHandle<()>,
     requests_ended: bool,
     chunks: Chunks,
+    /// It comes after `chunks`. Boxed, because an idle stream should be small.
+    shelved: Option<Box<ShelvedMessage>>,
+    caller: CallerId,
     /// Set while a failpoint holds `chunks` back.
     delay: Option<Pin<Box<Sleep>>>,
     encoding: Encoding,
@@ -151,13 +160,13 @@ impl ChunkSource for Replies {
             this.shared.metrics.stream_failed("receive", "watch");
             return Poll::Ready(Some(Err(status)));
         }
-        if this.chunks.is_empty() {
-            let header = this.shared.header(0);
-            if !ready!(this.stream.poll_replies(cx, &header, CHUNK_BYTES, &mut this.chunks.replies))
-            {
+        if this.chunks.is_empty() && this.shelved.is_none() {
+            let (header, out, mut last) = (this.shared.header(0), &mut this.chunks.replies, None);
+            if !ready!(this.stream.poll_with_shelf(cx, &header, CHUNK_BYTES, out, &mut last)) {
                 // The server stops, or authentication was enabled. Either way, the client has to open another stream.
                 return Poll::Ready(Some(Err(Error::Stopped.into())));
             }
+            this.shelved = last.map(|reply| Box::new(ShelvedMessage::new(reply)));
             let delay = hit_without_sleeping(Failpoint::BeforeSendWatchResponse);
             this.delay = delay.map(|time| Box::pin(tokio::time::sleep(time)));
         }
@@ -165,11 +174,15 @@ impl ChunkSource for Replies {
             ready!(delay.as_mut().poll(cx));
             this.delay = None;
         }
-        Poll::Ready(Some(Ok(this.encode())))
+        this.poll_encode(cx).map(Some)
     }
 
     fn is_inside_message(&self) -> bool {
-        self.chunks.is_inside_message()
+        self.chunks.is_inside_message() || self.shelved.as_ref().is_some_and(|rest| rest.is_begun())
+    }
+
+    fn compresses(&self) -> bool {
+        true
     }
 }
 
@@ -189,19 +202,26 @@ impl Replies {
         }
     }
 
-    fn encode(&mut self) -> Bytes {
+    fn poll_encode(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let started = Instant::now();
         let part = self.shared.memory.events / self.shared.watch_streams.load(Ordering::Relaxed);
-        let (chunk, replies, events) = self.chunks.next(match self.encoding {
-            Encoding::Identity => part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES),
+        let bytes = part.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
+        let shelved = self.shelved.as_mut().filter(|_| self.chunks.is_empty());
+        let compresses = self.encoding == Encoding::Gzip && shelved.is_none();
+        let (chunk, replies, events) = match shelved {
+            Some(message) => {
+                let replies = usize::from(!message.is_begun());
+                (ready!(message.poll_piece(cx, self.caller, bytes))?, replies, message.events.count)
+            }
             // Only whole messages can be compressed.
-            Encoding::Gzip => usize::MAX,
-        });
+            None => self.chunks.next(if compresses { usize::MAX } else { bytes }),
+        };
+        self.shelved.take_if(|message| message.events.remaining() == 0);
         if replies > 0 {
             self.time(started.elapsed().as_secs_f64(), events);
         }
         self.shared.sent(Method::Watch, replies as u64, chunk.len());
-        chunk
+        Poll::Ready(if compresses { gzip_chunk(chunk) } else { Ok(chunk) })
     }
 
     /// Adds the time for a chunk with so many events to the metrics.

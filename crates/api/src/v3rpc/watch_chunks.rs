@@ -1,7 +1,6 @@
 //! Encodes the replies of a watch stream chunk by chunk.
 //!
-//! Streams share the bytes of their events. A large event is a chunk of its own, and is not copied. So a stream that is
-//! not read keeps only a few small chunks for itself, and no other stream has to wait for it.
+//! Streams share the bytes of their events. An event that fills a chunk is not copied.
 
 use std::vec::IntoIter;
 

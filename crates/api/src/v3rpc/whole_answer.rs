@@ -15,13 +15,13 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::Wire;
+use etched_watch::{Overflow as _, Overflowed};
 use tonic::Status;
 
 use super::blocking::read_bytes;
 use super::estimate::Estimate;
 use super::pieces::{self, Sender};
 use super::reply::reply;
-use crate::spill::Spilled;
 use crate::state::Api;
 use crate::state::memory::{HOLD, MemoryPool, SMALL_BYTES, Share};
 use etched_net::grpc::{Framed, PREFIX};
@@ -186,15 +186,11 @@ pub(super) async fn send_or_spill(
     if data.is_empty() {
         return Ok(None);
     }
-    let (shared, rest) = (Arc::clone(shared), data.clone());
-    let write = move || {
-        let path = shared.config.paths().member.join(format!("answer-{:x}", shared.next_id()));
-        Ok(shared.memory.spill.write(&path, shared.disk_available_bytes(), &rest))
-    };
-    match read_bytes(data.len(), write).await? {
+    let (spill, rest, bytes) = (shared.spill.clone(), data.clone(), data.len());
+    match read_bytes(bytes, move || Ok(spill.write(bytes, &|range| rest.slice(range)))).await? {
         Ok(spilled) => {
             drop((data, share));
-            send_spilled(to, spilled).await.map(|()| None)
+            send_spilled(to, spilled.into(), bytes).await.map(|()| None)
         }
         Err(error) => {
             tracing::debug!(%error, "cannot move a large answer to the disk");
@@ -203,9 +199,13 @@ pub(super) async fn send_or_spill(
     }
 }
 
-async fn send_spilled(to: &Sender, spilled: Spilled) -> Result<(), Status> {
-    let (spilled, mut at) = (Arc::new(spilled), 0);
-    while at < spilled.bytes {
+async fn send_spilled(
+    to: &Sender,
+    spilled: Arc<dyn Overflowed>,
+    bytes: usize,
+) -> Result<(), Status> {
+    let mut at = 0;
+    while at < bytes {
         to.ready().await?;
         let (spilled, most) = (Arc::clone(&spilled), to.piece_bytes());
         let piece =
@@ -213,7 +213,7 @@ async fn send_spilled(to: &Sender, spilled: Spilled) -> Result<(), Status> {
                 Status::unavailable(format!("etched: cannot read a large answer back: {error}"))
             })?;
         at += piece.len();
-        to.send(piece.into()).await?;
+        to.send(piece).await?;
     }
     Ok(())
 }

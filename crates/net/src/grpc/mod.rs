@@ -23,7 +23,7 @@ pub use headers::{GrpcHeaders, bad_base64, timeout_text};
 pub use method::{METHODS, Method, MethodKind};
 pub use metrics::MethodCounters;
 pub use request_body::GrpcRequestBody;
-pub use stream::stream;
+pub use stream::{gzip_chunk, stream};
 
 use stream::PrefixedSource;
 

@@ -68,8 +68,8 @@ impl ChunkSource for Gzip {
     }
 }
 
-/// A chunk holds whole messages.
-fn gzip_chunk(mut chunk: Bytes) -> Result<Bytes, Status> {
+/// Compresses each message of a chunk that holds whole messages.
+pub fn gzip_chunk(mut chunk: Bytes) -> Result<Bytes, Status> {
     let mut out = BytesMut::new();
     while !chunk.is_empty() {
         chunk.advance(1);

@@ -41,7 +41,7 @@ pub struct Budget {
     pub watchers: usize,
     /// Number of records that are read.
     pub records: usize,
-    /// Bytes of the records that have a watcher.
+    /// Bytes of the records that have a watcher. As many are allowed for events with previous values.
     pub bytes: usize,
     /// Bytes for all streams together. Each stream gets an equal part, but at least `SHARE_MIN`. This limits how long
     /// the threads of the streams are busy with one round.
@@ -84,6 +84,9 @@ impl CatchUp {
     /// # Errors
     /// [`RecordsError`] if the store cannot be read. The watchers keep their positions.
     pub fn run(&mut self, history: &dyn History, budget: &Budget) -> Result<Round, RecordsError> {
+        if let Some(shelf) = self.hub.shared.shelf.get() {
+            shelf.make_room();
+        }
         let begun = self.hub.lock().begin_round(budget);
         let Some(mut reading) = begun else {
             return Ok(Round { worked: false, more: false, wakes: Wakes::default() });
@@ -100,7 +103,7 @@ impl CatchUp {
         }
         inner.raise_compact_revision(compact_revision, &mut wakes);
         inner.finish_round(reading, history, &mut wakes)?;
-        Ok(Round { worked: true, more: !inner.ready.is_empty(), wakes })
+        Ok(Round { worked: true, more: !inner.ready.is_empty() || self.hub.needs_room(), wakes })
     }
 
     /// Blocks until there is something to do. Returns false if the hub is closed.
@@ -318,8 +321,10 @@ impl Reading {
         self.scan(history, budget)?;
         let mut events: Vec<Event<'_>> =
             self.records.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
+        let mut for_previous = budget.bytes.max(1);
         for watcher in &mut self.watchers {
-            watcher.make_answers(&mut events, &mut capacities[watcher.stream_index], history)?;
+            let capacity = &mut capacities[watcher.stream_index];
+            watcher.make_answers(&mut events, capacity, &mut for_previous, history)?;
         }
         Ok(())
     }
@@ -417,14 +422,16 @@ impl RoundWatcher {
         &mut self,
         events: &mut [Event<'_>],
         capacity: &mut usize,
+        for_previous: &mut usize,
         history: &dyn History,
     ) -> Result<(), RecordsError> {
         let mut revisions = 0;
         let mut last = 0;
         for &place in &self.taken {
             let event = &mut events[place];
+            let reads_previous = self.wants.prev_kv && event.lacks_previous();
             if event.revision.main != last {
-                if *capacity == 0 {
+                if *capacity == 0 || reads_previous && *for_previous == 0 {
                     self.stopped = Some(event.revision.main);
                     break;
                 }
@@ -437,6 +444,9 @@ impl RoundWatcher {
             let answer = self.answers.last_mut().expect("begun with its first revision");
             let event = event.encoded(self.wants.prev_kv, history)?;
             *capacity = capacity.saturating_sub(EVENT_BYTES + event.len());
+            if reads_previous {
+                *for_previous = for_previous.saturating_sub(event.len());
+            }
             answer.push(event);
         }
         Ok(())

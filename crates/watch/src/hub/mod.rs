@@ -4,7 +4,7 @@ mod catch_up;
 mod stream;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use etched_mvcc::{Record, RecordsError, Revision};
@@ -19,6 +19,7 @@ use super::guard::Access;
 use super::history::History;
 use super::index::Index;
 use super::outbox::{Item, Limits, Outbox, Wakes};
+use super::shelf::{Overflow, Shelf, ShelfLimits};
 use super::slab::{Id, Slab};
 use super::watcher::{Cursor, Ready, State, Watcher};
 
@@ -52,6 +53,7 @@ pub(super) struct Shared {
     inner: Mutex<Inner>,
     signal: Mutex<Signal>,
     signaled: Condvar,
+    shelf: OnceLock<Arc<Shelf>>,
 }
 
 /// Wakes the catch-up thread.
@@ -112,15 +114,33 @@ impl Hub {
             closed: false,
             events_of_closed: 0,
         };
-        let shared =
-            Shared { inner: Mutex::new(inner), signal: Mutex::default(), signaled: Condvar::new() };
+        let shared = Shared {
+            inner: Mutex::new(inner),
+            signal: Mutex::default(),
+            signaled: Condvar::new(),
+            shelf: OnceLock::new(),
+        };
         let hub = Self { shared: Arc::new(shared) };
         (hub.clone(), CatchUp::new(hub))
     }
 
     /// Opens a stream without watchers. If the hub is closed, the stream is closed too.
     pub fn open_stream(&self, limits: Limits) -> Stream {
-        let outbox = Arc::new(Outbox::new(limits));
+        self.open(Outbox::new(limits, None))
+    }
+
+    /// Limits the memory for the large answers of [`Self::open_stream_with_shelf`]. Only the first call has an effect.
+    pub fn add_shelf(&self, limits: ShelfLimits, overflow: impl Overflow + 'static) {
+        self.shared.shelf.get_or_init(|| Arc::new(Shelf::new(limits, Box::new(overflow))));
+    }
+
+    /// As [`Self::open_stream`], for a client that may not read. Its answers come from [`Stream::poll_with_shelf`].
+    pub fn open_stream_with_shelf(&self, limits: Limits) -> Stream {
+        self.open(Outbox::new(limits, self.shared.shelf.get().cloned()))
+    }
+
+    fn open(&self, outbox: Outbox) -> Stream {
+        let outbox = Arc::new(outbox);
         let mut inner = self.lock();
         if inner.closed {
             outbox.close(&mut Wakes::default());
@@ -169,7 +189,7 @@ impl Hub {
             }
             slow |= inner.publish(revision, &mut events, history, &mut wakes)?;
         }
-        if slow {
+        if slow || self.needs_room() {
             self.signal_if_ready(&inner);
         }
         Ok(wakes)
@@ -250,9 +270,13 @@ impl Hub {
         inner
     }
 
+    fn needs_room(&self) -> bool {
+        self.shared.shelf.get().is_some_and(|shelf| shelf.needs_room())
+    }
+
     /// Wakes the catch-up thread if it has something to do.
     pub(super) fn signal_if_ready(&self, inner: &Inner) {
-        if !inner.ready.is_empty() {
+        if !inner.ready.is_empty() || self.needs_room() {
             self.shared.signal.lock().work = true;
             self.shared.signaled.notify_one();
         }

@@ -14,7 +14,7 @@ use etched_proto::raw::WatchReply;
 use super::{Hub, Inner};
 use crate::index::Span;
 use crate::interval::Interval;
-use crate::outbox::{Item, Outbox, Wakes};
+use crate::outbox::{Item, Outbox, ShelvedReply, Wakes};
 use crate::slab::Id;
 use crate::watcher::{Cursor, State, Wants, Watcher};
 
@@ -195,6 +195,9 @@ impl Stream {
     ///
     /// Ready(false) means that the hub is closed and nothing is left. Pending means that nothing waits. Then the task
     /// of `cx` is woken when there is an answer. Only the last task that asked is woken.
+    ///
+    /// # Panics
+    /// If the stream has an answer on the shelf.
     pub fn poll_replies(
         &self,
         cx: &Context<'_>,
@@ -202,7 +205,22 @@ impl Stream {
         max_bytes: usize,
         out: &mut Vec<WatchReply>,
     ) -> Poll<bool> {
-        self.outbox.poll_drain(cx, header, max_bytes, out).map(|drained| {
+        let mut last = None;
+        let polled = self.poll_with_shelf(cx, header, max_bytes, out, &mut last);
+        assert!(last.is_none(), "a stream with a shelf would lose events here");
+        polled
+    }
+
+    /// As [`Self::poll_replies`], for [`Hub::open_stream_with_shelf`]. A reply in `last` comes after those in `out`.
+    pub fn poll_with_shelf(
+        &self,
+        cx: &Context<'_>,
+        header: &ResponseHeader,
+        max_bytes: usize,
+        out: &mut Vec<WatchReply>,
+        last: &mut Option<ShelvedReply>,
+    ) -> Poll<bool> {
+        self.outbox.poll_drain(cx, header, max_bytes, out, last).map(|drained| {
             if drained.capacity_made {
                 let mut inner = self.hub.lock();
                 inner.unpark(self.id);

@@ -4,6 +4,7 @@ mod guards;
 mod model;
 mod past;
 mod rows;
+mod shelved;
 mod slow;
 mod stress;
 
@@ -97,14 +98,12 @@ fn drain(stream: &Stream) -> Vec<WatchResponse> {
     let mut replies = Vec::new();
     let cx = Context::from_waker(Waker::noop());
     while stream.poll_replies(&cx, &HEADER, usize::MAX, &mut replies) == Poll::Ready(true) {}
-    let decode = |event: &bytes::Bytes| mvccpb::Event::decode(event.clone()).expect("an event");
-    replies
-        .into_iter()
-        .map(|reply| {
-            let events = reply.events.iter().map(decode).collect();
-            WatchResponse { events, ..reply.head }
-        })
-        .collect()
+    replies.into_iter().map(decoded).collect()
+}
+
+fn decoded(reply: etched_proto::raw::WatchReply) -> WatchResponse {
+    let decode = |event| mvccpb::Event::decode(event).expect("an event");
+    WatchResponse { events: reply.events.into_iter().map(decode).collect(), ..reply.head }
 }
 
 fn watch_key(key: &str) -> WatchCreateRequest {

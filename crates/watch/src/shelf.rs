@@ -1,0 +1,253 @@
+//! Limits the memory of the large answers that wait for their clients, over all streams.
+//!
+//! ```text
+//! outbox ──large answer──> shelf, in memory ──over its budget: the oldest first──> Overflow, a file
+//!                             └─────────────── piece by piece ──> client <───────────┘
+//! ```
+//! An outbox has to take a whole revision of any size. So it keeps only a handle of a large answer, and the events can
+//! leave the memory even in the middle of a message. Watchers that get the same events share one entry.
+//!
+//! The catch-up moves answers before each round, so it reads no faster than memory becomes free. Nobody waits for a
+//! client. Lock order: hub, outbox, shelf.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::hash::{Hash as _, Hasher as _};
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rustc_hash::{FxHashMap, FxHasher};
+
+use crate::event::{field_len, put_field_head};
+
+/// An answer up to this size stays in its outbox, for any number of streams.
+const SMALL_BYTES: usize = 16 << 10;
+
+/// The place for answers that do not fit into the memory. Its calls may block.
+pub trait Overflow: Debug + Send + Sync {
+    /// Stores so many `bytes`, which `part` gives range by range.
+    ///
+    /// # Errors
+    /// There is no space, or the disk fails.
+    fn write(
+        &self,
+        bytes: usize,
+        part: &dyn Fn(Range<usize>) -> Bytes,
+    ) -> io::Result<Box<dyn Overflowed>>;
+}
+
+/// Bytes in the [`Overflow`], until this is dropped.
+pub trait Overflowed: Debug + Send + Sync {
+    /// Reads at least one byte and up to `most` bytes from position `at`.
+    ///
+    /// # Errors
+    /// The disk fails.
+    fn read(&self, at: usize, most: usize) -> io::Result<Bytes>;
+}
+
+/// The limits of the large answers of all streams, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct ShelfLimits {
+    /// An answer is large if it has more than this, divided by the number of streams.
+    pub outboxes: usize,
+    /// Above this, the oldest answers move to the [`Overflow`].
+    pub budget: usize,
+    /// Above this, those that cannot move are dropped, and reading them fails.
+    pub most: usize,
+}
+
+/// See the module. The hub and each outbox have one reference.
+#[derive(Debug)]
+pub(super) struct Shelf {
+    limits: ShelfLimits,
+    overflow: Box<dyn Overflow>,
+    entries: Arc<Mutex<Entries>>,
+    /// Whether it has grown beyond its budget since [`Self::make_room`].
+    needs_room: AtomicBool,
+}
+
+/// The answers that are in memory.
+#[derive(Debug, Default)]
+struct Entries {
+    /// By their numbers, so the oldest is the first.
+    all: BTreeMap<u64, Arc<Entry>>,
+    by_addresses: FxHashMap<u64, u64>,
+    last_number: u64,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Entry {
+    events: Vec<Bytes>,
+    /// Where each event begins in the encoded answer.
+    starts: Vec<usize>,
+    length: usize,
+    /// A hash of the addresses of the events.
+    addresses: u64,
+    handle: Weak<Handle>,
+}
+
+/// Keeps an answer on the shelf.
+#[derive(Debug)]
+pub(super) struct Handle {
+    entries: Arc<Mutex<Entries>>,
+    number: u64,
+    /// Set before the entry is removed.
+    overflowed: OnceLock<io::Result<Box<dyn Overflowed>>>,
+}
+
+/// The bytes of the field `WatchResponse.events` that a client has not got yet.
+#[derive(Debug, Clone)]
+pub struct ShelvedEvents {
+    pub(super) handle: Arc<Handle>,
+    pub(super) range: Range<usize>,
+    /// The number of events in the whole message.
+    pub count: usize,
+}
+
+impl Shelf {
+    pub(super) fn new(limits: ShelfLimits, overflow: Box<dyn Overflow>) -> Self {
+        Self { limits, overflow, entries: Arc::default(), needs_room: AtomicBool::new(false) }
+    }
+
+    /// Whether an answer of this size belongs here.
+    pub(super) fn takes(self: &Arc<Self>, bytes: usize) -> bool {
+        bytes > SMALL_BYTES && bytes > self.limits.outboxes / Arc::strong_count(self)
+    }
+
+    pub(super) fn add(&self, events: &[Bytes]) -> Arc<Handle> {
+        let address = |event: &Bytes| event.as_ptr_range();
+        let mut hasher = FxHasher::default();
+        events.iter().for_each(|event| address(event).hash(&mut hasher));
+        let (addresses, mut entries) = (hasher.finish(), self.entries.lock());
+        if let Some(same) = entries.by_addresses.get(&addresses).and_then(|at| entries.all.get(at))
+            && same.events.iter().map(address).eq(events.iter().map(address))
+            && let Some(handle) = same.handle.upgrade()
+        {
+            return handle;
+        }
+        entries.last_number += 1;
+        let (number, overflowed) = (entries.last_number, OnceLock::new());
+        let handle = Arc::new(Handle { entries: Arc::clone(&self.entries), number, overflowed });
+        let entry = Entry::new(events, addresses, Arc::downgrade(&handle));
+        entries.bytes += entry.memory();
+        entries.by_addresses.insert(addresses, number);
+        entries.all.insert(number, Arc::new(entry));
+        self.needs_room.fetch_or(entries.bytes > self.limits.budget, Ordering::Relaxed);
+        handle
+    }
+
+    pub(super) fn needs_room(&self) -> bool {
+        self.needs_room.load(Ordering::Relaxed)
+    }
+
+    /// Moves answers to the overflow until the rest fits. The newest one stays, even if it is larger than the budget.
+    pub(super) fn make_room(&self) {
+        if !self.needs_room.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        let newest = self.entries.lock().last_number;
+        while let Some((number, entry, bytes)) = self.oldest_in_excess(newest) {
+            if let Some(handle) = entry.handle.upgrade() {
+                let written = self.overflow.write(entry.length, &|range| entry.copy(range));
+                if written.is_err() && bytes <= self.limits.most {
+                    return;
+                }
+                handle.overflowed.get_or_init(|| written);
+            }
+            self.entries.lock().remove(number);
+        }
+    }
+
+    /// Also returns the bytes of all answers.
+    fn oldest_in_excess(&self, before: u64) -> Option<(u64, Arc<Entry>, usize)> {
+        let entries = self.entries.lock();
+        let (number, entry) = entries.all.range(..before).next()?;
+        (entries.bytes > self.limits.budget).then(|| (*number, Arc::clone(entry), entries.bytes))
+    }
+}
+
+impl Entries {
+    fn remove(&mut self, number: u64) {
+        let Some(entry) = self.all.remove(&number) else { return };
+        self.bytes -= entry.memory();
+        self.by_addresses.remove(&entry.addresses);
+    }
+}
+
+impl Entry {
+    fn new(events: &[Bytes], addresses: u64, handle: Weak<Handle>) -> Self {
+        let (mut starts, mut length) = (Vec::with_capacity(events.len()), 0);
+        for event in events {
+            starts.push(length);
+            length += field_len(event);
+        }
+        Self { events: events.to_vec(), starts, length, addresses, handle }
+    }
+
+    const fn memory(&self) -> usize {
+        self.length + self.events.len() * size_of::<(Bytes, usize)>()
+    }
+
+    /// A part of the encoded answer. A slice would keep its whole event in memory while a connection has it.
+    fn copy(&self, range: Range<usize>) -> Bytes {
+        let first = self.starts.partition_point(|start| *start <= range.start) - 1;
+        let mut skip = range.start - self.starts[first];
+        let (mut out, mut head) = (Vec::with_capacity(range.len()), Vec::new());
+        for event in &self.events[first..] {
+            head.clear();
+            put_field_head(event, &mut head);
+            for part in [&head[..], event] {
+                let rest = part.get(skip..).unwrap_or_default();
+                out.extend_from_slice(&rest[..rest.len().min(range.len() - out.len())]);
+                skip = skip.saturating_sub(part.len());
+            }
+            if out.len() == range.len() {
+                break;
+            }
+        }
+        out.into()
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.entries.lock().remove(self.number);
+    }
+}
+
+impl ShelvedEvents {
+    /// The number of bytes that are left.
+    pub fn remaining(&self) -> usize {
+        self.range.len()
+    }
+
+    /// Drops the first `bytes`.
+    pub const fn advance(&mut self, bytes: usize) {
+        self.range.start += bytes;
+    }
+
+    /// The first bytes, up to `most`, if they are in memory.
+    pub fn copy(&self, most: usize) -> Option<Bytes> {
+        let entry = Arc::clone(self.handle.entries.lock().all.get(&self.handle.number)?);
+        Some(entry.copy(self.range.start..self.range.start + most.min(self.remaining())))
+    }
+
+    /// As [`Self::copy`], but this may wait for the disk.
+    ///
+    /// # Errors
+    /// The events could not be written or read. The stream has to fail, because it must not skip them.
+    pub fn read(&self, most: usize) -> io::Result<Bytes> {
+        if let Some(piece) = self.copy(most) {
+            return Ok(piece);
+        }
+        match self.handle.overflowed.get().expect("set before the entry is removed") {
+            Ok(overflowed) => overflowed.read(self.range.start, most.min(self.remaining())),
+            Err(error) => Err(io::Error::other(error.to_string())),
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Large answers that wait for their clients.
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use bytes::Bytes;
+
+use super::*;
+use crate::{Overflow, Overflowed, ShelfLimits};
+
+const VALUE_BYTES: usize = 20_000;
+const LIMITS: Limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 50_000, group: 0 };
+
+/// Has space for so many more answers.
+#[derive(Debug)]
+struct Disk(Arc<AtomicUsize>);
+
+impl Overflow for Disk {
+    fn write(
+        &self,
+        bytes: usize,
+        part: &dyn Fn(Range<usize>) -> Bytes,
+    ) -> io::Result<Box<dyn Overflowed>> {
+        let taken = self.0.fetch_update(Relaxed, Relaxed, |space| space.checked_sub(1));
+        taken.map_err(|_| io::ErrorKind::StorageFull)?;
+        Ok(Box::new(part(0..bytes)))
+    }
+}
+
+impl Overflowed for Bytes {
+    fn read(&self, at: usize, most: usize) -> io::Result<Bytes> {
+        Ok(self.slice(at..at + most))
+    }
+}
+
+/// The budget has room for two values, and four may stay if the disk is full.
+fn server(space: usize) -> (Server, Arc<AtomicUsize>) {
+    let (server, space) = (Server::new(), Arc::new(AtomicUsize::new(space)));
+    let limits = ShelfLimits { outboxes: 0, budget: 50_000, most: 90_000 };
+    server.hub.add_shelf(limits, Disk(Arc::clone(&space)));
+    (server, space)
+}
+
+fn watching(server: &Server, request: &WatchCreateRequest) -> Stream {
+    let stream = server.hub.open_stream_with_shelf(LIMITS);
+    stream.create(request).unwrap();
+    stream
+}
+
+fn put_large(server: &mut Server, keys: &[&str]) {
+    let put = |key: &&str| Op::Put((*key).into(), key.repeat(VALUE_BYTES));
+    server.write(&keys.iter().map(put).collect::<Vec<_>>());
+    server.catch_up();
+}
+
+fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse>> {
+    let (cx, mut all) = (Context::from_waker(Waker::noop()), Vec::new());
+    let (mut replies, mut large) = (Vec::new(), None);
+    while stream.poll_with_shelf(&cx, &HEADER, usize::MAX, &mut replies, &mut large).is_ready() {
+        all.extend(replies.drain(..).map(decoded));
+        let Some((mut head, mut events)) = large.take() else { continue };
+        let mut encoded = Vec::new();
+        while events.remaining() > 0 {
+            let piece = events.read(piece_bytes)?;
+            events.advance(piece.len());
+            encoded.extend_from_slice(&piece);
+        }
+        head.merge(&encoded[..]).unwrap();
+        assert_eq!(head.events.len(), events.count);
+        all.push(head);
+    }
+    Ok(all)
+}
+
+#[test]
+fn answers_from_the_shelf_and_from_the_disk_equal_those_of_an_outbox() {
+    for (fragment, piece_bytes) in [(false, 3), (true, 4096), (true, usize::MAX)] {
+        let (mut server, space) = server(2);
+        let request = WatchCreateRequest { fragment, ..watch_range("a", "z") };
+        let (plain, shelved) = (server.hub.open_stream(LIMITS), watching(&server, &request));
+        plain.create(&request).unwrap();
+        for keys in [&["a", "b", "c"][..], &["d"], &["e", "f", "g"]] {
+            put_large(&mut server, keys);
+            server.put("small", "1");
+        }
+        assert_eq!(space.load(Relaxed), 0);
+        assert!(read_all(&shelved, piece_bytes).unwrap() == drain(&plain));
+        assert_eq!(server.hub.counters().pending_events, 0);
+    }
+}
+
+#[test]
+fn many_clients_that_read_the_same_events_need_no_disk() {
+    let (mut server, space) = server(1);
+    let streams = [(); 10].map(|()| watching(&server, &watch_range("a", "z")));
+    for keys in [&["a"][..], &["a", "b", "c", "d", "e"], &["b", "c"]] {
+        put_large(&mut server, keys);
+        assert!(streams.iter().all(|stream| read_all(stream, usize::MAX).is_ok()));
+    }
+    assert_eq!(space.load(Relaxed), 1);
+}
+
+#[test]
+fn with_a_full_disk_only_the_oldest_answers_beyond_the_last_limit_fail() {
+    let (mut server, _) = server(0);
+    let streams = ["a", "b", "c", "d", "e", "f"].map(|key| {
+        let stream = watching(&server, &watch_key(key));
+        put_large(&mut server, &[key]);
+        stream
+    });
+    let fails = streams.map(|stream| read_all(&stream, usize::MAX).is_err());
+    assert_eq!(fails, [true, true, false, false, false, false]);
+}
+
+#[test]
+fn previous_values_count_for_the_budget_of_a_round() {
+    let (mut server, keys) = (Server::new(), ["a", "b", "c"]);
+    put_large(&mut server, &keys);
+    let _streams = keys.map(|key| {
+        let request = WatchCreateRequest { prev_kv: true, ..watch_key(key) };
+        watching(&server, &from(server.delete(key), request))
+    });
+    for events in 1..=keys.len() {
+        let _ = server.round(&Budget { bytes: VALUE_BYTES, ..Budget::default() });
+        assert_eq!(server.hub.counters().pending_events, events);
+    }
+}
