@@ -35,6 +35,8 @@ pub(super) struct Estimate {
     pub(super) compared: usize,
     /// Whether `answer` is a guess, because the estimate was quick.
     pub(super) is_rough: bool,
+    /// How many values the answer can have at most. This depends only on the request.
+    pub(super) values_max: u16,
 }
 
 impl Estimate {
@@ -44,6 +46,7 @@ impl Estimate {
             answer: amount(self.answer, other.answer),
             compared: self.compared.max(other.compared),
             is_rough: self.is_rough || other.is_rough,
+            values_max: at_most(amount(self.values_max.into(), other.values_max.into())),
         }
     }
 
@@ -117,14 +120,24 @@ impl<'a> Estimator<'a> {
         if range.count_only {
             return Estimate::default();
         }
-        if !self.may_look() {
-            return Estimate { work: UNKNOWN_COST, is_rough: true, ..Estimate::default() };
-        }
         // A sort by value reads all records. For other sorts, the first keys stand for those that are returned.
         let by_value = range.sort_target == SortTarget::Value as i32;
         let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0 && !by_value);
         let limit = limit.unwrap_or(usize::MAX);
         let keys_only = range.keys_only && !by_value;
+        let values_max = match (keys_only, range.range_end.is_empty()) {
+            (true, _) => 0,
+            (false, true) => 1,
+            (false, false) => at_most(limit),
+        };
+        if !self.may_look() {
+            return Estimate {
+                work: UNKNOWN_COST,
+                is_rough: true,
+                values_max,
+                ..Estimate::default()
+            };
+        }
         let plain = pb::RangeRequest { keys_only, ..keys(&range.key, &range.range_end) };
         let in_key_order = pb::RangeRequest {
             sort_order: 0,
@@ -151,6 +164,7 @@ impl<'a> Estimator<'a> {
             answer: bytes.saturating_add((returned * KEY_BYTES).min(bytes.saturating_mul(4))),
             compared: 0,
             is_rough: is_guess || measured < returned,
+            values_max,
         }
     }
 
@@ -180,6 +194,10 @@ impl<'a> Estimator<'a> {
         *ranges = ranges.saturating_sub(1);
         *ranges > 0
     }
+}
+
+fn at_most(count: usize) -> u16 {
+    u16::try_from(count).unwrap_or(u16::MAX)
 }
 
 fn keys(key: &Bytes, range_end: &Bytes) -> pb::RangeRequest {

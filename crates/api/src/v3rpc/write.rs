@@ -37,7 +37,10 @@ impl Write {
         shared: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
-        if self.estimate.answer > SMALL_BYTES || self.estimate.is_rough {
+        if self.estimate.answer > SMALL_BYTES
+            || self.estimate.is_rough
+            || self.must_catch_up(&shared)
+        {
             // Boxed, because the future of a small write should be small.
             return Box::pin(self.run_with_values(shared, credentials)).await;
         }
@@ -50,6 +53,16 @@ impl Write {
             Answer::Txn(answer) => reply(&TxnReply { header, ..answer }),
             _ => mismatch(),
         }
+    }
+
+    /// Whether the answer could exceed the memory limit, and this member may lack the keys or permissions that decide it.
+    fn must_catch_up(&self, shared: &Api) -> bool {
+        let most = shared.config.message_limit().saturating_mul(self.estimate.values_max.into());
+        let may_lag = || {
+            let position = shared.log_position();
+            !shared.is_leader() || position.applied < position.commit
+        };
+        exceeded_limit(shared, most).is_some() && may_lag()
     }
 
     /// Waits for the memory of the answer first.
@@ -91,14 +104,16 @@ impl Write {
         shared: &Arc<Api>,
         credentials: &Credentials,
     ) -> Result<(Reserved, Option<Share>), Status> {
+        if self.must_catch_up(shared) {
+            catch_up(shared).await?;
+            self.estimate = Estimator::quick(&shared.reader).txn(&self.decode()?);
+        }
         if !self.estimate.is_rough
             && let Some(reserved) = Reserved::at_once(shared, self.estimate.answer)
         {
             return Ok((reserved, None));
         }
-        let request = self
-            .decode()
-            .ok_or_else(|| Status::internal("etched: cannot decode a request again"))?;
+        let request = self.decode()?;
         let is_allowed = || shared.require(credentials, Action::Txn(&request)).is_ok();
         if !is_allowed() {
             // Apply refuses it with etcd's error. Nothing that its caller sees may depend on the keys.
@@ -112,6 +127,7 @@ impl Write {
         }
         let (bytes, pool) = (self.estimate.answer, &shared.memory.write_answers);
         if exceeded_limit(shared, bytes).is_some() {
+            // Even a leader may have been replaced, and would measure keys that are deleted already.
             catch_up(shared).await?;
             if is_allowed() {
                 check_size(shared, self.estimate, || request.clone()).await?;
@@ -126,19 +142,20 @@ impl Write {
     }
 
     /// Decodes the request again, so that the future of a small write need not keep it.
-    fn decode(&self) -> Option<pb::TxnRequest> {
+    fn decode(&self) -> Result<pb::TxnRequest, Status> {
         let body = self.body.clone();
-        match self.field {
-            Field::Put => Some(as_txn(Op::RequestPut(pb::PutRequest::decode(body).ok()?))),
+        let request = match self.field {
+            Field::Put => pb::PutRequest::decode(body).ok().map(Op::RequestPut).map(as_txn),
             Field::DeleteRange => {
-                Some(as_txn(Op::RequestDeleteRange(pb::DeleteRangeRequest::decode(body).ok()?)))
+                pb::DeleteRangeRequest::decode(body).ok().map(Op::RequestDeleteRange).map(as_txn)
             }
             _ => txn::decode(body).ok(),
-        }
+        };
+        request.ok_or_else(|| Status::internal("etched: cannot decode a request again"))
     }
 }
 
-/// Waits until this member has all committed writes. A member that lags would measure keys that are deleted already.
+/// Waits until this member has all committed writes.
 async fn catch_up(shared: &Api) -> Result<(), Error> {
     let since = Origin::begin_waiting();
     loop {
