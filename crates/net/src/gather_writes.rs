@@ -26,6 +26,8 @@ const KEPT_BYTES_MAX: usize = 64 << 10;
 /// in the HTTP library, where a small frame needs much more memory than its bytes. And other connections wait for only
 /// about a hundred requests of this one.
 const READ_BYTES_MAX: usize = 32 << 10;
+/// See [`BufferedSocket::shorten_reads`]. The library then has a buffer of the next power of two.
+const SHORT_READ_BYTES: usize = 30 << 10;
 /// Buffers that a thread keeps for the next turn of any of its connections.
 const SPARE_BUFFERS_MAX: usize = 4;
 
@@ -44,10 +46,21 @@ impl<S> BufferedSocket<S> {
             stream,
             begun: Vec::new(),
             read: 0,
+            has_short_reads: false,
             kept,
             refused: false,
             unflushed: false,
         })))
+    }
+
+    /// Limits each read. The library for HTTP/1 doubles its buffer whenever a read fills it, and keeps that buffer.
+    pub fn shorten_reads(&self) {
+        self.0.borrow_mut().has_short_reads = true;
+    }
+
+    /// Calls `visit` with the stream.
+    pub fn with_stream(&self, visit: impl FnOnce(&S)) {
+        visit(&self.0.borrow().stream);
     }
 
     /// The same socket.
@@ -125,6 +138,7 @@ struct Gather<S> {
     begun: Vec<u8>,
     /// Bytes that were read since the turn began.
     read: usize,
+    has_short_reads: bool,
     kept: SendBuffer,
     /// Whether a write found no capacity in this turn.
     refused: bool,
@@ -234,7 +248,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for BufferedSocket<S> {
             return Poll::Pending;
         }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut gather.stream).poll_read(cx, buffer))?;
+        if gather.has_short_reads && buffer.remaining() > SHORT_READ_BYTES {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(SHORT_READ_BYTES));
+            ready!(Pin::new(&mut gather.stream).poll_read(cx, &mut part))?;
+            let count = part.filled().len();
+            buffer.advance(count);
+        } else {
+            ready!(Pin::new(&mut gather.stream).poll_read(cx, buffer))?;
+        }
         gather.read += buffer.filled().len() - before;
         Poll::Ready(Ok(()))
     }

@@ -7,6 +7,7 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::bind::{self, ListenSocket};
+use crate::memory_limit::limit_receive_buffer;
 use crate::service::Service;
 use crate::tls_settings::TlsSettings;
 use etched_net::gather_writes;
@@ -374,7 +376,7 @@ async fn accept_tls<S>(
     info: v3rpc::ConnectionRef,
 ) -> Result<(), Failure>
 where
-    S: AsyncRead + AsyncWrite + Unpin + Peek + 'static,
+    S: AsyncRead + AsyncWrite + Unpin + Peek + AsFd + 'static,
 {
     let (remote, stop) = (info.remote, info.stop.clone());
     let connection = |secure, common_name| Connection {
@@ -387,7 +389,7 @@ where
         upgraded: Upgraded::default(),
     };
     let Some(tls) = &endpoint.tls else {
-        return serve_connection(shared, connection(false, None), stream, stop).await;
+        return serve_connection(shared, connection(false, None), stream, S::as_fd, stop).await;
     };
     // Boxed, so that connections without TLS do not need space for it.
     let handshake = Box::pin(async {
@@ -409,11 +411,18 @@ where
     };
     match accepted? {
         Accepted::Plain(stream) => {
-            serve_connection(shared, connection(false, None), stream, stop).await
+            serve_connection(shared, connection(false, None), stream, S::as_fd, stop).await
         }
         Accepted::Secure(known) => {
             let connection = connection(true, known.common_name);
-            Box::pin(serve_connection(shared, connection, known.stream, stop)).await
+            Box::pin(serve_connection(
+                shared,
+                connection,
+                known.stream,
+                |tls| tls.get_ref().0.as_fd(),
+                stop,
+            ))
+            .await
         }
         Accepted::Refused => Ok(()),
     }
@@ -431,6 +440,7 @@ async fn serve_connection<S>(
     shared: Arc<Api>,
     connection: Connection,
     stream: S,
+    socket_of: SocketOf<S>,
     stop: watch::Receiver<bool>,
 ) -> Result<(), Failure>
 where
@@ -438,15 +448,20 @@ where
 {
     if connection.is_peers() {
         let stream = Idle::for_writes(stream, shared.config.raft_write_timeout);
-        return Box::pin(serve_stream(shared, connection, stream, stop)).await;
+        return Box::pin(serve_stream(shared, connection, stream, None, stop)).await;
     }
-    serve_stream(shared, connection, stream, stop).await
+    serve_stream(shared, connection, stream, Some(socket_of), stop).await
 }
 
+/// Finds the socket below a stream.
+type SocketOf<S> = fn(&S) -> BorrowedFd<'_>;
+
+/// `client_socket` is None for another member, whose buffers are not limited.
 async fn serve_stream<S>(
     shared: Arc<Api>,
     connection: Connection,
     stream: S,
+    client_socket: Option<SocketOf<S>>,
     stop: watch::Receiver<bool>,
 ) -> Result<(), Failure>
 where
@@ -471,6 +486,10 @@ where
         Service::Everything | Service::Http(_) => begins_http2,
     };
     if !is_http2 {
+        if let Some((socket_of, limit)) = client_socket.zip(shared.budgets().limit) {
+            socket.shorten_reads();
+            socket.with_stream(|reader| limit_receive_buffer(socket_of(reader.stream()), limit));
+        }
         return Box::pin(serve_by_hyper(shared, connection, socket, stop)).await;
     }
     let (api, remote) = (Arc::clone(&shared), connection.remote);

@@ -1,5 +1,6 @@
 //! Fits a member into its limits, logs what it chose, and warns if the keys need too much memory.
 
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,6 +66,20 @@ pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>)
         let bytes = (limit / SOCKETS).clamp(32 << 10, 4 << 20) as u32;
         // A socket that refuses the option still works.
         let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(bytes);
+    }
+}
+
+/// HTTP/1 has no flow control of its own, so a request that waits for memory fills the socket's receive buffer. The kernel
+/// would let that grow to megabytes. With HTTP/2, the windows of the streams limit what waits there.
+pub(crate) fn limit_receive_buffer(socket: BorrowedFd<'_>, limit: usize) {
+    /// So many full sockets would take the whole limit. Linux doubles the size.
+    const SOCKETS: usize = 1024;
+    /// A fixed size slows down distant clients, and a larger one would hold a whole request anyway.
+    const BYTES_MAX: usize = 1 << 20;
+    let bytes = (limit / SOCKETS / 2).max(64 << 10);
+    if bytes < BYTES_MAX {
+        // A socket that refuses the option still works.
+        let _ = socket2::SockRef::from(&socket).set_recv_buffer_size(bytes);
     }
 }
 

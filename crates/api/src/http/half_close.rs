@@ -131,6 +131,10 @@ impl<S> Reader<S> {
         Self { stream, half_close, end: None }
     }
 
+    pub const fn stream(&self) -> &S {
+        &self.stream
+    }
+
     /// Ready when the library may see the end.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.half_close.0.lock();
