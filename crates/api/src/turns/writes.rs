@@ -198,6 +198,20 @@ impl Writes {
         }
     }
 
+    /// Waits until this member has all committed writes. Earlier waits count for the timeout, unless writes succeeded.
+    pub(crate) async fn catch_up(&self) -> Result<(), Error> {
+        let since = Origin::begin_waiting();
+        let progress = since.max(self.turns.0.lock().rule.last_outcome);
+        let deadline = Some(progress + self.member.config.request_timeout());
+        loop {
+            match within(deadline, self.member.wait_for_linearizable_read()).await {
+                Ok(result @ (Ok(()) | Err(Error::Stopped))) => return result,
+                Ok(Err(Error::LeaderChanged)) => {}
+                _ => return Err(self.timeout(since)),
+            }
+        }
+    }
+
     /// When a write that waits `since` some time has to ask again.
     ///
     /// # Errors
@@ -213,7 +227,7 @@ impl Writes {
     }
 
     /// etcd's error for a write that has had no outcome `since` some time.
-    pub(crate) fn timeout(&self, since: Instant) -> Error {
+    fn timeout(&self, since: Instant) -> Error {
         self.member.proposal_outcome(Err(Elapsed), since.into_std()).err().unwrap_or(Error::Timeout)
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_apply::answer::Answer;
-use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
@@ -22,7 +21,6 @@ use super::whole_answer::{self, Reserved, as_txn, check_size, exceeded_limit};
 use crate::state::Api;
 use crate::state::memory::{SMALL_BYTES, Share, TICK};
 use etched_net::grpc::Framed;
-use etched_net::origin::Origin;
 
 /// A write that has passed its checks, with a quick estimate.
 pub(super) struct Write {
@@ -105,7 +103,7 @@ impl Write {
         credentials: &Credentials,
     ) -> Result<(Reserved, Option<Share>), Status> {
         if self.must_catch_up(shared) {
-            catch_up(shared).await?;
+            shared.writes.catch_up().await?;
             self.estimate = Estimator::quick(&shared.reader).txn(&self.decode()?);
         }
         if !self.estimate.is_rough
@@ -128,7 +126,7 @@ impl Write {
         let (bytes, pool) = (self.estimate.answer, &shared.memory.write_answers);
         if exceeded_limit(shared, bytes).is_some() {
             // Even a leader may have been replaced, and would measure keys that are deleted already.
-            catch_up(shared).await?;
+            shared.writes.catch_up().await?;
             if is_allowed() {
                 check_size(shared, self.estimate, || request.clone()).await?;
             }
@@ -152,18 +150,6 @@ impl Write {
             _ => txn::decode(body).ok(),
         };
         request.ok_or_else(|| Status::internal("etched: cannot decode a request again"))
-    }
-}
-
-/// Waits until this member has all committed writes.
-async fn catch_up(shared: &Api) -> Result<(), Error> {
-    let since = Origin::begin_waiting();
-    loop {
-        match shared.wait_for_linearizable_read().await {
-            result @ (Ok(()) | Err(Error::Stopped)) => return result,
-            Err(Error::LeaderChanged) if since.elapsed() < shared.config.request_timeout() => {}
-            Err(_) => return Err(shared.writes.timeout(since)),
-        }
     }
 }
 
