@@ -1,7 +1,7 @@
 package proxies
 
 // Clients that are awkward but legal must get from etched what they get from etcd, under each memory limit.
-// ETCHED_AWKWARD_SEED chooses other calls.
+// ETCHED_AWKWARD_SEED chooses other calls, and sends them to a cluster of two. On a busy machine, its elections fail writes.
 
 import (
 	"cmp"
@@ -11,6 +11,7 @@ import (
 	"hash/crc32"
 	"io"
 	"math/rand"
+	"net"
 	"os"
 	"regexp"
 	"strconv"
@@ -196,15 +197,26 @@ func awkwardCalls(t *testing.T, random *rand.Rand, conns []*grpc.ClientConn) (re
 	return results
 }
 
-// pair starts two members with the list and with a memory limit; 0 is none. Without the second there is no quorum.
-func pair(t *testing.T, kind Kind, limit int) (first, second *Server) {
-	cluster := PrepareCluster(t, []Kind{kind, kind})
-	if limit > 0 {
-		cluster.Members[0].SetEnv(fmt.Sprintf("GOMEMLIMIT=%dMiB", limit))
+// single starts a member with the list. It loses its quorum by the addition of a member that never answers.
+func single(t *testing.T, kind Kind, env []string, flags ...string) (server *Server, loseQuorum func()) {
+	server = StartIn(t, kind, env, flags...)
+	fillList(t, server)
+	return server, func() {
+		silent, err := net.Listen("tcp", "127.0.0.1:0")
+		require.NoError(t, err)
+		t.Cleanup(func() { silent.Close() })
+		_, err = pb.NewClusterClient(server.Dial(t)).MemberAdd(soon(t), &pb.MemberAddRequest{PeerURLs: []string{"http://" + silent.Addr().String()}})
+		require.NoError(t, err)
 	}
+}
+
+// pair starts two members with the list. The first loses its quorum when the second is killed.
+func pair(t *testing.T, kind Kind, env []string, flags ...string) (first *Server, loseQuorum func()) {
+	cluster := PrepareCluster(t, []Kind{kind, kind}, flags...)
+	cluster.Members[0].SetEnv(env...)
 	cluster.Begin(t)
 	fillList(t, cluster.Members[0])
-	return cluster.Members[0], cluster.Members[1]
+	return cluster.Members[0], cluster.Members[1].Kill
 }
 
 // requireWithin checks the peak of a server's memory. The pages of its program do not count.
@@ -227,12 +239,20 @@ func TestAwkwardClientsGetWhatEtcdGivesThem(t *testing.T) {
 	seed, err := strconv.ParseInt(cmp.Or(os.Getenv("ETCHED_AWKWARD_SEED"), "1"), 10, 64)
 	require.NoError(t, err)
 	t.Log("seed", seed)
+	start := single
+	if os.Getenv("ETCHED_AWKWARD_SEED") != "" {
+		start = pair
+	}
 	var rounds sync.WaitGroup
 	round := func(kind Kind, limit int) *[]string {
 		var results []string
 		rounds.Go(func() {
 			t.Run(fmt.Sprint(kind, "-", limit), func(t *testing.T) {
-				server, other := pair(t, kind, limit)
+				var env []string
+				if limit > 0 {
+					env = append(env, fmt.Sprintf("GOMEMLIMIT=%dMiB", limit))
+				}
+				server, loseQuorum := start(t, kind, env)
 				// etcd's own answers are the expected ones for calls through the proxy too.
 				proxy := server.Client
 				if kind == Etched {
@@ -241,7 +261,7 @@ func TestAwkwardClientsGetWhatEtcdGivesThem(t *testing.T) {
 				random := rand.New(rand.NewSource(seed))
 				conns := []*grpc.ClientConn{narrow(t, server.Client), narrow(t, proxy), narrow(t, proxy)}
 				results = awkwardCalls(t, random, conns)
-				other.Kill()
+				loseQuorum()
 				results = append(results, awkwardCalls(t, random, conns)...)
 				if limit > 0 {
 					requireWithin(t, server, limit)
@@ -300,24 +320,39 @@ func TestRangeStreamsOfOneConnectionCanBeReadOneAfterTheOther(t *testing.T) {
 	}
 }
 
-// The writes fill the memory for requests and that for answers. No clock is needed: a read that waits for them comes
-// after their timeout, and a write that waits twice comes after a write that is sent at that timeout.
-func TestWritesWithoutAQuorumHoldNoLocalReadUpAndFailTogether(t *testing.T) {
+// writesWithoutQuorum fills the memory for requests and that for answers. The channel gets the results of the writes.
+func writesWithoutQuorum(t *testing.T, flags ...string) (*Server, *grpc.ClientConn, chan string) {
 	NeedsEtched(t)
 	t.Parallel()
-	server, other := pair(t, Etched, 64)
-	other.Kill()
-	const count = 80
-	conn, failed := narrow(t, server.Client), make(chan string, count)
-	for n := range count {
-		call := beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: writing(n % 4 * 100_000), Failure: reading(firstKeys(2))})
+	server, loseQuorum := single(t, Etched, []string{"GOMEMLIMIT=64MiB"}, flags...)
+	loseQuorum()
+	conn, failed := narrow(t, server.Client), make(chan string, 80)
+	for n := range cap(failed) {
+		// A write whose range has no limit may first wait for its member to catch up.
+		keys := firstKeys(2)
+		keys.Limit = int64(n % 3)
+		call := beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: writing(n % 4 * 100_000), Failure: reading(keys)})
 		go func() { failed <- call.finish() }()
 	}
+	return server, conn, failed
+}
+
+// A read that waits for the writes comes after their timeout, which is 105 s here.
+func TestWritesWithoutAQuorumHoldNoLocalReadUp(t *testing.T) {
+	_, conn, failed := writesWithoutQuorum(t, "--election-timeout=50000")
 	for _, keys := range []int{1, 15} {
 		require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(keys)).finish(), fmt.Sprint(keys, " keys"))
 		require.Contains(t, beginCall(t, conn, "KV/Txn", &pb.TxnRequest{Success: reading(firstKeys(keys))}).finish(), fmt.Sprint(keys, " keys"))
 	}
 	require.Zero(t, len(failed), "the reads have waited for the writes")
+}
+
+// A write that waits twice fails after a write that is sent at the first timeout.
+func TestWritesWithoutAQuorumFailTogether(t *testing.T) {
+	server, conn, failed := writesWithoutQuorum(t)
+	count := cap(failed)
+	// After this answer, the server has seen all the writes.
+	require.Contains(t, beginCall(t, conn, "KV/Range", firstKeys(0)).finish(), "0 keys")
 	require.Equal(t, "timed out", <-failed)
 	require.Equal(t, "timed out", beginCall(t, narrow(t, server.Client), "KV/Txn", &pb.TxnRequest{Success: writing(1)}).finish())
 	require.Equal(t, count-1, len(failed))
