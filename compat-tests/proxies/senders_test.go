@@ -9,8 +9,10 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -54,38 +56,129 @@ func TestSendersOfLargeWritesWaitWithinTheMemoryLimit(t *testing.T) {
 	requireWithin(t, server, 128)
 }
 
-func TestSendersThatStallHoldNobodyUpAndCanContinue(t *testing.T) {
+func TestConnectionsWithHTTP1KeepNoLargeBuffers(t *testing.T) {
 	server := limitedServer(t, "64MiB")
+	// The server reads what follows the first value, and needs no time to decode it.
+	text := append([]byte(`{"key":"YQ=="}`), bytes.Repeat([]byte(" "), 2<<20)...)
+	for range 70 {
+		client := http.Client{Transport: &http.Transport{}, Timeout: patience}
+		defer client.CloseIdleConnections()
+		for range 2 {
+			answer, err := client.Post(server.URL()+"/v3/kv/range", "application/json", bytes.NewReader(text))
+			require.NoError(t, err)
+			body, _ := io.ReadAll(answer.Body)
+			answer.Body.Close()
+			require.Equal(t, http.StatusOK, answer.StatusCode, "%s", body)
+		}
+	}
+	// Idle connections must leave at least half of the limit.
+	requireWithin(t, server, 32)
+}
+
+// upload is a transaction of 1 MB that is sent only as far as the test says.
+type upload struct {
+	body *io.PipeWriter
+	rest []byte
+	// The status code, or the text of an error.
+	result chan string
+}
+
+// uploads returns a function that begins one more upload on the same connection.
+func uploads(t *testing.T, address string) func() *upload {
 	message, err := proto.Marshal(&pb.TxnRequest{Failure: writing(1_000_000)})
 	require.NoError(t, err)
 	framed := append([]byte{0, 0, byte(len(message) >> 16), byte(len(message) >> 8), byte(len(message))}, message...)
 	client := http.Client{Transport: &http.Transport{Protocols: new(http.Protocols), MaxConnsPerHost: 1}, Timeout: patience}
 	client.Transport.(*http.Transport).Protocols.SetUnencryptedHTTP2(true)
-	defer client.CloseIdleConnections()
-	const count, begun = 10, 100_000
-	var bodies []*io.PipeWriter
-	results := make(chan string, count)
-	for range count {
+	t.Cleanup(client.CloseIdleConnections)
+	return func() *upload {
 		from, body := io.Pipe()
+		t.Cleanup(func() { body.Close() })
+		result := make(chan string, 1)
 		go func() {
-			answer, err := client.Post(server.URL()+"/etcdserverpb.KV/Txn", "application/grpc", from)
+			answer, err := client.Post("http://"+address+"/etcdserverpb.KV/Txn", "application/grpc", from)
 			if err != nil {
-				results <- err.Error()
+				result <- err.Error()
 				return
 			}
 			defer answer.Body.Close()
 			_, _ = io.Copy(io.Discard, answer.Body)
-			results <- fmt.Sprint(answer.Header.Get("grpc-message"), answer.Trailer.Get("grpc-status"))
+			result <- fmt.Sprint(answer.Header.Get("grpc-message"), answer.Trailer.Get("grpc-status"))
 		}()
-		_, err := body.Write(framed[:begun])
-		require.NoError(t, err)
-		bodies = append(bodies, body)
+		return &upload{body, framed, result}
 	}
-	for n := range count {
-		body := bodies[count-1-n]
-		_, err := body.Write(framed[begun:])
-		require.NoError(t, err)
-		body.Close()
-		require.Equal(t, "0", <-results)
+}
+
+func (u *upload) send(bytes int) {
+	// If the call has failed, its result says why.
+	_, _ = u.body.Write(u.rest[:bytes])
+	u.rest = u.rest[bytes:]
+}
+
+func (u *upload) finish() string {
+	u.send(len(u.rest))
+	u.body.Close()
+	return <-u.result
+}
+
+// patientServer has 64 MiB. The time of a request follows the election timeout, and must not expire on a busy machine.
+func patientServer(t *testing.T) *Server {
+	NeedsEtched(t)
+	t.Parallel()
+	return StartIn(t, Etched, []string{"GOMEMLIMIT=64MiB"}, "--election-timeout=30000")
+}
+
+func TestSendersThatStallHoldNobodyUpAndCanContinue(t *testing.T) {
+	begin := uploads(t, patientServer(t).Client)
+	stalled := make([]*upload, 10)
+	for n := range stalled {
+		stalled[n] = begin()
+		stalled[n].send(100_000)
 	}
+	for _, sender := range slices.Backward(stalled) {
+		require.Equal(t, "0", sender.finish())
+	}
+}
+
+// The slow senders have all the memory for large writes, and are just too fast to count as stalled.
+func TestSlowSendersHoldNobodyUp(t *testing.T) {
+	server, slow := patientServer(t), make([]*upload, 8)
+	for n := range slow {
+		slow[n] = uploads(t, server.Client)()
+		slow[n].send(100_000)
+		// This waits until the first part has passed flow control, so the sender has its memory.
+		slow[n].send(1)
+	}
+	fast, result := uploads(t, server.Client)(), make(chan string, 1)
+	go func() { result <- fast.finish() }()
+	for pace := time.Tick(400 * time.Millisecond); len(result) == 0; <-pace {
+		for _, sender := range slow {
+			require.Greater(t, len(sender.rest), 9000, "the write has waited for the slow senders")
+			sender.send(9000)
+		}
+	}
+	require.Equal(t, "0", <-result)
+	for _, sender := range slow {
+		require.Equal(t, "0", sender.finish())
+	}
+}
+
+// The proxy needs 600 MB of memory for this test.
+func TestTheProxyRefusesOnlyLargeRequestsWhileTooManyAreIncomplete(t *testing.T) {
+	Needs(t, "$ETCHED_MUCH_MEMORY")
+	proxy := before(t, patientServer(t))
+	begin, stalled := uploads(t, proxy.Address), make([]*upload, 600)
+	for n := range stalled {
+		stalled[n] = begin()
+		stalled[n].send(999_000)
+	}
+	isAnswered := func(sender *upload) bool { return len(sender.result) > 0 }
+	Eventually(t, "a request is refused", func() bool { return slices.ContainsFunc(stalled, isAnswered) })
+	require.Equal(t, "etcdserver: too many requests", <-stalled[slices.IndexFunc(stalled, isAnswered)].result)
+	require.Contains(t, beginCall(t, narrow(t, proxy.Address), "KV/Range", firstKeys(1)).finish(), "0 keys")
+	for _, sender := range stalled[1:] {
+		sender.body.Close()
+	}
+	Eventually(t, "the memory is free again", func() bool { return begin().finish() == "0" })
+	require.Equal(t, "0", stalled[0].finish())
 }
