@@ -54,10 +54,8 @@ pub trait Overflowed: Debug + Send + Sync {
 pub struct ShelfLimits {
     /// An answer is large if it has more than this, divided by the number of streams.
     pub outboxes: usize,
-    /// Above this, the oldest answers move to the [`Overflow`].
+    /// Above this, the oldest answers move to the [`Overflow`]. If it is full, they stay in memory.
     pub budget: usize,
-    /// Above this, those that cannot move are dropped, and reading them fails.
-    pub most: usize,
 }
 
 /// See the module. The hub and each outbox have one reference.
@@ -97,7 +95,7 @@ pub(super) struct Handle {
     entries: Arc<Mutex<Entries>>,
     number: u64,
     /// Set before the entry is removed.
-    overflowed: OnceLock<io::Result<Box<dyn Overflowed>>>,
+    overflowed: OnceLock<Box<dyn Overflowed>>,
 }
 
 /// The bytes of the field `WatchResponse.events` that a client has not got yet.
@@ -151,23 +149,21 @@ impl Shelf {
             return;
         }
         let newest = self.entries.lock().last_number;
-        while let Some((number, entry, bytes)) = self.oldest_in_excess(newest) {
+        while let Some((number, entry)) = self.oldest_in_excess(newest) {
             if let Some(handle) = entry.handle.upgrade() {
                 let written = self.overflow.write(entry.length, &|range| entry.copy(range));
-                if written.is_err() && bytes <= self.limits.most {
-                    return;
-                }
+                // Closing its stream would free nothing, because the client would ask for the same events again.
+                let Ok(written) = written else { return };
                 handle.overflowed.get_or_init(|| written);
             }
             self.entries.lock().remove(number);
         }
     }
 
-    /// Also returns the bytes of all answers.
-    fn oldest_in_excess(&self, before: u64) -> Option<(u64, Arc<Entry>, usize)> {
+    fn oldest_in_excess(&self, before: u64) -> Option<(u64, Arc<Entry>)> {
         let entries = self.entries.lock();
         let (number, entry) = entries.all.range(..before).next()?;
-        (entries.bytes > self.limits.budget).then(|| (*number, Arc::clone(entry), entries.bytes))
+        (entries.bytes > self.limits.budget).then(|| (*number, Arc::clone(entry)))
     }
 }
 
@@ -240,14 +236,12 @@ impl ShelvedEvents {
     /// As [`Self::copy`], but this may wait for the disk.
     ///
     /// # Errors
-    /// The events could not be written or read. The stream has to fail, because it must not skip them.
+    /// The events cannot be read. The stream has to fail, because it must not skip them.
     pub fn read(&self, most: usize) -> io::Result<Bytes> {
         if let Some(piece) = self.copy(most) {
             return Ok(piece);
         }
-        match self.handle.overflowed.get().expect("set before the entry is removed") {
-            Ok(overflowed) => overflowed.read(self.range.start, most.min(self.remaining())),
-            Err(error) => Err(io::Error::other(error.to_string())),
-        }
+        let overflowed = self.handle.overflowed.get().expect("set before the entry is removed");
+        overflowed.read(self.range.start, most.min(self.remaining()))
     }
 }

@@ -71,8 +71,7 @@ impl Memory {
     /// The limits for large events. Without a memory limit, they all stay in memory.
     pub(crate) fn shelf(&self) -> Option<ShelfLimits> {
         let outboxes = self.events;
-        let part = |count| self.limit.map(|limit: usize| usize::max(limit / 32, outboxes) * count);
-        Some(ShelfLimits { outboxes, budget: part(2)?, most: part(8)? })
+        self.limit.map(|limit| ShelfLimits { outboxes, budget: outboxes.max(limit / 16) })
     }
 
     /// Bytes of the largest answer that a caller may get in one piece now.

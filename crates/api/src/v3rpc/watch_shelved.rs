@@ -63,8 +63,7 @@ impl ShelvedMessage {
 fn read(events: ShelvedEvents, caller: CallerId, bytes: usize) -> Reading {
     Box::pin(Origin::new(caller, false).scope(read_bytes(bytes, move || {
         events.read(bytes).map_err(|error| {
-            tracing::warn!(%error, "closed a slow watch stream, because the disk cannot keep its events");
-            Status::unavailable("etched: the client takes its large events too slowly")
+            Status::unavailable(format!("etched: cannot read large events back: {error}"))
         })
     })))
 }

@@ -34,10 +34,10 @@ impl Overflowed for Bytes {
     }
 }
 
-/// The budget has room for two values, and four may stay if the disk is full.
+/// The budget has room for two values.
 fn server(space: usize) -> (Server, Arc<AtomicUsize>) {
     let (server, space) = (Server::new(), Arc::new(AtomicUsize::new(space)));
-    let limits = ShelfLimits { outboxes: 0, budget: 50_000, most: 90_000 };
+    let limits = ShelfLimits { outboxes: 0, budget: 50_000 };
     server.hub.add_shelf(limits, Disk(Arc::clone(&space)));
     (server, space)
 }
@@ -102,15 +102,14 @@ fn many_clients_that_read_the_same_events_need_no_disk() {
 }
 
 #[test]
-fn with_a_full_disk_only_the_oldest_answers_beyond_the_last_limit_fail() {
+fn with_a_full_disk_all_answers_stay_in_memory() {
     let (mut server, _) = server(0);
     let streams = ["a", "b", "c", "d", "e", "f"].map(|key| {
         let stream = watching(&server, &watch_key(key));
         put_large(&mut server, &[key]);
         stream
     });
-    let fails = streams.map(|stream| read_all(&stream, usize::MAX).is_err());
-    assert_eq!(fails, [true, true, false, false, false, false]);
+    assert_eq!(streams.map(|stream| read_all(&stream, usize::MAX).unwrap().len()), [2; 6]);
 }
 
 #[test]
