@@ -19,7 +19,7 @@ const MIB: usize = 1 << 20;
 /// A lower limit gets the budgets of this one, because the largest requests have to fit.
 const LIMIT_MIN: usize = 64 * MIB;
 
-static ADOPTED: OnceLock<(Limits, Budgets)> = OnceLock::new();
+static ADOPTED: OnceLock<Limits> = OnceLock::new();
 
 /// A limit, and where it comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,25 +112,18 @@ impl Limits {
     }
 }
 
-/// Reads the limits of this process, unless that was done before. From now on [`get`] and [`cores`] follow them.
+/// Reads the limits of this process, unless that was done before. From now on [`cores`] follows them.
 pub fn adopt() -> &'static Limits {
     let read = || {
         let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
-        let limits = Limits::read(Path::new("/"), usable_cores(), variable);
-        let budgets = Budgets::within(limits.memory.map(|limit| limit.value));
-        (limits, budgets)
+        Limits::read(Path::new("/"), usable_cores(), variable)
     };
-    &ADOPTED.get_or_init(read).0
-}
-
-/// The budgets of this process.
-pub fn get() -> Budgets {
-    ADOPTED.get().map_or_else(|| Budgets::within(None), |(_, budgets)| *budgets)
+    ADOPTED.get_or_init(read)
 }
 
 /// The number of cores that this process should keep busy at most.
 pub fn cores() -> usize {
-    ADOPTED.get().map_or_else(usable_cores, |(limits, _)| limits.cores.value)
+    ADOPTED.get().map_or_else(usable_cores, |limits| limits.cores.value)
 }
 
 /// The standard library reads the affinity, and the CPU quota of both versions of cgroups.

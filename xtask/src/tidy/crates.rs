@@ -300,7 +300,7 @@ const RULES: [CrateRule; 38] = [
     CrateRule { name: "etched-exposition", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule {
         name: "etched-net",
-        may_use: &["etched-budgets", "etched-exposition", "etched-proto", "etched-tls"],
+        may_use: &["etched-exposition", "etched-proto", "etched-tls"],
         must_not_reach: &["raft", "redb"],
     },
     CrateRule { name: "etched-cli", may_use: &["etched-cluster"], must_not_reach: &NET },
