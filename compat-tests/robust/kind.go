@@ -47,7 +47,7 @@ func (p programs) convert(data string, to kind) error {
 		return nil
 	}
 	made := data + ".new"
-	output, err := exec.Command(p.tool, "migrate", "--to", "etcd", "--data-dir", data, "--out-dir", made).CombinedOutput()
+	output, err := exec.Command(p.tool, "migrate", "--to", release(), "--data-dir", data, "--out-dir", made).CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("etchedutl migrate: %w: %s", err, output)
 	}

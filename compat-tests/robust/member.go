@@ -120,7 +120,7 @@ func (m *member) launch(all programs) error {
 		return err
 	}
 	defer log.Close()
-	cmd := exec.Command(all.of(m.kind), m.flags...)
+	cmd := exec.Command(all.of(m.kind), flagsOf(m.kind, m.flags)...)
 	if all.clock != "" {
 		cmd.Env = append(os.Environ(), "LD_PRELOAD="+all.clock, "CLOCK_SHIFT="+m.clock())
 	}

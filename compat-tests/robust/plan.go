@@ -84,7 +84,7 @@ func newPlan(seed int64, only string) plan {
 	if only == migration || only == "" && seed%migrationEvery == 0 {
 		return migrationPlan(seed, rng)
 	}
-	if only == progress || only == "" && seed%progressEvery == 3 {
+	if only == progress || only == "" && seed%progressEvery == 3 && !beside35 {
 		return progressPlan(seed, rng)
 	}
 	if only == withNames || only == "" && seed >= firstWithNames && (seed-firstWithNames)%namesEvery == 0 {
@@ -130,6 +130,9 @@ func newPlan(seed int64, only string) plan {
 
 // kinds of the members: those of one round in four are by chance etcd's.
 func kinds(rng *rand.Rand) []kind {
+	if beside35 {
+		return mixture(rng)
+	}
 	all := slices.Repeat([]kind{etched}, []int{1, 3, 3, 3, 5}[rng.Intn(5)])
 	if rng.Intn(4) == 0 {
 		for at := range all {

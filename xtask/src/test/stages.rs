@@ -74,6 +74,7 @@ pub(super) const STAGES: &[Stage] = &[
     stage("common-tls", Set::All, Lane::Alone, || common(&["--tls=TLS"])),
     stage("clients", Set::All, Lane::Alone, || parts(&["clients"])),
     stage("etcd-newest", Set::All, Lane::Alone, etcd_newest),
+    stage("etcd-older", Set::All, Lane::Alone, etcd_older),
     stage("kube-newest", Set::All, Lane::Alone, || parts(&["kube"])),
     stage("upgrades", Set::All, Lane::Alone, upgrades),
     stage("dist", Set::All, Lane::Alone, dist),
@@ -247,6 +248,16 @@ fn fixtures() -> Plan {
 
 fn etcd_newest() -> Plan {
     parts(&["--newest-etcd", "--only=Etcd38|NewerEtcd", "ctl", "clusters"])
+}
+
+/// The long tests with etcd 3.5.
+fn etcd_older() -> Plan {
+    let mut plan = parts(&["--only=Etcd35|MoveFromBitnami", "kube-apiserver"]);
+    plan.tests[0].env("ETCHED_LONG_MOVES", "1");
+    let faults = parts(&["--seed=1", "--rounds=25", "--minutes=60", "robust"]);
+    plan.builds.extend(faults.builds);
+    plan.tests.push(through(&["env", "ETCHED_BESIDE_35=1"], &faults.tests[0]));
+    plan
 }
 
 fn upgrades() -> Plan {
