@@ -133,7 +133,8 @@ async fn kept_or_new(
     url: &PeerUrl,
     timeout: Duration,
 ) -> Result<SendRequest<RequestBody>, Error> {
-    if let Some(sender) = dialer.kept.take(name, timeout) {
+    // Also after a pause, because it may be impossible to make another connection.
+    if let Some(sender) = dialer.kept.take(name, Duration::MAX) {
         return Ok(sender);
     }
     let (sender, connection) = dialer.dial(url, timeout + IO_TIMEOUT).await?;
