@@ -191,6 +191,13 @@ func TestFloodsOfDistantMembersChangeNoLeader(t *testing.T) {
 			}
 			changes := term(t, members[0]) - before
 			t.Logf("%d small puts, %d large puts, %d lists; %d new terms, %d handovers", small, big, reads, changes, handovers(members))
+			for _, s := range members {
+				for line := range strings.Lines(s.Log()) {
+					if strings.Contains(line, givesUp) {
+						t.Log(line)
+					}
+				}
+			}
 			require.Positive(t, min(small, big, reads))
 			require.Zero(t, changes)
 		})

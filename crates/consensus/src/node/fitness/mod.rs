@@ -23,8 +23,9 @@ const STARVED: Duration = Duration::from_millis(75);
 const JUDGED_ROUNDS: usize = 5;
 /// It asks for offers after so many late rounds.
 const ASKS_AFTER: usize = 3;
-/// The ticks of its successor must be so many times less late.
+/// The ticks of its successor must be so many times less late, and at most so late.
 const BETTER_TIMES: u32 = 10;
+const PUNCTUAL: Duration = Duration::from_millis(20);
 /// Rounds in which a leader must get prompt offers, but no answers to its large probes.
 const OFFERED_ROUNDS: u32 = 2;
 /// Rounds after which a question, an offer or a passed probe does not count any more.
@@ -242,7 +243,7 @@ impl Fitness {
         let own = *self.pace.lateness.iter().min().filter(|_| late_rounds == JUDGED_ROUNDS)?;
         let successor = leading.best(|follower, offer| {
             self.within(STALE_ROUNDS, offer.asked, now)
-                && offer.lateness <= own / BETTER_TIMES
+                && offer.lateness <= PUNCTUAL.min(own / BETTER_TIMES)
                 && follower.matched >= self.pace.commits[1]
         })?;
         Some(Verdict { trouble: Trouble::Starved, successor })

@@ -128,7 +128,8 @@ fn members_without_trouble_send_no_probes() {
 #[test]
 fn the_leader_stays_unless_another_member_is_far_less_starved() {
     stays(Scene { period: |_, _| 400, ..WELL });
-    stays(Scene { period: |id, _| if id == 0 { 400 } else { 140 }, ..WELL });
+    stays(Scene { period: |id, _| if id == 0 { 200 } else { 120 }, ..WELL });
+    stays(Scene { period: |id, _| if id == 0 { 900 } else { 140 }, ..WELL });
     stays(Scene { period: |id, _| if id == 0 { 160 } else { 100 }, ..WELL });
     stays(Scene { period: |id, _| if id == 0 { 100 } else { 400 }, ..WELL });
 }
