@@ -54,7 +54,14 @@ var nameServerFaults = []fault{
 func nameServer(what string, begin func(c *cluster)) fault {
 	return fault{name: "the name server " + what, run: func(c *cluster, _ *rand.Rand, span time.Duration) error {
 		begin(c)
-		time.Sleep(span)
+		time.Sleep(span / 3)
+		// Renewals then take ways that they have not used yet.
+		if leader := c.leader(); leader != nil {
+			ctx, cancel := context.WithTimeout(context.Background(), busy)
+			defer cancel()
+			_, _ = leader.kv.MoveLeader(ctx, c.without(leader)[0].id.Load())
+		}
+		time.Sleep(span * 2 / 3)
 		c.announce()
 		return nil
 	}}
@@ -72,8 +79,7 @@ var certificateFaults = []fault{
 	}},
 	{name: "a renewal that stops halfway", run: func(c *cluster, rng *rand.Rand, span time.Duration) (err error) {
 		for _, m := range c.list() {
-			file := c.fileOf(m, []string{"peer.crt", "peer-ca.crt"}[rng.Intn(2)])
-			err = errors.Join(err, os.Truncate(file, 200*rng.Int63n(2)))
+			err = errors.Join(err, os.Truncate(c.fileOf(m, "peer.crt"), rng.Int63n(300)), os.Truncate(c.fileOf(m, "peer-ca.crt"), 0))
 		}
 		return errors.Join(err, c.reconnect(span), c.administer("renew"))
 	}},
