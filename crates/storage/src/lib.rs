@@ -65,6 +65,8 @@ mod retired;
 mod saved_index;
 mod scan;
 mod storage;
+#[cfg(test)]
+mod tests;
 mod trees;
 mod types;
 mod view;

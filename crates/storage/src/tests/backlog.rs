@@ -1,0 +1,115 @@
+//! Writes that wait for space, and blocks that go back to the volume.
+
+use std::io::ErrorKind::{FileTooLarge, Other, StorageFull};
+use std::sync::Arc;
+
+use redb::StorageBackend;
+
+use super::disk::{Disk, File, PAGE, adding, checkpoint, filled, mains, removing};
+use crate::pages::VolumeFile;
+use crate::trees::{self, BLOCK};
+use crate::{Commit, Durability, Margin, Options};
+
+/// A full file that waits for a write, a sync, a new length and another write.
+fn waiting() -> (File, VolumeFile) {
+    let file = File::of(vec![1; 6]);
+    let volume = VolumeFile::new(Arc::new(file.clone()), true);
+    file.get().fails = Some(("w", StorageFull));
+    volume.write(2, &[2, 3, 4]).and_then(|()| volume.sync_data()).unwrap();
+    volume.set_len(10).and_then(|()| volume.write(7, &[5, 6])).unwrap();
+    (file, volume)
+}
+
+#[test]
+fn waiting_writes_are_read_and_later_reach_the_file_in_their_order() {
+    let ((file, volume), wanted) = (waiting(), [1, 1, 2, 3, 4, 1, 0, 5, 6, 0]);
+    assert_eq!((volume.len().unwrap(), volume.backlog()), (10, (4, PAGE)));
+    for (offset, wanted) in (0..).zip(wanted.windows(3)) {
+        let mut read = [9; 3];
+        volume.read(offset, &mut read).unwrap();
+        assert_eq!(read, wanted);
+    }
+    assert!(!volume.catch_up().unwrap());
+    file.get().fails = None;
+    assert!(volume.catch_up().unwrap() && !volume.has_backlog());
+    assert_eq!(file.take_steps(), "wslw");
+    assert_eq!(file.get().bytes, wanted);
+}
+
+#[test]
+fn only_a_write_that_lacks_space_is_repeated() {
+    for fails in [("s", StorageFull), ("w", Other)] {
+        let (file, volume) = waiting();
+        file.get().fails = Some(fails);
+        assert!(volume.catch_up().is_err());
+    }
+    for (outlasts_full_disk, error) in [(true, Other), (true, FileTooLarge), (false, StorageFull)] {
+        let disk = Disk::default();
+        let storage = disk.open_with(Options { outlasts_full_disk, ..Options::default() }).unwrap();
+        disk.file().get().fails = Some(("w", error));
+        assert!(storage.commit(&adding(0..1, 1), Durability::Checkpoint).is_err());
+        assert_eq!(
+            (storage.has_failed_for_space(), storage.damage()),
+            (error == StorageFull, None)
+        );
+    }
+}
+
+#[test]
+fn a_checkpoint_that_waits_is_reported_and_no_commit_follows_it() {
+    let disk = Disk::default();
+    let storage =
+        disk.open_with(Options { outlasts_full_disk: true, ..Options::default() }).unwrap();
+    disk.file().get().fails = Some(("w", StorageFull));
+    checkpoint(&storage, adding(0..1, 1));
+    assert!(storage.has_backlog());
+    assert!(
+        (7 << 20..8 << 20).contains(&disk.get().reserved),
+        "it has tried a little of its margin"
+    );
+    assert!(storage.commit(&adding(1..2, 1), Durability::Buffered).unwrap_err().is_no_space());
+    disk.file().get().fails = None;
+    assert!(storage.has_space_for(0, Margin::None).unwrap() && !storage.has_backlog());
+    assert_eq!(mains(&disk.killed().open().unwrap().view()).unwrap(), [0]);
+}
+
+#[test]
+fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_has_it() {
+    let (disk, storage) = filled(80, 990);
+    let (file, volume) = (disk.file(), storage.writer().file.pages.medium().unwrap());
+    let give_back = |bytes| {
+        let mut blocks = Vec::new();
+        let punch = |runs: &[std::ops::Range<u64>]| {
+            blocks.extend(runs.iter().flat_map(|run| run.start / PAGE..run.end / PAGE));
+            Some(blocks.len() as u64 * PAGE)
+        };
+        volume.give_back(bytes, punch).unwrap();
+        blocks
+    };
+    volume.search().unwrap();
+    for commit in [removing(0..76), Commit::default(), Commit::default(), Commit::default()] {
+        checkpoint(&storage, commit);
+    }
+    let used = trees::used_blocks(&file).unwrap().unwrap();
+    let mut free: Vec<u64> =
+        (0..used.len() as u64).filter(|block| !used[*block as usize]).collect();
+    volume.write(free.remove(3) * PAGE, &[1; BLOCK]).unwrap();
+    // redb also writes its header without a new checkpoint.
+    let header = file.get().bytes[..320].to_vec();
+    volume.write(0, &header).unwrap();
+    let length = file.len().unwrap();
+    assert_eq!([volume.search().unwrap(), volume.search().unwrap()], [Some(length), None]);
+    let bytes = free.len() as u64 * PAGE;
+    assert_eq!(
+        [u64::MAX, length - PAGE].map(|taken| volume.free_bytes(taken, 1)),
+        [bytes, bytes - PAGE]
+    );
+    let mut given = give_back(PAGE);
+    assert!((1..=8).contains(&given.len()));
+    given.extend(give_back(u64::MAX));
+    given.sort_unstable();
+    assert_eq!(given, free);
+    checkpoint(&storage, Commit::default());
+    volume.search().unwrap();
+    assert!(give_back(u64::MAX).iter().all(|block| !free.contains(block)));
+}

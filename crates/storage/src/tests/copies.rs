@@ -1,0 +1,72 @@
+//! When a copy replaces the file, and what it contains.
+
+use super::disk::{Disk, MIB, adding, at, checkpoint, filled, mains, removing};
+use crate::{Commit, Error, Options, Table};
+
+#[test]
+fn a_copy_gets_the_changes_behind_it_and_the_old_file_stays_for_its_readers() {
+    let (disk, storage) = filled(10, 100);
+    let (reader, mut copy) = (storage.view(), storage.begin_defragment().unwrap());
+    assert!(copy.step_during_writes(500).unwrap());
+    assert_eq!(copy.records(), 5);
+    let rows = vec![(Table::Lease, "id".into(), Some("lease".into()))];
+    checkpoint(&storage, Commit { rows, ..removing([1, 4, 5]) });
+    assert!(!copy.step_during_writes(800).unwrap(), "only half of that was left");
+    checkpoint(&storage, adding(10..11, 100));
+    let file = disk.get().copy.clone().unwrap();
+    file.take_steps();
+    // Most of the copy is synced before commits have to wait.
+    let old = copy.finish(|| file.take_steps().contains('s')).unwrap();
+    assert!(old.is_read() && reader.get(at(1)).unwrap().is_some());
+    drop(reader);
+    assert!(!old.is_read());
+    assert_eq!(storage.sizes().unwrap().received_bytes, 11 * 125);
+    let storage = disk.killed().open().unwrap();
+    assert_eq!(mains(&storage.view()).unwrap(), [0, 2, 3, 6, 7, 8, 9, 10]);
+    assert_eq!(storage.rows(Table::Lease).unwrap().len(), 1);
+}
+
+#[test]
+fn a_copy_has_checksums_of_its_own() {
+    let options = Options { cache_bytes: 0, sums: Some(Default::default()), ..Options::default() };
+    let storage = Disk::default().open_with(options).unwrap();
+    checkpoint(&storage, adding(0..40, 990));
+    checkpoint(&storage, removing(0..9));
+    storage.begin_defragment().unwrap().step(usize::MAX).unwrap();
+    storage.check_pages(0, 1 << 30).unwrap();
+}
+
+#[test]
+fn a_copy_without_space_is_removed_and_never_waits_in_memory() {
+    let disk = Disk::default();
+    let storage =
+        disk.open_with(Options { outlasts_full_disk: true, ..Options::default() }).unwrap();
+    disk.get().new_files_are_full = true;
+    assert!(matches!(storage.defragment(), Err(Error::NoSpace { usable: true, .. })));
+    assert!(disk.get().copy.is_none() && storage.check().is_ok());
+}
+
+#[test]
+fn nothing_is_written_after_a_rename_that_may_have_happened() {
+    let (disk, storage) = filled(1, 1);
+    disk.get().install_fails = true;
+    assert!(storage.defragment().is_err() && storage.check().is_err());
+}
+
+#[test]
+fn a_copy_needs_space_only_for_what_it_still_lacks() {
+    let (disk, storage) = filled(100, 15_000);
+    storage.check_space_for_copy().unwrap();
+    assert_eq!(storage.uncounted_bytes(), 0);
+    let (needed, margin) = (storage.bytes_for_copy().unwrap(), disk.get().reserved);
+    assert!((1_700_000..2 * MIB).contains(&(needed - margin)), "{needed}");
+    let mut copy = storage.begin_defragment().unwrap();
+    for (lacking, fits) in [(1, false), (0, true), (500_000, false), (300_000, true)] {
+        disk.get().available = Some(needed - lacking);
+        assert_eq!(copy.step(if lacking == 0 { 300_000 } else { 1 }).is_ok(), fits, "{lacking}");
+    }
+    assert!(!copy.step_quickly().unwrap());
+    assert_eq!(copy.records(), 100);
+    copy.finish(|| true).unwrap();
+    assert_eq!(storage.uncounted_bytes(), 0);
+}

@@ -1,0 +1,244 @@
+//! A medium in memory whose bytes, errors and free space a test sets, and records for it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::{ControlFlow, Range};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
+
+use etched_fuzz::Rng;
+use etched_mvcc::{Record, Revision};
+use redb::StorageBackend;
+
+use crate::trees::BLOCK;
+use crate::{Commit, DiskSpace, Durability, Medium, Options, Result, Storage, View};
+
+pub(super) const PAGE: u64 = BLOCK as u64;
+pub(super) const MIB: u64 = 1 << 20;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct File(Arc<Mutex<Contents>>);
+
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    pub(super) bytes: Vec<u8>,
+    /// The letters `w`, `l`, `s` and `c` for each write, new length, sync and close.
+    pub(super) steps: String,
+    /// The blocks that are no holes.
+    taken: BTreeSet<u64>,
+    pub(super) reads: usize,
+    /// The steps that fail, and their error.
+    pub(super) fails: Option<(&'static str, io::ErrorKind)>,
+}
+
+impl File {
+    pub(super) fn of(bytes: Vec<u8>) -> Self {
+        Self(Arc::new(Mutex::new(Contents { bytes, ..Contents::default() })))
+    }
+
+    pub(super) fn get(&self) -> MutexGuard<'_, Contents> {
+        self.0.lock().unwrap()
+    }
+
+    pub(super) fn take_steps(&self) -> String {
+        std::mem::take(&mut self.get().steps)
+    }
+
+    /// Changes the number of rows in a page. A second call undoes that.
+    pub(super) fn flip(&self, block: u64) {
+        self.get().bytes[block as usize * BLOCK + 2] ^= 1;
+    }
+
+    fn step(&self, step: char) -> io::Result<MutexGuard<'_, Contents>> {
+        let mut contents = self.get();
+        if let Some((_, kind)) = contents.fails.filter(|(steps, _)| steps.contains(step)) {
+            return Err(kind.into());
+        }
+        contents.steps.push(step);
+        Ok(contents)
+    }
+}
+
+impl StorageBackend for File {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.get().bytes.len() as u64)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let (mut contents, offset) = (self.get(), offset as usize);
+        contents.reads += 1;
+        out.copy_from_slice(
+            contents.bytes.get(offset..offset + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?,
+        );
+        Ok(())
+    }
+
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        self.get().taken.retain(|block| block * PAGE < length);
+        // `resize` is slow without optimisation.
+        let (bytes, mut new) = (&mut self.step('l')?.bytes, vec![0; length as usize]);
+        bytes.truncate(new.len());
+        new[..bytes.len()].copy_from_slice(bytes);
+        *bytes = new;
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.step('s').map(drop)
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.step('w')?.bytes[offset as usize..][..data.len()].copy_from_slice(data);
+        self.get().taken.extend(offset / PAGE..(offset + data.len() as u64).div_ceil(PAGE));
+        Ok(())
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.step('c').map(drop)
+    }
+}
+
+/// A volume of 64 MiB.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Disk(Arc<Mutex<Folder>>);
+
+#[derive(Debug, Default)]
+pub(super) struct Folder {
+    main: Option<File>,
+    pub(super) copy: Option<File>,
+    /// Writes do not change it. None is all of the volume.
+    pub(super) available: Option<u64>,
+    /// Whether it can make holes. With None, the file takes no space.
+    pub(super) holes: Option<bool>,
+    pub(super) reserved: u64,
+    pub(super) new_files_are_full: bool,
+    /// The sync after a rename fails.
+    pub(super) install_fails: bool,
+}
+
+impl Disk {
+    pub(super) fn get(&self) -> MutexGuard<'_, Folder> {
+        self.0.lock().unwrap()
+    }
+
+    pub(super) fn file(&self) -> File {
+        self.get().main.clone().unwrap()
+    }
+
+    /// What a kill would leave.
+    pub(super) fn killed(&self) -> Self {
+        let disk = Self::default();
+        disk.get().main = Some(File::of(self.file().get().bytes.clone()));
+        disk
+    }
+
+    pub(super) fn open_with(&self, options: Options) -> Result<Storage> {
+        Storage::open_on(Arc::new(self.clone()), options).map(|(storage, _)| storage)
+    }
+
+    /// Without a cache, each read reaches the file.
+    pub(super) fn open(&self) -> Result<Storage> {
+        self.open_with(Options { cache_bytes: 0, ..Options::default() })
+    }
+}
+
+impl Medium for Disk {
+    fn name(&self) -> String {
+        "db".to_owned()
+    }
+
+    fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>> {
+        Ok(self.get().main.clone().map(|file| Box::new(file) as _))
+    }
+
+    fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
+        let (file, mut folder) = (File::default(), self.get());
+        file.get().fails = folder.new_files_are_full.then_some(("w", io::ErrorKind::StorageFull));
+        folder.copy = Some(file.clone());
+        Ok(Box::new(file))
+    }
+
+    fn discard_copy(&self) -> io::Result<()> {
+        self.get().copy = None;
+        Ok(())
+    }
+
+    fn install_copy(&self) -> io::Result<()> {
+        let mut folder = self.get();
+        folder.main = folder.copy.take();
+        if folder.install_fails { Err(io::Error::other("a bad disk")) } else { Ok(()) }
+    }
+
+    fn punch(&self, ranges: &[Range<u64>]) -> io::Result<()> {
+        if self.get().holes != Some(true) {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let file = self.file();
+        for block in ranges.iter().flat_map(|range| range.start / PAGE..range.end / PAGE) {
+            if file.get().taken.remove(&block) {
+                file.get().bytes[block as usize * BLOCK..][..BLOCK].copy_from_slice(&[0; BLOCK]);
+            }
+        }
+        Ok(())
+    }
+
+    fn reserve(&self, bytes: u64) {
+        self.get().reserved = bytes;
+    }
+
+    fn reserved(&self) -> u64 {
+        self.get().reserved
+    }
+
+    fn space(&self) -> io::Result<DiskSpace> {
+        let blocks = self.file().get().taken.len() as u64;
+        let taken = self.get().holes.map_or(0, |_| blocks * PAGE);
+        Ok(DiskSpace {
+            available: self.get().available.unwrap_or(64 * MIB),
+            taken,
+            total: 64 * MIB,
+        })
+    }
+}
+
+pub(super) fn at(main: i64) -> Revision {
+    Revision::start_of(main)
+}
+
+/// A record that cannot be compressed.
+pub(super) fn record(length: usize) -> Record {
+    static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let mut rng = Rng::new(1);
+        (0..3000).map(|_| rng.next_u64().to_le_bytes()).collect::<Vec<_>>().into_flattened()
+    });
+    Record { tombstone: false, bytes: NOISE[..length].into() }
+}
+
+pub(super) fn adding(mains: Range<i64>, length: usize) -> Commit {
+    Commit { records: mains.map(|main| (at(main), record(length))).collect(), ..Commit::default() }
+}
+
+pub(super) fn removing(mains: impl IntoIterator<Item = i64>) -> Commit {
+    Commit { removed: mains.into_iter().map(at).collect(), ..Commit::default() }
+}
+
+pub(super) fn checkpoint(storage: &Storage, commit: Commit) {
+    storage.commit(&commit, Durability::Checkpoint).unwrap();
+}
+
+/// A store with records of this length, from revision 0 on.
+pub(super) fn filled(count: i64, length: usize) -> (Disk, Storage) {
+    let disk = Disk::default();
+    let storage = disk.open().unwrap();
+    checkpoint(&storage, adding(0..count, length));
+    (disk, storage)
+}
+
+/// The main revisions of all records.
+pub(super) fn mains(view: &View) -> Result<Vec<i64>> {
+    let mut found = Vec::new();
+    view.scan(at(0), at(i64::MAX), &mut |revision, _| {
+        found.push(revision.main);
+        ControlFlow::Continue(())
+    })?;
+    Ok(found)
+}

@@ -1,0 +1,81 @@
+//! Files of the real file system, and their errors.
+
+use std::fs;
+
+use rustix::io::Errno;
+
+use super::disk::PAGE;
+use crate::medium::FileMedium;
+use crate::read_only::ReadOnlyMedium;
+use crate::trees::BLOCK;
+use crate::{Error, Medium};
+
+#[test]
+fn only_a_failed_read_of_a_sector_is_damage() {
+    let is_damage = |(action, code): (_, Errno)| {
+        Error::Io { file: String::new(), action, source: code.into() }.is_damage()
+    };
+    assert_eq!(
+        [("read", Errno::IO), ("write", Errno::IO), ("read", Errno::ACCESS)].map(is_damage),
+        [true, false, false]
+    );
+}
+
+#[test]
+fn a_file_that_cannot_be_opened_does_not_count_as_missing() {
+    let folder = tempfile::tempdir().unwrap();
+    assert!(FileMedium::new(folder.path()).open_main().is_err());
+    assert!(ReadOnlyMedium::new(folder.path()).open_main().is_err());
+    assert!(FileMedium::new(&folder.path().join("missing/db")).space().is_err());
+    FileMedium::new("a name without a folder".as_ref()).space().unwrap();
+}
+
+#[test]
+fn a_file_that_has_taken_the_name_of_the_store_gets_no_holes() {
+    let folder = tempfile::tempdir().unwrap();
+    let [path, other] = ["db", "other"].map(|name| folder.path().join(name));
+    let (mut bytes, hole) = (vec![1; 8 * BLOCK], 2 * PAGE..3 * PAGE);
+    fs::write(&path, &bytes).and_then(|()| fs::write(&other, &bytes)).unwrap();
+    let (medium, reader) = (FileMedium::new(&path), ReadOnlyMedium::new(&path));
+    let _open = (medium.open_main().unwrap(), reader.open_main().unwrap());
+    match medium.punch(std::slice::from_ref(&hole)) {
+        Ok(()) => bytes[2 * BLOCK..3 * BLOCK].fill(0),
+        Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::Unsupported),
+    }
+    assert!(fs::read(&path).unwrap() == bytes && medium.is_unreplaced());
+    fs::rename(&other, &path).unwrap();
+    assert!(
+        medium.punch(&[hole]).is_err() && !medium.is_unreplaced() && !reader.is_main().unwrap()
+    );
+    assert!(!fs::read(&path).unwrap().contains(&0));
+}
+
+#[test]
+fn a_write_over_a_file_that_is_only_read_keeps_the_rest_of_its_block() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, [[1; BLOCK], [2; BLOCK], [3; BLOCK]].as_flattened()).unwrap();
+    let medium = ReadOnlyMedium::new(file.path());
+    let (overlay, mut read) = (medium.open_main().unwrap().unwrap(), [0; 2]);
+    overlay.write(2 * PAGE, &[9]).and_then(|()| overlay.read(2 * PAGE, &mut read)).unwrap();
+    assert_eq!(read, [9, 3]);
+    assert!(medium.install_copy().is_err() && medium.name() == file.path().to_str().unwrap());
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_start_gets_the_margin_in_steps() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut medium = FileMedium::new(file.path());
+    medium.margin = Some(file.path().into());
+    medium.reserve(6 << 20);
+    // Not every file system reserves blocks.
+    let probe = tempfile::tempfile().unwrap();
+    let _ = rustix::fs::fallocate(&probe, rustix::fs::FallocateFlags::KEEP_SIZE, 0, PAGE);
+    if std::os::unix::fs::MetadataExt::blocks(&probe.metadata().unwrap()) > 0 {
+        assert_eq!(
+            [medium.reserved(), medium.space().unwrap().taken].map(|bytes| bytes >> 20),
+            [6; 2]
+        );
+        assert_eq!([(); 3].map(|()| crate::release_margin(file.path())), [true, true, false]);
+    }
+}

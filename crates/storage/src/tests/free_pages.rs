@@ -1,0 +1,86 @@
+//! When the store keeps its free pages and its margin, and when it gives them to the volume.
+
+use std::io::ErrorKind::StorageFull;
+
+use super::disk::{Disk, MIB, adding, checkpoint, mains, removing};
+use crate::{Commit, Margin, Medium, Options, Storage};
+
+/// A store with a margin of 8 MiB, and a little more than so many MiB of free pages.
+fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
+    let (disk, count) = (Disk::default(), 64 * mib + 8);
+    disk.get().holes = Some(holes);
+    let storage =
+        disk.open_with(Options { outlasts_full_disk: true, ..Options::default() }).unwrap();
+    // The last records keep the file from getting shorter.
+    for commit in
+        [adding(0..count, 16_400), removing(1..count - 1), Commit::default(), Commit::default()]
+    {
+        checkpoint(&storage, commit);
+    }
+    (disk, storage)
+}
+
+/// The MiB that the store's file and its margin have after `work` on a volume with so many MiB.
+fn owned_after<T>(
+    disk: &Disk,
+    available: u64,
+    work: impl FnOnce() -> crate::Result<T>,
+) -> (T, [u64; 2]) {
+    disk.get().available = Some(available * MIB);
+    (work().unwrap(), [disk.space().unwrap().taken / MIB, disk.reserved() / MIB])
+}
+
+#[test]
+fn free_pages_become_holes_when_a_commit_needs_them_unless_another_program_would_take_them() {
+    for (holes, available, wanted, outcome) in [
+        (true, 64, 2, (true, [2, 8])),
+        (true, 12, 2, (true, [2, 4])),
+        (true, 11, 2, (true, [0, 4])),
+        (true, 20, 11, (true, [0, 8])),
+        (true, 8, 2, (true, [2, 8])),
+        (true, 8, 3, (false, [2, 8])),
+        (false, 9, 3, (true, [2, 4])),
+    ] {
+        let (disk, storage) = emptied(2, holes);
+        let found =
+            owned_after(&disk, available, || storage.has_space_for(wanted * MIB, Margin::Data));
+        assert_eq!(found, outcome, "{wanted} of {available} MiB");
+        assert_eq!(mains(&disk.killed().open().unwrap().view()).unwrap().len(), 2);
+    }
+}
+
+#[test]
+fn the_log_gets_space_only_if_half_of_the_margin_stays() {
+    let (disk, storage) = emptied(0, true);
+    for (available, outcome) in
+        [(14, (false, [0, 8])), (8, (false, [0, 8])), (11, (true, [0, 6])), (9, (true, [0, 4]))]
+    {
+        assert_eq!(
+            owned_after(&disk, available, || storage.release_for_log()),
+            outcome,
+            "{available} MiB"
+        );
+    }
+    let (disk, storage) = emptied(10, true);
+    let (is_released, [file, margin]) = owned_after(&disk, 8, || storage.release_for_log());
+    assert!(is_released && (3..=4).contains(&file) && margin == 8, "{file}, {margin}");
+}
+
+#[test]
+fn on_a_filled_volume_free_pages_go_back_only_for_a_copy_that_then_fits() {
+    for (reserved, file) in [(8, 0), (1, 2)] {
+        let (disk, storage) = emptied(2, true);
+        disk.reserve(reserved * MIB);
+        let (_, owned) = owned_after(&disk, reserved, || Ok(storage.check_space_for_copy()));
+        assert_eq!(owned, [file, reserved]);
+    }
+}
+
+#[test]
+fn without_a_margin_a_waiting_write_gets_some_free_pages() {
+    let (disk, storage) = emptied(2, true);
+    disk.reserve(0);
+    disk.file().get().fails = Some(("w", StorageFull));
+    let commit = || storage.commit(&Commit::default(), crate::Durability::Checkpoint);
+    assert_eq!(owned_after(&disk, 0, commit), ((), [1, 0]));
+}

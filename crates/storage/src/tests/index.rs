@@ -1,0 +1,115 @@
+//! When the saved key index is used, and when it becomes durable.
+
+use etched_mvcc::SavedIndex;
+
+use super::disk::{Disk, MIB, adding, at, checkpoint, filled, removing};
+use super::pages::pages_of;
+use crate::index_state::IndexState;
+use crate::trees::BLOCK;
+use crate::{Commit, Durability, FORMAT_VERSION, Storage, codec, trees};
+
+const BLOCK_OF_INDEX: &[u8] = b"a block of the index";
+
+fn saved() -> (Disk, Storage) {
+    let (disk, storage) = filled(5, 79);
+    let mut writer = storage.index_writer();
+    assert_eq!(writer.begin(), at(4));
+    writer.add(&[BLOCK_OF_INDEX.to_vec()]).and_then(|()| writer.finish()).unwrap();
+    drop(writer);
+    (disk, storage)
+}
+
+#[test]
+fn an_index_becomes_durable_only_after_the_log() {
+    let (disk, storage) = saved();
+    for is_synced in [false, true] {
+        storage.index_writer().checkpoint(|| is_synced).unwrap();
+        assert_eq!(disk.killed().open().unwrap().saved_index().unwrap().is_some(), is_synced);
+    }
+    storage.index_writer().checkpoint(|| panic!("nothing has changed")).unwrap();
+    assert!(storage.saved_index().unwrap().is_none(), "this handle has verified no page");
+}
+
+#[test]
+fn an_index_knows_the_removals_of_its_records_until_it_is_discarded() {
+    let (disk, storage) = saved();
+    checkpoint(&storage, Commit { removed: [1, 4, 5].map(at).into(), ..adding(5..7, 79) });
+    assert_eq!(storage.index_status().changed_bytes, Some(5 * (100 + 256)));
+    let storage = disk.killed().open().unwrap();
+    let index = storage.saved_index().unwrap().unwrap();
+    assert_eq!((index.removed().unwrap(), index.records()), (vec![at(1), at(4)], 4));
+
+    let (disk, storage) = saved();
+    assert_eq!(storage.view().rows_and_pages().0, 5 * 104 + storage.index_status().bytes);
+    storage.index_writer().discard().unwrap();
+    checkpoint(&storage, removing([1]));
+    let storage = disk.killed().open().unwrap();
+    assert!(
+        storage.saved_index().unwrap().is_none() && storage.index_writer().remove_stale().unwrap()
+    );
+    assert_eq!(storage.index_status().bytes, 0);
+}
+
+#[test]
+fn a_damaged_index_lets_the_file_open_but_is_not_used_and_allows_no_holes() {
+    let (disk, storage) = saved();
+    checkpoint(&storage, Commit::default());
+    storage.check_index().unwrap();
+    let file = disk.file();
+    let is_index = |block: &u64| {
+        file.get().bytes[*block as usize * BLOCK..][..100]
+            .windows(BLOCK_OF_INDEX.len())
+            .any(|bytes| bytes == BLOCK_OF_INDEX)
+    };
+    let block = pages_of(&file, false).into_keys().find(is_index).unwrap();
+    file.get().bytes[block as usize * BLOCK + 30] ^= 1;
+    assert!(
+        trees::used_blocks(&file).is_err() && trees::verify(&file, true, &mut |_, _| ()).is_ok()
+    );
+    assert!(storage.check_index().unwrap_err().is_damage());
+}
+
+#[test]
+fn only_new_blocks_of_an_index_must_leave_the_margin() {
+    let (disk, storage) = saved();
+    let mut writer = storage.index_writer();
+    writer.begin();
+    disk.get().available = Some(9 * MIB + 200);
+    assert!(writer.add(&[vec![0; 101]]).unwrap_err().is_no_space());
+    writer.add(&[vec![0; 100]]).unwrap();
+    disk.get().available = Some(MIB);
+    writer.discard().unwrap();
+}
+
+#[test]
+fn an_index_whose_blocks_run_backwards_is_refused() {
+    let decode = |end| {
+        IndexState::decode(
+            [0, 0, 0, 0, 0, 0, 0, 0, 5, end, 0, 0].map(u64::to_le_bytes).as_flattened(),
+        )
+    };
+    assert!(decode(5).is_some() && decode(4).is_none());
+}
+
+/// An older release would remove records without noting that for the index.
+#[test]
+fn an_index_gives_an_older_file_the_present_format() {
+    let (disk, storage) = filled(1, 1);
+    let row = codec::row_value(codec::OWN_TABLE, codec::FORMAT_KEY, &2_u32.to_le_bytes());
+    let table = redb::TableDefinition::<&[u8], &[u8]>::new(codec::OWN_TABLE);
+    let written = storage.writer().file.write(Durability::Checkpoint, |writing| {
+        writing.open_table(table)?.insert(codec::FORMAT_KEY, &row[..])?;
+        Ok(())
+    });
+    written.unwrap();
+    drop(storage);
+    for format in [2, FORMAT_VERSION] {
+        let (storage, found) =
+            Storage::open_on(std::sync::Arc::new(disk.clone()), Default::default()).unwrap();
+        assert_eq!(found.format, format);
+        let mut writer = storage.index_writer();
+        writer.begin();
+        writer.finish().unwrap();
+        checkpoint(&storage, Commit::default());
+    }
+}

@@ -1,0 +1,162 @@
+//! Which pages have a checksum, when it is forgotten, and which pages may become holes.
+
+use std::collections::BTreeMap;
+
+use redb::StorageBackend;
+
+use super::disk::{Disk, File, PAGE, adding, checkpoint, filled, mains, removing};
+use crate::pages::{CheckedPages, UnchangedPages};
+use crate::trees::{self, BLOCK, PageSum};
+use crate::{Commit, Options, Storage};
+
+/// A store with branches, and with a page of several blocks.
+fn store() -> (Disk, Storage) {
+    let (disk, storage) = filled(40, 500);
+    checkpoint(&storage, adding(40..41, 17_000));
+    (disk, storage)
+}
+
+/// The pages by their first blocks.
+pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageSum> {
+    let mut pages = BTreeMap::new();
+    trees::verify(file, with_redbs, &mut |block, sum| _ = pages.insert(block, sum)).unwrap();
+    pages
+}
+
+fn checked(file: &File) -> CheckedPages {
+    let mut unchanged = UnchangedPages::default();
+    pages_of(file, true).into_iter().for_each(|(block, sum)| unchanged.add(block, sum));
+    CheckedPages::new(Box::new(file.clone()), Default::default(), &Options::default(), unchanged)
+}
+
+#[test]
+fn each_page_is_verified_at_its_first_read_and_by_the_check() {
+    let (disk, _storage) = store();
+    let file = disk.file();
+    let (pages, all) = (checked(&file), pages_of(&file, true));
+    assert!(all.len() > 10 && all.len() > pages_of(&file, false).len());
+    for (block, sum) in all {
+        for is_whole in [false, true] {
+            file.flip(block);
+            assert_eq!(pages.read(block * PAGE, &mut vec![0; sum.bytes()]).is_ok(), is_whole);
+            let end = pages.checker().check(block * PAGE, BLOCK).ok().map(|part| part.end);
+            assert_eq!(end, is_whole.then_some((block + 1) * PAGE));
+        }
+    }
+}
+
+#[test]
+fn a_damaged_page_fails_the_open_or_a_scan_and_then_nothing_is_written() {
+    let (whole, storage) = store();
+    assert_eq!(storage.damage(), None);
+    for block in pages_of(&whole.file(), true).into_keys() {
+        let disk = whole.killed();
+        disk.file().flip(block);
+        let error = disk.open().and_then(|storage| mains(&storage.view())).unwrap_err();
+        assert!(error.is_damage(), "{error}");
+    }
+    whole.file().flip(*pages_of(&whole.file(), false).keys().next().unwrap());
+    let error = storage.check_pages(0, 1 << 30).unwrap_err();
+    assert_eq!(storage.damage(), Some(error.to_string()));
+    whole.file().take_steps();
+    drop(storage);
+    assert_eq!(whole.file().take_steps(), "c");
+}
+
+#[test]
+fn a_write_a_hole_or_a_cut_forgets_only_the_checksums_of_its_own_pages() {
+    let (disk, _storage) = store();
+    let all = pages_of(&disk.file(), true);
+    let (&large, _) = all.iter().find(|(_, sum)| sum.bytes() == 4 * BLOCK).unwrap();
+    for way in ["write", "hole", "cut"] {
+        let (file, inside) = (disk.killed().file(), (large + 2) * PAGE);
+        let (pages, length) = (checked(&file), file.len().unwrap());
+        match way {
+            "write" => pages.write(inside, &[1; BLOCK]).unwrap(),
+            "hole" => pages.checker().forget(&(inside..inside + PAGE)),
+            _ => pages.set_len(inside).and_then(|()| pages.set_len(length)).unwrap(),
+        }
+        for (&block, sum) in &all {
+            file.flip(block);
+            let is_forgotten = block == large || way == "cut" && block > large;
+            assert_eq!(
+                pages.read(block * PAGE, &mut vec![0; sum.bytes()]).is_ok(),
+                is_forgotten,
+                "{way}: {block}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_check_reads_written_blocks_once_and_finds_each_change() {
+    let file = File::of(vec![0; 8 * BLOCK]);
+    let pages = checked(&file);
+    pages.write(3 * PAGE, &[7; 2 * BLOCK]).unwrap();
+    file.get().reads = 0;
+    assert_eq!(pages.checker().check(0, 2 * BLOCK).unwrap().end, 5 * PAGE);
+    pages.checker().check(5 * PAGE, BLOCK).unwrap();
+    assert_eq!(file.get().reads, 1);
+    file.flip(4);
+    assert!(pages.checker().check(0, 2 * BLOCK).is_err());
+}
+
+#[test]
+fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
+    let (disk, storage) = store();
+    let (reader, of_reader) = (storage.view(), pages_of(&disk.file(), false));
+    for first in [0, 10, 20, 31] {
+        checkpoint(&storage, removing(first..first + 10));
+    }
+    let (file, mut old) = (disk.file(), 0);
+    let used = trees::used_blocks(&file).unwrap().unwrap();
+    assert_eq!(used.len() as u64 * PAGE, file.len().unwrap());
+    assert!(of_reader.keys().all(|block| used[*block as usize]));
+    for (block, is_used) in (0..).zip(used) {
+        old += usize::from(is_used);
+        if !is_used {
+            file.write(block * PAGE, &[0; BLOCK]).unwrap();
+        }
+    }
+    assert_eq!(mains(&reader).unwrap().len(), 41);
+    assert_eq!(mains(&disk.killed().open().unwrap().view()).unwrap(), [30]);
+    drop(reader);
+    (0..2).for_each(|_| checkpoint(&storage, Commit::default()));
+    assert!(
+        trees::used_blocks(&file).unwrap().unwrap().iter().filter(|is_used| **is_used).count() + 10
+            < old
+    );
+    assert_eq!(trees::used_blocks(&File::of(vec![0; BLOCK])).unwrap(), None);
+}
+
+#[test]
+fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close() {
+    let (file, options) = (
+        File::of(vec![0; 4 * BLOCK]),
+        Options { write_behind: true, unsynced_bytes: BLOCK, ..Options::default() },
+    );
+    let pages =
+        CheckedPages::new(Box::new(file.clone()), Default::default(), &options, Default::default());
+    pages.write(0, &[1; 10]).and_then(|()| pages.write(10, &[2; BLOCK])).unwrap();
+    pages.write(2 * PAGE, &[3; BLOCK]).unwrap();
+    assert_eq!(pages.len().unwrap(), 4 * PAGE);
+    pages.close().unwrap();
+    assert_eq!(file.take_steps(), "wwwsc");
+    assert_eq!([9, 10, BLOCK + 9, 2 * BLOCK].map(|at| file.get().bytes[at]), [1, 2, 2, 3]);
+}
+
+/// Only a file of more than 4 GiB has several regions, so this one gets a header with small ones.
+#[test]
+fn a_page_in_a_later_region_is_found() {
+    let mut bytes = store().0.file().get().bytes.clone();
+    let count = pages_of(&File::of(bytes.clone()), false).len();
+    let root = [72, 200][usize::from(trees::slot(&bytes).unwrap())];
+    let old = (1 + usize::from(u16::from_le_bytes([bytes[root], bytes[root + 1]]))) * BLOCK;
+    let (head, data, region, page) = (2_u32, 300_u32, 3, 5);
+    bytes[16..24].copy_from_slice([head, data].map(u32::to_le_bytes).as_flattened());
+    bytes[root..root + 4].copy_from_slice(&u32::to_le_bytes(region << 20 | page));
+    let file = File::of(vec![0; 1000 * BLOCK]);
+    file.write(0, &bytes[..BLOCK]).and_then(|()| file.write(3 * PAGE, &bytes[BLOCK..])).unwrap();
+    file.write((1 + 3 * 302 + 2 + 5) * PAGE, &bytes[old..old + BLOCK]).unwrap();
+    assert_eq!(pages_of(&file, false).len(), count);
+}

@@ -1,0 +1,141 @@
+//! Reads and removals of records: their results, and the pages that they touch.
+
+use std::ops::ControlFlow;
+
+use etched_mvcc::{RawRecord, Records, Revision};
+
+use super::disk::{PAGE, adding, at, checkpoint, filled, mains, record, removing};
+use super::pages::pages_of;
+use crate::trees::BLOCK;
+use crate::{Commit, Durability, Error, Options, Storage, codec};
+
+fn count_all(storage: &Storage) -> Option<usize> {
+    let mut count = 0;
+    let mut part = |_, _: RawRecord<'_>| {
+        count += 1;
+        ControlFlow::Continue(())
+    };
+    Records::scan_all(storage, &mut [&mut part]).ok().map(|()| count)
+}
+
+#[test]
+fn each_way_of_reading_skips_exactly_the_removed_records() {
+    let (_, storage) = filled(10, 20);
+    checkpoint(&storage, removing([2, 3, 9]));
+    let mut places = Vec::new();
+    storage
+        .visit_sorted(&[1, 2, 3, 4, 4, 9, 50].map(at), &mut |place, _| places.push(place))
+        .unwrap();
+    assert_eq!(places, [0, 3, 4]);
+    assert_eq!([1, 2].map(|main| storage.get(at(main)).unwrap()), [Some(record(20)), None]);
+    assert_eq!(count_all(&storage), Some(7));
+    assert!(storage.view().check_records(6).unwrap_err().is_damage());
+}
+
+#[test]
+fn a_record_is_not_overwritten_after_a_restart() {
+    let storage = filled(10, 20).0.open().unwrap();
+    let refused = storage.commit(&adding(9..10, 1), Durability::Buffered);
+    assert!(matches!(refused, Err(Error::OutOfOrder { .. })), "{refused:?}");
+}
+
+#[test]
+fn a_scan_without_checksums_of_pages_notices_a_leaf_in_the_place_of_another() {
+    let (whole, _storage) = filled(20, 990);
+    let file = whole.file();
+    let leaf = |main| {
+        let mut starts = pages_of(&file, false).into_keys().map(|block| block as usize * BLOCK);
+        starts
+            .find(|start| {
+                file.get().bytes[start + 20..].starts_with(&codec::revision_bytes(at(main)))
+            })
+            .unwrap()
+    };
+    for from in [4, 12, 16] {
+        let disk = whole.killed();
+        let storage = disk
+            .open_with(Options {
+                cache_bytes: 0,
+                sums: Some(Default::default()),
+                ..Options::default()
+            })
+            .unwrap();
+        disk.file().get().bytes.copy_within(leaf(from)..leaf(from) + BLOCK, leaf(8));
+        storage.writer().file.pages.forget(&(leaf(8) as u64..leaf(8) as u64 + PAGE));
+        assert!(
+            storage.view().scan(at(0), at(11), &mut |_, _| ControlFlow::Continue(())).is_err(),
+            "{from}"
+        );
+        assert_eq!(count_all(&storage), None);
+    }
+}
+
+#[test]
+fn near_records_are_read_by_one_walk_and_far_ones_by_look_ups() {
+    let (disk, storage) = filled(40, 990);
+    let mut records: Vec<_> =
+        (0..40).map(|sub| (Revision { main: 40, sub }, record(990))).collect();
+    records.push((at(41), record(990)));
+    checkpoint(&storage, Commit { records, ..Commit::default() });
+    let reads = |mains: &[i64]| {
+        disk.file().get().reads = 0;
+        storage
+            .visit_sorted(&mains.iter().copied().map(at).collect::<Vec<_>>(), &mut |_, _| ())
+            .unwrap();
+        disk.file().get().reads
+    };
+    assert_eq!(storage.near(), 5, "a page and a half");
+    assert_eq!(reads(&[12, 13, 14]), reads(&[12, 14]));
+    assert_eq!(reads(&[12, 13, 14, 25]), reads(&[12, 14]) + reads(&[25]));
+    assert!(reads(&[40, 41]) < 11, "the ten leaves of one revision are not all read");
+}
+
+/// Four of these records fill a leaf.
+#[test]
+fn a_removal_packs_rows_only_if_that_writes_at_most_a_page_for_each_record() {
+    for (removed, freed) in [
+        (&[4, 6, 8, 10, 12, 14, 16, 19][..], 2),
+        (&[4, 6, 8, 11, 36, 38, 40, 43], 2),
+        (&[4, 8, 12, 16, 19], 1),
+        (&[4, 8, 12, 19], 0),
+    ] {
+        let (_, storage) = filled(60, 990);
+        let before = storage.count_pages().unwrap().unwrap();
+        checkpoint(&storage, removing(removed.iter().copied()));
+        assert_eq!((before - storage.count_pages().unwrap().unwrap()) / PAGE, freed, "{removed:?}");
+        assert_eq!(
+            mains(&storage.view()).unwrap(),
+            (0..60).filter(|main| !removed.contains(main)).collect::<Vec<_>>()
+        );
+    }
+}
+
+#[test]
+fn a_record_with_flags_of_a_later_format_is_refused() {
+    let stored = [&codec::record_crc(at(1), &[8]).to_le_bytes()[..], &[8]].concat();
+    assert!(
+        codec::record_of(at(1), &stored, &mut Vec::new()).unwrap_err().contains("unknown flags")
+    );
+}
+
+/// The first formats have such rows.
+#[test]
+fn a_row_of_several_pages_stays_between_removed_records() {
+    let (_, storage) = filled(9, 20);
+    let mut row = Vec::new();
+    codec::put_record(&mut row, at(4), false, &record(6000).bytes);
+    let written = storage.writer().file.write(Durability::Buffered, |writing| {
+        writing.open_table(crate::file::RECORDS)?.insert(at(4), &row[..])?;
+        Ok(())
+    });
+    written.unwrap();
+    checkpoint(&storage, removing([1, 2, 3, 5, 6, 7]));
+    assert_eq!(mains(&storage.view()).unwrap(), [0, 4, 8]);
+    assert_eq!(storage.get(at(4)).unwrap(), Some(record(6000)));
+}
+
+#[test]
+fn a_scan_of_all_that_is_cancelled_is_no_damage() {
+    let mut part = |_, _: RawRecord<'_>| ControlFlow::Break(());
+    filled(2, 1).1.view().scan_all(&mut [&mut part]).unwrap();
+}
