@@ -215,6 +215,20 @@ func TestAServerFreesItselfAfterAnotherProgramHasTakenTheLastBytesOfItsVolume(t 
 	u.check()
 }
 
+func TestDeletionsWorkAfterARestartWhileAnotherProgramTakesAllSpaceThatGetsFree(t *testing.T) {
+	u := onVolumes(t, []Kind{Etched}, 2*volumeBytes, 1)
+	server := u.members[0]
+	require.NoError(t, u.write("abc", 0, 100_000, volumeBytes/4))
+	server.Stop(t)
+	takeSpace(t, server, 0)
+	server.Restart(t)
+	for _, group := range "abc" {
+		takeSpace(t, server, 0)
+		u.remove(string(group))
+		u.check()
+	}
+}
+
 func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
 	t.Parallel()
 	steps, err := strconv.Atoi(cmp.Or(os.Getenv("ETCHED_VOLUME_STEPS"), "6"))

@@ -32,6 +32,11 @@ impl Paths {
         self.member.join("read-all-records")
     }
 
+    /// The file that keeps space for deletions and compactions from other programs.
+    pub fn margin(&self) -> PathBuf {
+        self.member.join("margin")
+    }
+
     /// An empty file that exists while the member has an alarm NOSPACE that it raised itself.
     pub fn own_alarm(&self) -> PathBuf {
         self.member.join("own-alarm")

@@ -66,6 +66,7 @@ struct State {
     store_volume: StoreVolume,
     /// See [`SimDisk::take_unseen`].
     taken_unseen: u64,
+    lacks_holes: bool,
     /// Reads, writes and syncs of the store's file.
     store_operations: u64,
     read_only: bool,
@@ -134,6 +135,11 @@ impl SimDisk {
     /// Another program has so many bytes of that volume whenever the store writes, but not when it asks for the space.
     pub fn take_unseen(&self, bytes: u64) {
         self.state().taken_unseen = bytes;
+    }
+
+    /// From now on that volume cannot make holes, as with NFS 3.
+    pub fn refuse_holes(&self) {
+        self.state().lacks_holes = true;
     }
 
     pub(crate) fn store_volume(&self) -> StoreVolume {
@@ -354,6 +360,9 @@ impl SimFile {
     /// Turns these ranges into holes.
     pub(crate) fn punch(&self, ranges: &[std::ops::Range<u64>]) -> io::Result<()> {
         self.change(|state| {
+            if state.lacks_holes {
+                return Err(io::ErrorKind::Unsupported.into());
+            }
             ranges.iter().for_each(|range| state.tree.file(self.id).punch(range));
             Ok(())
         })

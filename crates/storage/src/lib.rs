@@ -52,6 +52,7 @@ mod fuzz_tests;
 mod guard;
 mod index_state;
 mod index_view;
+mod margin;
 mod medium;
 #[cfg(target_os = "linux")]
 mod only_handle;
@@ -73,6 +74,7 @@ mod view;
 
 pub use error::{Error, Result};
 pub use guard::panic_line;
+pub use margin::release_margin;
 pub use medium::{DiskSpace, Medium, ReplacedFile};
 /// An open file of a [`Medium`]. This is redb's own trait.
 pub use redb::StorageBackend;

@@ -18,6 +18,8 @@ use std::{
 
 use redb::{StorageBackend, backends::FileBackend};
 
+use crate::margin;
+
 /// Implements the lock functions of a backend by those of the backend in a field.
 macro_rules! locks_of {
     ($field:ident) => {
@@ -172,6 +174,11 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// Keeps so many bytes from other programs, if the medium can. 0 releases them.
     fn reserve(&self, _bytes: u64) {}
 
+    /// Bytes that are kept from other programs now.
+    fn reserved(&self) -> u64 {
+        0
+    }
+
     /// The free and the used space. Reserved bytes count as free.
     ///
     /// # Errors
@@ -188,16 +195,15 @@ pub(crate) struct FileMedium {
     opened: Mutex<Option<(u64, u64)>>,
     /// The same for the file that was opened or installed last.
     current: Mutex<Option<(u64, u64)>>,
-    /// A file without a name, and its bytes. The system frees it when the process exits.
-    reserved: Mutex<Option<(File, u64)>>,
+    pub(crate) margin: Option<PathBuf>,
 }
 
 impl FileMedium {
     pub(crate) fn new(main: &Path) -> Self {
         let mut copy = main.as_os_str().to_owned();
         copy.push(".new");
-        let (opened, current, reserved) = Default::default();
-        Self { main: main.to_owned(), copy: copy.into(), opened, current, reserved }
+        let (opened, current, margin) = Default::default();
+        Self { main: main.to_owned(), copy: copy.into(), opened, current, margin }
     }
 
     fn folder(&self) -> &Path {
@@ -303,24 +309,15 @@ impl Medium for FileMedium {
             .try_for_each(|range| fallocate(&file, hole, range.start, range.end - range.start))?)
     }
 
-    #[cfg(target_os = "linux")]
     fn reserve(&self, bytes: u64) {
-        use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, open};
-        let take = || {
-            let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-            let file = open(self.folder(), flags, Mode::RUSR | Mode::WUSR).ok()?;
-            fallocate(&file, FallocateFlags::empty(), 0, bytes).ok()?;
-            let file = File::from(file);
-            // ZFS accepts the call, and reserves nothing.
-            let taken = file.metadata().ok()?.blocks() * 512;
-            Some((file, taken))
-        };
-        let new = (bytes > 0).then(take).flatten();
-        let old = std::mem::replace(&mut *lock(&self.reserved), new);
-        if let Some((file, _)) = old {
-            // Some file systems free a closed file only later. After an error, that has to do.
-            let _ = file.set_len(0).and_then(|()| file.sync_all());
+        if let Some(path) = &self.margin {
+            // The caller asks what it has got.
+            let _ = margin::resize(path, bytes);
         }
+    }
+
+    fn reserved(&self) -> u64 {
+        self.margin.as_deref().map_or(0, margin::bytes)
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
@@ -328,7 +325,7 @@ impl Medium for FileMedium {
         let taken =
             if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        let reserved = lock(&self.reserved).as_ref().map_or(0, |(_, bytes)| *bytes);
+        let reserved = self.reserved();
         Ok(match bytes(disk.f_blocks) {
             // ramfs and some FUSE file systems report no size.
             0 => DiskSpace { available: u64::MAX, taken, total: u64::MAX },

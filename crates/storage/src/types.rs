@@ -1,5 +1,6 @@
 //! The values that go into the file and come out of it: commits, tables, sizes.
 
+use std::path::PathBuf;
 use std::sync::{Arc, RwLock, atomic::AtomicU32};
 
 use bytes::Bytes;
@@ -208,9 +209,11 @@ pub struct Options {
     pub write_behind: bool,
     /// The known checksums of this file. Default none: the open reads redb's own.
     pub sums: Option<BlockChecksums>,
-    /// Keep writes that find no space in memory, and own the margin on the volume. The caller must ask
+    /// Keep writes that find no space in memory. The caller must ask
     /// [`Storage::has_backlog`](crate::Storage::has_backlog) before it relies on a checkpoint. Default false.
     pub outlasts_full_disk: bool,
+    /// A file on the same volume, in which such a store keeps its margin from other programs. Default none.
+    pub margin_file: Option<PathBuf>,
 }
 
 impl Default for Options {
@@ -222,6 +225,7 @@ impl Default for Options {
             write_behind: false,
             sums: None,
             outlasts_full_disk: false,
+            margin_file: None,
         }
     }
 }

@@ -26,7 +26,7 @@ use std::{
 use redb::StorageBackend;
 
 pub(crate) use unchanged::UnchangedPages;
-use volume::VolumeFile;
+pub(crate) use volume::VolumeFile;
 use write_behind::WriteBehind;
 
 pub(crate) use crate::trees::BLOCK;

@@ -23,7 +23,8 @@ use crate::medium::locks_of;
 use crate::trees::{self, BLOCK};
 
 /// Blocks that are looked at while writes wait.
-const SLICE_BLOCKS: usize = 2048;
+const SLICE_BLOCKS_MAX: usize = 2048;
+const SLICE_BLOCKS_MIN: usize = 8;
 
 #[derive(Debug)]
 enum Operation {
@@ -34,9 +35,12 @@ enum Operation {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Block {
+    Unknown,
     Old,
     /// It was written after the checkpoint in the file.
     New,
+    /// Nobody needs it. It may be a hole already.
+    Free,
     Hole,
 }
 
@@ -137,47 +141,89 @@ impl VolumeFile {
         Ok(())
     }
 
-    /// Passes all runs of free blocks to `punch`, which returns whether they are holes now. Returns for each block
-    /// whether it is in use, or None if there was no checkpoint since the last call. No commit may run in that time.
-    pub(crate) fn give_back(
-        &self,
-        punch: &mut dyn FnMut(&[Range<u64>]) -> bool,
-    ) -> io::Result<Option<Vec<bool>>> {
+    /// Finds the free blocks, unless that was done since the last checkpoint. This reads a hundredth of the file. Returns
+    /// the length of the file if it has searched. No commit may run in that time.
+    pub(crate) fn search(&self) -> io::Result<Option<u64>> {
         if std::mem::replace(&mut self.state().is_searched, true) {
             return Ok(None);
         }
-        let Some(mut used) = trees::used_blocks(&*self.file)? else { return Ok(None) };
-        for (first, used) in (0..).step_by(SLICE_BLOCKS).zip(used.chunks_mut(SLICE_BLOCKS)) {
+        let Some(used) = trees::used_blocks(&*self.file)? else { return Ok(None) };
+        let mut state = self.state();
+        state.blocks.resize(used.len(), Block::Unknown);
+        for (block, is_used) in state.blocks.iter_mut().zip(used) {
+            *block = match *block {
+                Block::New => Block::New,
+                _ if is_used => Block::Old,
+                Block::Hole => Block::Hole,
+                _ => Block::Free,
+            };
+        }
+        self.file.len().map(Some)
+    }
+
+    /// The part of the `taken` bytes of the file that is known to be free, in runs of so many blocks.
+    pub(crate) fn free_bytes(&self, taken: u64, run: usize) -> u64 {
+        let (mut used, mut free) = (0, 0);
+        for blocks in self.state().blocks.get(1..).unwrap_or_default().chunks(run) {
+            if blocks.iter().any(|block| matches!(block, Block::Old | Block::New)) {
+                used += run;
+            } else if blocks[0] == Block::Free {
+                free += run;
+            }
+        }
+        taken.saturating_sub(((1 + used) * BLOCK) as u64).min((free * BLOCK) as u64)
+    }
+
+    /// Passes runs of free blocks to `punch`, until it returns that about `bytes` were freed, or None for a failure. The
+    /// last blocks go first, because redb prefers the first ones. No commit may run in that time.
+    pub(crate) fn give_back(
+        &self,
+        bytes: u64,
+        mut punch: impl FnMut(&[Range<u64>]) -> Option<u64>,
+    ) -> io::Result<()> {
+        let (mut end, mut freed) = (self.state().blocks.len(), 0);
+        while end > 0 && freed < bytes {
+            let slice =
+                ((bytes - freed) as usize / BLOCK).clamp(SLICE_BLOCKS_MIN, SLICE_BLOCKS_MAX);
+            let first = end.saturating_sub(slice);
             // redb also writes to make space for a read. The lock keeps such a write out of the new holes.
             let mut state = self.state();
             let mut runs: Vec<Range<u64>> = Vec::new();
-            let blocks = state.blocks(first..first + used.len());
-            for ((number, block), is_used) in (first..).zip(blocks).zip(used) {
-                *is_used |= *block == Block::New;
+            let blocks = state.blocks(first..end);
+            for (number, _) in (first..).zip(&*blocks).filter(|(_, block)| **block == Block::Free) {
                 let bytes = (number * BLOCK) as u64..((number + 1) * BLOCK) as u64;
                 match runs.last_mut() {
-                    _ if *is_used || *block == Block::Hole => {}
                     Some(last) if last.end == bytes.start => last.end = bytes.end,
                     _ => runs.push(bytes),
                 }
             }
-            if !runs.is_empty() && punch(&runs) {
-                for run in runs {
-                    state
-                        .blocks(run.start as usize / BLOCK..run.end as usize / BLOCK)
-                        .fill(Block::Hole);
+            if !runs.is_empty() {
+                let Some(so_far) = punch(&runs) else { break };
+                freed = so_far;
+                for block in blocks.iter_mut().filter(|block| **block == Block::Free) {
+                    *block = Block::Hole;
                 }
             }
+            end = first;
         }
         // Some file systems count the blocks as free only after this.
-        self.file.sync_data()?;
-        Ok(Some(used))
+        self.file.sync_data()
+    }
+
+    /// The number of operations in the backlog, and the bytes of the first one.
+    pub(crate) fn backlog(&self) -> (usize, u64) {
+        let backlog = &self.state().backlog;
+        let first = match backlog.front() {
+            Some(Operation::Write(_, data)) => data.len().max(BLOCK),
+            _ => BLOCK,
+        };
+        (backlog.len(), first as u64)
     }
 }
 
 impl State {
     fn blocks(&mut self, blocks: Range<usize>) -> &mut [Block] {
-        self.blocks.resize(self.blocks.len().max(blocks.end), Block::Old);
+        self.blocks.resize(self.blocks.len().max(blocks.end), Block::Unknown);
         &mut self.blocks[blocks]
     }
 }

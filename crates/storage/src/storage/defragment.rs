@@ -33,7 +33,7 @@ use crate::{
     pages::{Syncs, with_syncs},
     removal::remove_records,
     retired::Retired,
-    types::{Durability, Margin, Table},
+    types::{Durability, Table},
     view::{Misses, View},
 };
 
@@ -130,8 +130,9 @@ impl Storage {
         if self.uncounted_bytes() > 0 {
             self.count_pages()?;
         }
-        let needed = self.bytes_for_copy()?;
-        space::make_space(self, &mut self.writer(), needed, Margin::None)?;
+        let (needed, available) = self.needed_and_available(0)?;
+        space::Owner { storage: self, writer: &mut self.writer() }
+            .release_for_copy(needed, needed.saturating_sub(available))?;
         self.check_space(0)
     }
 
@@ -165,7 +166,8 @@ impl Storage {
         let left = space::free_after_copy(&space, whole);
         // Pages that wait in the buffer of the copy, and the error of the count.
         let more = lacks / 8 + whole.min(self.options.cache_bytes as u64 / 2);
-        Ok((lacks + more + left, space.available))
+        // The margin's file stays.
+        Ok((lacks + more + left.max(self.medium.reserved()), space.available))
     }
 }
 
@@ -308,7 +310,6 @@ impl Defragmentation<'_> {
         // The old file has no name any more, so nothing has to be written to it.
         writer.file.stop_writes();
         writer.file = Arc::clone(&self.file);
-        writer.space.spend(u64::MAX);
         writer.state = self.state.clone();
         writer.buffered_bytes = 0;
         writer.journal = None;

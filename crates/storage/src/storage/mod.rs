@@ -78,7 +78,9 @@ impl Storage {
     /// [`Error::InUse`], [`Error::Missing`], [`Error::TooNew`], [`Error::Foreign`],
     /// [`Error::Damaged`], [`Error::NoSpace`], [`Error::Io`].
     pub fn open(path: &Path, options: Options) -> Result<(Self, OpenedState)> {
-        Self::open_on(Arc::new(FileMedium::new(path)), options)
+        let mut medium = FileMedium::new(path);
+        medium.margin.clone_from(&options.margin_file);
+        Self::open_on(Arc::new(medium), options)
     }
 
     /// Opens the file at `path` for reading. Changes nothing on the disk, even if the last writer was killed.
@@ -190,7 +192,7 @@ impl Storage {
         hit(Failpoint::BeforeWritebackBuf);
         self.publish(&writer)?;
         hit(Failpoint::AfterWritebackBuf);
-        Ok(())
+        space::Owner { storage: self, writer: &mut writer }.catch_up().map(drop)
     }
 
     /// A commit is large when the file lags behind the log. Then writes wait for the file, and fewer syncs let it catch up.
@@ -313,8 +315,8 @@ impl Storage {
         self.space().available
     }
 
-    /// Whether there is space for this many more bytes and for `margin`. If there may be too little, this first gives
-    /// the free pages back to the volume.
+    /// Whether there is space for this many more bytes and for `margin`. If there may be too little, this first looks
+    /// for free pages.
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -330,6 +332,16 @@ impl Storage {
         let spare =
             space::spare_bytes(self, &mut self.writer(), wanted, margin, Durability::Checkpoint)?;
         Ok(spare.unwrap_or_default())
+    }
+
+    /// Frees space for the log's next file, if the volume lacks it and the store can spare it. Returns whether it has.
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    pub fn release_for_log(&self) -> Result<bool> {
+        let mut writer = self.writer();
+        writer.file.guard.check()?;
+        space::Owner { storage: self, writer: &mut writer }.release_for_log()
     }
 
     pub(crate) fn writer(&self) -> MutexGuard<'_, Writer> {

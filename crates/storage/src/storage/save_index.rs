@@ -177,7 +177,6 @@ impl IndexWriter<'_> {
         if !space::fits(self.storage, writer, COMMIT_BYTES + bytes, margin, durability)? {
             return Err(Error::NoSpace { file: file.guard.file(), usable: true });
         }
-        writer.space.spend(COMMIT_BYTES + bytes);
         let mut state = writer.state.clone();
         file.guard.run(|| {
             file.write(durability, |writing| {

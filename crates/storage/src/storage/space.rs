@@ -1,16 +1,24 @@
 //! Finds space for a commit, before redb writes anything.
 //!
-//! Only the free space of the volume counts. redb chooses the pages that it writes, and a large record cannot use
-//! single free pages. So when space gets short, the free pages of the file go back to the volume as holes. On a
-//! file system without holes, they count as space of their own.
+//! The store owns its free pages and the file of its margin. What it does with them depends on the volume:
 //!
-//! While there is plenty of space, the store owns its margin, so that another program cannot take it all at once. A write
-//! that finds no space all the same waits in `pages/volume`. Commits are refused until it is in the file.
+//! | the volume | the margin's file | free pages |
+//! | --- | --- | --- |
+//! | has plenty of space | whole | stay |
+//! | gets short | half; the log can use the rest | become holes, because a large record cannot use single pages |
+//! | was filled by another program | stays | stay |
+//!
+//! redb chooses the pages that it writes, and may choose a hole. If the volume has no block for it, the write waits in
+//! `pages/volume`. Then the store frees as many of its own blocks as that write needs, and repeats it at once.
+
+use std::sync::Arc;
 
 use super::{Storage, Writer};
 use crate::{
     error::{Error, Result},
+    margin::LOG_FILE_BYTES,
     medium::DiskSpace,
+    pages::VolumeFile,
     parts,
     types::{Commit, Durability, Margin, Options},
 };
@@ -40,22 +48,19 @@ const STORED_HEAD_BYTES: usize = 5;
 /// Without holes, free pages count only in runs of this length, which any record can use.
 const RUN_PAGES: usize = 16;
 
+/// With less than this part of the margin, a volume counts as filled.
+const FILLED_PART: u64 = 8;
+/// So often in a row, blocks may be freed for a waiting write without success. Then the write waits for the next call.
+const VAIN_ATTEMPTS_MAX: u64 = 16;
+
 /// What the writer knows about the space.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    owns_margin: bool,
-    /// Bytes of runs of free pages that are no holes, less what commits have used since.
-    free_bytes: u64,
-    /// The same for the other free pages, which only small records can use.
-    scattered_bytes: u64,
-}
-
-impl Space {
-    /// Called for a write that may take so many bytes of free pages, of either kind.
-    pub(crate) const fn spend(&mut self, bytes: u64) {
-        self.free_bytes = self.free_bytes.saturating_sub(bytes);
-        self.scattered_bytes = self.scattered_bytes.saturating_sub(bytes);
-    }
+    /// Another program has filled the volume, and there has not been plenty of space since.
+    is_contested: bool,
+    has_holes: bool,
+    /// The margin's file could not grow to so many bytes. Some file systems reserve nothing.
+    refused_bytes: u64,
 }
 
 impl Margin {
@@ -91,7 +96,6 @@ pub(crate) fn check(
     if !fits(storage, writer, spends + reserved, margin, durability)? {
         return Err(Error::NoSpace { file: writer.file.guard.file(), usable: true });
     }
-    writer.space.spend(spends);
     Ok(spends - COMMIT_BYTES)
 }
 
@@ -118,82 +122,172 @@ pub(crate) fn spare_bytes(
     // redb's buffer has at most half of its memory.
     let unwritten = writer.buffered_bytes.min(storage.options.cache_bytes as u64 / 2)
         + written_later(storage, writer);
-    let Some(space) = make_space(storage, writer, wanted + unwritten, margin)? else {
+    let mut owner = Owner { storage, writer };
+    let is_short = owner.make_space(wanted + unwritten, margin)?;
+    if !owner.catch_up()? {
         return Ok(None);
-    };
+    }
+    let space = storage.space();
     // A checkpoint writes some bits for every page.
     let allocator = if durability == Durability::Checkpoint { space.taken / 4096 } else { 0 };
     let need = margin.bytes(&space) + unwritten + allocator;
-    let usable = space.available.saturating_add(writer.space.free_bytes);
-    // Large records would take the margin in place of scattered pages. So these count only while half of it is left.
-    let has_margin = usable >= Margin::Data.bytes(&space) / 2 + unwritten;
-    Ok(usable
-        .saturating_add(if has_margin { writer.space.scattered_bytes } else { 0 })
-        .checked_sub(need))
-}
-
-/// Releases the margin and the free pages if `wanted` bytes would leave little. Returns the space after that, or None if
-/// earlier writes still find none.
-pub(crate) fn make_space(
-    storage: &Storage,
-    writer: &mut Writer,
-    wanted: u64,
-    margin: Margin,
-) -> Result<Option<DiskSpace>> {
-    let guard = std::sync::Arc::clone(&writer.file.guard);
-    guard.check()?;
-    let file = writer.file.pages.medium().map_err(|error| guard.io("write", error))?;
-    let space = storage.space();
-    let whole = Margin::Data.bytes(&space);
-    let (available, wanted) = (
-        if file.has_backlog() { 0 } else { space.available },
-        wanted + COMMIT_BYTES + space.taken / 4096,
-    );
-    // The next file of the log must fit beside an owned margin.
-    let plenty = whole + whole.max(wanted);
-    if available >= plenty {
-        let may_own = storage.options.outlasts_full_disk
-            && writer.journal.is_none()
-            && space.total < u64::MAX;
-        if may_own
-            && available >= plenty + whole
-            && !std::mem::replace(&mut writer.space.owns_margin, true)
-        {
-            storage.medium.reserve(whole);
+    let mut pages = if is_short { owner.free_pages(1)? } else { 0 };
+    if pages > 0 && !owner.writer.space.has_holes {
+        // Large records would take the margin in place of scattered pages. So these count only while half of it is left.
+        let runs = owner.free_pages(RUN_PAGES)?;
+        if space.available.saturating_add(runs) < Margin::Data.bytes(&space) / 2 + unwritten {
+            pages = runs;
         }
-        return Ok(Some(space));
     }
-    if std::mem::take(&mut writer.space.owns_margin) {
-        storage.medium.reserve(0);
-    }
-    // The log needs space too, so many free pages go back before a commit lacks them.
-    let unused =
-        space.taken.saturating_sub(writer.state.pages.in_use(writer.state.all_row_bytes()));
-    let credit = writer.space.free_bytes;
-    if available + credit < wanted + margin.bytes(&space) || unused > whole + credit {
-        give_back(storage, writer)
-            .map_err(|error| guard.redb("release free pages", redb::Error::Io(error)))?;
-    }
-    Ok(file.catch_up().map_err(|error| guard.io("write", error))?.then(|| storage.space()))
+    Ok(space.available.saturating_add(pages).checked_sub(need))
 }
 
-/// Turns the free pages into holes. This reads a hundredth of the file, at most once for each checkpoint.
-fn give_back(storage: &Storage, writer: &mut Writer) -> std::io::Result<()> {
-    let (pages, mut has_holes) = (&writer.file.pages, true);
-    let used = pages.medium()?.give_back(&mut |runs| {
-        runs.iter().for_each(|run| pages.forget(run));
-        has_holes = has_holes && storage.medium.punch(runs).is_ok();
-        has_holes
-    })?;
-    if let Some(used) = used {
-        let runs = used[1..].chunks(RUN_PAGES).filter(|run| run.contains(&true)).count();
-        let taken = if has_holes { 0 } else { storage.space().taken };
-        let free_beside = |pages: usize| taken.saturating_sub(pages as u64 * PAGE_BYTES);
-        let all = free_beside(used.iter().filter(|is_used| **is_used).count());
-        writer.space.free_bytes = free_beside(runs * RUN_PAGES);
-        writer.space.scattered_bytes = all.saturating_sub(writer.space.free_bytes);
+/// Moves blocks between the store and its volume.
+pub(super) struct Owner<'s> {
+    pub(super) storage: &'s Storage,
+    pub(super) writer: &'s mut Writer,
+}
+
+impl Owner<'_> {
+    /// Does what the table of this module says. Returns whether `wanted` bytes would leave little space.
+    fn make_space(&mut self, wanted: u64, margin: Margin) -> Result<bool> {
+        self.writer.file.guard.check()?;
+        let (space, reserved) = (self.storage.space(), self.storage.medium.reserved());
+        let whole = Margin::Data.bytes(&space);
+        let is_filled = self.storage.options.outlasts_full_disk
+            && space.available < reserved + whole / FILLED_PART;
+        // A store that fills the volume by itself has released half of the margin before.
+        let Space { is_contested, .. } = &mut self.writer.space;
+        *is_contested |= is_filled && reserved > whole / 4 * 3;
+        *is_contested &= space.available < 2 * whole;
+        let holds = is_filled || *is_contested;
+        let wanted = wanted + COMMIT_BYTES + space.taken / 4096;
+        let is_short = space.available < whole + whole.max(wanted);
+        if is_short {
+            let (state, known) = (&self.writer.state, self.free_pages(1)?);
+            let unused = space.taken.saturating_sub(state.pages.in_use(state.all_row_bytes()));
+            let credit =
+                if self.writer.space.has_holes { known } else { self.free_pages(RUN_PAGES)? };
+            // The log needs space too, so many free pages go back before a commit lacks them.
+            if space.available + credit < wanted + margin.bytes(&space) || unused > whole + known {
+                self.search()?;
+            }
+            if !holds {
+                self.punch(u64::MAX, self.pages_for_margin())?;
+            }
+        }
+        if !holds && space.total < u64::MAX && self.writer.journal.is_none() {
+            let available = if is_short { self.storage.space().available } else { space.available };
+            self.resize_margin(available, reserved, whole);
+        }
+        Ok(is_short)
     }
-    Ok(())
+
+    fn resize_margin(&mut self, available: u64, reserved: u64, whole: u64) {
+        let (medium, refused) = (&self.storage.medium, &mut self.writer.space.refused_bytes);
+        let wanted = if available < 2 * whole { whole / 2 } else { whole };
+        let is_off = |bytes: u64| bytes.abs_diff(wanted) > whole / 16;
+        if is_off(reserved) && (wanted < reserved || available >= whole && wanted != *refused) {
+            medium.reserve(wanted);
+            *refused = if is_off(medium.reserved()) { wanted } else { 0 };
+        }
+    }
+
+    /// Bytes of free pages that stand in for blocks that the margin's file has lost.
+    fn pages_for_margin(&self) -> u64 {
+        let Storage { options, medium, .. } = self.storage;
+        let half = Margin::Data.bytes(&self.storage.space()) / 2;
+        if options.outlasts_full_disk { half.saturating_sub(medium.reserved()) } else { 0 }
+    }
+
+    /// Writes the backlog, and frees own blocks for it. Returns whether all of it is in the file.
+    pub(super) fn catch_up(&mut self) -> Result<bool> {
+        let (file, medium) = (self.file()?, &self.storage.medium);
+        let (mut before, mut vain, mut gained) = (usize::MAX, 0, 0);
+        while !file.catch_up().map_err(|error| self.writer.file.guard.io("write", error))? {
+            let (waiting, first) = file.backlog();
+            // The pieces grow only while nobody else takes them.
+            (vain, gained) = if waiting < before { (0, gained) } else { (vain + 1, 0) };
+            let bytes = first.max(gained / 4).next_multiple_of(PAGE_BYTES) + vain * PAGE_BYTES;
+            (before, gained) = (waiting, gained + bytes);
+            if vain == VAIN_ATTEMPTS_MAX {
+                return Ok(false);
+            }
+            // Free pages stay as long as possible, because redb can use them without the volume.
+            match medium.reserved() {
+                reserved if reserved > PAGE_BYTES => medium.reserve(reserved.saturating_sub(bytes)),
+                _ if self.search().and_then(|()| self.punch(bytes, 0))? => {}
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Frees blocks for the log's next file, but keeps half of the margin. Returns whether it has freed any.
+    pub(super) fn release_for_log(&mut self) -> Result<bool> {
+        let (space, reserved) = (self.storage.space(), self.storage.medium.reserved());
+        let whole = Margin::Data.bytes(&space);
+        if space.available > reserved + LOG_FILE_BYTES {
+            // The log has its space, or is on another volume.
+            return Ok(false);
+        }
+        self.search()?;
+        let pages = self.free_pages(1)?.saturating_sub(whole / 2);
+        if pages >= LOG_FILE_BYTES && self.punch(whole + LOG_FILE_BYTES, whole / 2)? {
+            return Ok(true);
+        }
+        let has_enough = space.available >= whole / 2 + LOG_FILE_BYTES;
+        if has_enough {
+            self.storage.medium.reserve(space.available - LOG_FILE_BYTES);
+        }
+        Ok(has_enough)
+    }
+
+    /// Frees pages for a copy that `lacks` so many of the `needed` bytes. On a filled volume, the copy must fit then.
+    pub(super) fn release_for_copy(&mut self, needed: u64, lacks: u64) -> Result<()> {
+        self.make_space(needed, Margin::Data)?;
+        let kept = self.pages_for_margin();
+        if lacks > 0 && self.free_pages(1)? >= lacks + kept {
+            self.punch(u64::MAX, kept)?;
+        }
+        Ok(())
+    }
+
+    fn file(&self) -> Result<Arc<VolumeFile>> {
+        self.writer.file.pages.medium().map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: std::io::Error) -> Error {
+        self.writer.file.guard.redb("release free pages", redb::Error::Io(error))
+    }
+
+    /// Bytes of the known free pages that are no holes, in runs of this length.
+    fn free_pages(&self, run: usize) -> Result<u64> {
+        Ok(self.file()?.free_bytes(self.storage.space().taken, run))
+    }
+
+    fn search(&mut self) -> Result<()> {
+        if let Some(end) = self.file()?.search().map_err(|error| self.failed(error))? {
+            let beyond = end..end + PAGE_BYTES;
+            self.writer.space.has_holes = self.storage.medium.punch(&[beyond]).is_ok();
+        }
+        Ok(())
+    }
+
+    /// Turns at most `bytes` of free pages into holes, and leaves `kept`. Returns whether it has made any.
+    fn punch(&mut self, bytes: u64, kept: u64) -> Result<bool> {
+        let bytes = bytes.min(self.free_pages(1)?.saturating_sub(kept));
+        if bytes == 0 || !self.writer.space.has_holes {
+            return Ok(false);
+        }
+        let (storage, before) = (self.storage, self.storage.space().taken);
+        let given = self.file()?.give_back(bytes, |runs| {
+            runs.iter().for_each(|run| self.writer.file.pages.forget(run));
+            self.writer.space.has_holes = storage.medium.punch(runs).is_ok();
+            self.writer.space.has_holes.then(|| before.saturating_sub(storage.space().taken))
+        });
+        given.map(|()| self.writer.space.has_holes).map_err(|error| self.failed(error))
+    }
 }
 
 /// Bytes that redb has written, but that are not in the file yet because of [`Options::write_behind`].

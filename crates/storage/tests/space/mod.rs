@@ -53,6 +53,45 @@ fn large_records_get_the_space_of_single_free_pages_and_are_then_refused() {
     assert_eq!(Model::read(&storage).unwrap().records.len(), 650 + taken);
 }
 
+#[test]
+fn without_holes_a_full_store_frees_itself_and_uses_its_free_pages_again() {
+    // The length of the new records, the runs in which old ones are removed, and how many new ones must fit.
+    for (length, run, least) in [(3900, 1, 500), (20_000, 650, 100), (20_000, 1, 0)] {
+        let (disk, storage) = on_volume();
+        disk.refuse_holes();
+        let records = noise([3900; 1300].into_iter().chain(vec![length; 5_000_000 / length]));
+        let (old, new) = records.split_at(1300);
+        add(&storage, old).unwrap();
+        remove(&storage, old.chunks(run).step_by(2).flatten());
+        let each = 200_000 / length;
+        let taken = each * new.chunks(each).take_while(|some| add(&storage, some).is_ok()).count();
+        assert!((least..new.len()).contains(&taken), "{taken} records of {length}");
+        assert!(!storage.has_backlog());
+        assert_eq!(Model::read(&storage).unwrap().records.len(), 650 + taken);
+        remove(&storage, records.iter());
+        assert!(storage.has_space_for(VOLUME_BYTES / 2, Margin::Data).unwrap());
+    }
+}
+
+#[test]
+fn free_pages_stay_in_the_file_while_another_program_takes_all_free_space() {
+    let (disk, storage) = on_volume();
+    let records = noise(std::iter::repeat_n(3900, 1300));
+    let (old, new) = records.split_at(1000);
+    add(&storage, old).unwrap();
+    remove(&storage, old[..950].iter());
+    let mut size = VOLUME_BYTES;
+    for some in new.chunks(30) {
+        for _ in 0..2 {
+            size -= storage.available_bytes();
+            disk.set_store_volume(size);
+            assert!(!storage.has_space_for(VOLUME_BYTES, Margin::Data).unwrap());
+        }
+        add(&storage, some).unwrap();
+        assert!(!storage.has_backlog());
+    }
+}
+
 /// Holes are made after each step, also while commits are buffered, wait for space, or have readers.
 #[test]
 fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row() {

@@ -101,7 +101,21 @@ impl Flusher {
         if let Some(log) = self.shared.store.log() {
             log.free_space();
         }
+        self.share_with_log()?;
         Ok(gave)
+    }
+
+    /// Gives a full log some of the space that the store owns.
+    pub(super) fn share_with_log(&self) -> Result<(), StorageError> {
+        let store = &self.shared.store;
+        // Each search for free pages reads much, so this waits for the last removal.
+        if store.disk.log_is_full()
+            && !self.removals.has_next()
+            && store.storage.release_for_log()?
+        {
+            store.log().inspect(|log| log.free_space());
+        }
+        Ok(())
     }
 
     /// Tells the raft thread how many tombstones fit into the file.

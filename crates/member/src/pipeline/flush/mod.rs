@@ -209,6 +209,7 @@ impl Flusher {
         };
         if going_on {
             self.shared.store.count_pages()?;
+            self.share_with_log()?;
             self.measure_deletion_space()?;
             if !self.was_full() {
                 self.next_look = clock::now() + full_disk::PAUSE;

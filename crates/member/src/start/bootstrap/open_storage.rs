@@ -66,6 +66,7 @@ pub fn open_storage<D: Disk>(
         cache_bytes,
         create,
         outlasts_full_disk: true,
+        margin_file: Some(paths.margin()),
         ..Default::default()
     };
     let open_with = |prepared: Option<PreparedIndex>| match prepared
