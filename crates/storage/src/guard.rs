@@ -45,11 +45,18 @@ pub(crate) struct Guard {
     first: OnceLock<String>,
     /// The first failure that shows wrong or unreadable bytes.
     pub(crate) damage: OnceLock<String>,
+    /// Set if a write or a sync has failed on a full volume.
+    pub(crate) lacked_space: OnceLock<()>,
 }
 
 impl Guard {
     pub(crate) fn new(file: &str) -> Self {
-        Self { file: file.into(), first: OnceLock::new(), damage: OnceLock::new() }
+        Self {
+            file: file.into(),
+            first: OnceLock::new(),
+            damage: OnceLock::new(),
+            lacked_space: OnceLock::new(),
+        }
     }
 
     pub(crate) fn file(&self) -> String {
@@ -70,6 +77,9 @@ impl Guard {
 
     pub(crate) fn io(&self, action: &'static str, source: io::Error) -> Error {
         if is_full(&source) {
+            if source.kind() != io::ErrorKind::FileTooLarge {
+                self.lacked_space.get_or_init(|| ());
+            }
             return self.noted(Error::NoSpace { file: self.file(), usable: false });
         }
         if source.kind() == io::ErrorKind::UnexpectedEof {

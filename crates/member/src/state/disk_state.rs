@@ -37,6 +37,8 @@ pub(crate) struct DiskState {
     file: AtomicU8,
     /// The disk has no space for the next file of the log.
     log_is_full: AtomicBool,
+    /// A write or a sync of the log has failed on a full volume.
+    pub(crate) log_lacked_space: AtomicBool,
 }
 
 impl DiskState {

@@ -3,9 +3,12 @@
 //! ```text
 //! standby ──> start_on ──> end_of ─┬─ a snapshot has come ────────> start_on
 //!                                  ├─ its data are damaged or unfit ──> standby
+//!                                  ├─ a write or a sync lacked space ─> standby
 //!                                  └─ removed, stopped or failed ──> Exit
 //! ```
 
+use std::cell::Cell;
+use std::io::ErrorKind;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
@@ -33,6 +36,14 @@ const AFTER_PANIC: &str = "ETCHED_AFTER_DAMAGE";
 /// A damaged leader keeps its ports closed for so long. The others then take it for dead, and replace it at once.
 const CLOSED_FOR: Duration = Duration::from_millis(200);
 
+/// After a failure for lack of space, the member waits so long before each start. The pause doubles up to the second value.
+const SPACE_PAUSE: Duration = Duration::from_millis(250);
+const SPACE_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// So many parts use up the margin. The limit is needed because a failing start may take the margin again.
+const MARGIN_RELEASES_MAX: u32 = 7;
+/// The number of ENOSPC on Linux and macOS.
+const NO_SPACE: i32 = 28;
+
 /// The settings of the member that has this process to itself.
 static OWNER: OnceLock<Config> = OnceLock::new();
 
@@ -42,6 +53,8 @@ enum Restart {
     OnSnapshot(Running),
     /// Without a finding, the start checks the files and asks the others again.
     After(Running, Option<Finding>),
+    /// A repeated sync proves nothing, so the files are opened again.
+    WithoutSpace(Running),
 }
 
 /// What the owner of a member hears.
@@ -71,6 +84,8 @@ pub(super) struct Supervisor {
     stopped: watch::Receiver<bool>,
     has_panicked: bool,
     has_checked_index: bool,
+    /// The end and the length of the last pause for space.
+    space_pause: Cell<(Instant, Duration)>,
 }
 
 impl Supervisor {
@@ -94,6 +109,7 @@ impl Supervisor {
             stopped,
             has_panicked: false,
             has_checked_index: false,
+            space_pause: Cell::new((Instant::now(), Duration::ZERO)),
         })
     }
 
@@ -159,6 +175,10 @@ impl Supervisor {
                 self.has_checked_index = true;
                 Ok(Restart::After(running, None))
             }
+            None if running.shared.has_failed_for_space() => {
+                tracing::warn!(error = failure, "a write has found no space; starting anew");
+                Ok(Restart::WithoutSpace(running))
+            }
             _ => Err(Exit::Failed(Box::new(running), failure)),
         }
     }
@@ -169,10 +189,20 @@ impl Supervisor {
         let start_with = |received: &ReceivedSnapshots, briefing| {
             start_on(config.clone(), RealDisk, ports, received, briefing, extras.clone())
         };
+        let has_run = !matches!(restart, Restart::First);
         let finding = match restart {
             Restart::First => None,
             Restart::OnSnapshot(running) => {
-                return start_with(&running.stop_for_another(), Briefing::default());
+                match start_with(&running.stop_for_another(), Briefing::default()) {
+                    Err(error) if lacks_space(&error) => None,
+                    started => return started,
+                }
+            }
+            Restart::WithoutSpace(running) => {
+                stop_at_once(running, ports);
+                self.wait_for_space();
+                etched_storage::release_margin(&config.paths().margin());
+                None
             }
             Restart::After(running, finding) => {
                 stop_at_once(running, ports);
@@ -183,14 +213,47 @@ impl Supervisor {
             || *self.stopped.borrow() || self.deadline.is_some_and(|at| at < Instant::now());
         let mut start =
             Start::new(config, extras.join_secret.as_ref(), RealDisk, finding, self.has_panicked)?;
+        let mut releases = 0..MARGIN_RELEASES_MAX;
         loop {
             let briefing = repair::prepare(&mut start, config, ports, &gives_up);
             match briefing.and_then(|briefing| start_with(&ReceivedSnapshots::default(), briefing))
             {
                 Ok(running) => return Ok(running),
-                Err(error) => start.failed(error)?,
+                Err(error) if !lacks_space(&error) => start.failed(error)?,
+                Err(_)
+                    if releases.next().is_some()
+                        && etched_storage::release_margin(&config.paths().margin()) => {}
+                Err(error) if has_run && !gives_up() => {
+                    tracing::warn!(error = %error, "there is no space to start; waiting");
+                    ports.release();
+                    self.wait_for_space();
+                }
+                Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Pauses, unless the member is told to stop. Failures that follow each other closely get longer pauses.
+    fn wait_for_space(&self) {
+        let (ended, last) = self.space_pause.get();
+        let next = if ended.elapsed() < 2 * SPACE_PAUSE_MAX { 2 * last } else { Duration::ZERO };
+        let time = next.clamp(SPACE_PAUSE, SPACE_PAUSE_MAX);
+        self.space_pause.set((Instant::now() + time, time));
+        let mut stopped = self.stopped.clone();
+        self.runtime.block_on(async {
+            _ = tokio::time::timeout(time, stopped.wait_for(|stop| *stop)).await
+        });
+    }
+}
+
+fn lacks_space(error: &StartError) -> bool {
+    match error {
+        StartError::Storage(error) => error.is_no_space(),
+        StartError::Wal(error) => error.is_disk_full(),
+        StartError::Io { source, .. } => {
+            matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        }
+        _ => false,
     }
 }
 
@@ -221,6 +284,10 @@ pub(super) fn after_failed_replay<D: Disk>(
     shared.join_threads();
     match shared.store_damage() {
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
+        None if shared.has_failed_for_space() => StartError::Io {
+            action: "write the log or the store".to_owned(),
+            source: std::io::Error::from_raw_os_error(NO_SPACE),
+        },
         None => failure.into(),
     }
 }

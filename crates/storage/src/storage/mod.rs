@@ -224,6 +224,11 @@ impl Storage {
         self.view().guard().check()
     }
 
+    /// Whether a full volume has stopped this handle. The file can then be opened again at its last checkpoint.
+    pub fn has_failed_for_space(&self) -> bool {
+        self.view().guard().lacked_space.get().is_some()
+    }
+
     /// The first damage that any read or write has found in the file.
     pub fn damage(&self) -> Option<String> {
         self.view().guard().damage.get().cloned()

@@ -116,7 +116,8 @@ impl<D: Disk> Log<D> {
     /// Calls [`Node::advance_inline`], which writes on this thread.
     pub(super) fn advance_inline(&self, node: &mut Node) -> Result<Output, Error> {
         let mut locked = self.shared_log.writer.lock();
-        let output = node.advance_inline(locked.writer())?;
+        let output =
+            node.advance_inline(locked.writer()).map_err(|error| self.shared_log.noted(error))?;
         locked.observe(&self.shared_log.shared);
         Ok(output)
     }
@@ -255,8 +256,10 @@ impl<D: Disk> SharedLog<D> {
         });
         let mut locked = self.writer.lock();
         locked.largest = BATCH_BYTES_MAX;
-        let number =
-            locked.writer().write_all(appends.inspect(|append| written += bytes(append)))?;
+        let number = locked
+            .writer()
+            .write_all(appends.inspect(|append| written += bytes(append)))
+            .map_err(|error| self.noted(error))?;
         locked.observe(&self.shared);
         // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more space for a moment.
         self.limit_batches(&mut locked);
@@ -268,10 +271,18 @@ impl<D: Disk> SharedLog<D> {
         Ok(goes_on)
     }
 
+    /// Remembers if the log has failed for lack of space. Other threads see only that it has failed before.
+    fn noted(&self, error: Error) -> Error {
+        if matches!(&error, Error::Wal(error) if error.is_disk_full()) {
+            self.shared.store.disk.log_lacked_space.store(true, Ordering::Release);
+        }
+        error
+    }
+
     /// Runs `work` for the flusher. Returns false if the log is closed or has failed.
     fn for_flusher(&self, work: impl FnOnce(&mut LockedWriter<D>) -> Result<(), Error>) -> bool {
         let mut locked = self.writer.lock();
-        let fail = |error: Error| self.shared.raft.fail(error.into());
+        let fail = |error: Error| self.shared.raft.fail(self.noted(error).into());
         locked.writer.is_some() && work(&mut locked).map_err(fail).is_ok()
     }
 }
