@@ -132,7 +132,7 @@ pub(crate) fn spare_bytes(
     let allocator = if durability == Durability::Checkpoint { space.taken / 4096 } else { 0 };
     let need = margin.bytes(&space) + unwritten + allocator;
     let mut pages = if is_short { owner.free_pages(1)? } else { 0 };
-    if pages > 0 && !owner.writer.space.has_holes {
+    if pages > 0 && margin != Margin::None && !owner.writer.space.has_holes {
         // Large records would take the margin in place of scattered pages. So these count only while half of it is left.
         let runs = owner.free_pages(RUN_PAGES)?;
         if space.available.saturating_add(runs) < Margin::Data.bytes(&space) / 2 + unwritten {
