@@ -4,8 +4,7 @@ package clusters
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
+	"math"
 	"testing"
 	"time"
 
@@ -40,19 +39,18 @@ func TestAMemberThatMissedManyCompactionsRaisesNoAlarmForItsQuota(t *testing.T) 
 }
 
 // Values of 2,100 bytes fill half of their pages.
-func TestWhatFitsTheQuotaOfAnUpgradedMemberFitsThatOfANewOne(t *testing.T) {
+func TestTheFirstMemberAndANewOneCountAlikeForTheQuota(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	cluster := StartCluster(t, []Kind{Etched}, "--quota-backend-bytes=8000000")
 	old := cluster.Members[0]
-	old.Stop(t)
-	require.NoError(t, os.WriteFile(filepath.Join(old.DataDir, "member", "quota-counts-rows"), nil, 0o600))
-	old.Restart(t)
 	joined := added(t, cluster, old, Etched)
 	require.NoError(t, newTenant(t, cluster.Members, 1).write("a", 0, 2100, 6_000_000))
 	awaitRest(t, joined, 4*time.Second)
-	require.NoError(t, newTenant(t, []*Server{joined}, 1).write("b", 0, 100, 1))
-	require.InEpsilon(t, inUse(t, old), inUse(t, joined), 0.1)
+	for _, member := range []*Server{old, joined} {
+		require.NoError(t, newTenant(t, []*Server{member}, 1).write("b", 0, 100, 1))
+	}
+	Eventually(t, "equal sizes in use", func() bool { return math.Abs(float64(inUse(t, old))/float64(inUse(t, joined))-1) < 0.1 })
 }
 
 func TestTheSizeInUseIsThatOfACopyFarBelowTheQuotaToo(t *testing.T) {

@@ -186,6 +186,8 @@ pub(crate) struct State {
     /// This has a row of its own.
     pub(crate) index: IndexState,
     pub(crate) pages: crate::page_count::PageCount,
+    /// See [`Sizes::received_bytes`](crate::Sizes::received_bytes). It is not in the file.
+    pub(crate) received_bytes: u64,
 }
 
 impl State {

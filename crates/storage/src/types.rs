@@ -103,6 +103,16 @@ pub struct Commit {
     pub reserved_bytes: u64,
 }
 
+/// Bytes that the file needs for a record in addition to its own: revision, checksum, flags and place in the page.
+pub(crate) const RECORD_HEAD_BYTES: u64 = 25;
+
+impl Commit {
+    /// Bytes of the rows of the new records, without compression.
+    pub fn record_bytes(&self) -> u64 {
+        self.records.iter().map(|(_, record)| record.bytes.len() as u64 + RECORD_HEAD_BYTES).sum()
+    }
+}
+
 /// Space on the disk that a [`Commit`] leaves free, because removals need some space before they free any.
 ///
 /// Every entry of the log must get into the file, or the log cannot be shortened. So each kind of change is refused
@@ -175,6 +185,8 @@ pub struct Sizes {
     pub copy_bytes: u64,
     /// The part of them that the rows would need in well filled pages.
     pub row_bytes: u64,
+    /// The sum of [`Commit::record_bytes`] since the open, up to the commit that these sizes describe.
+    pub received_bytes: u64,
 }
 
 /// How far a check of the file's pages has come.

@@ -351,6 +351,10 @@ impl View {
         (self.state.all_row_bytes(), self.state.pages)
     }
 
+    pub(crate) const fn received_bytes(&self) -> u64 {
+        self.state.received_bytes
+    }
+
     fn check_count(&self, table: &str, found: u64, expected: u64) -> Result<()> {
         if found == expected {
             return Ok(());

@@ -467,15 +467,14 @@ impl MemberState {
 
     /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.store.file_sizes.in_use(self.reader.memory_bytes() as u64)
+        self.store.file_sizes.for_quota()
     }
 
     /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
     /// etcd's file has new data after a tenth of a second, and dashboards expect that.
     pub fn sizes(&self) -> (u64, u64) {
         let file = self.store.storage.sizes().unwrap_or_default().file_bytes;
-        let in_use =
-            self.store.file_sizes.measured().live_bytes + self.reader.memory_bytes() as u64;
+        let in_use = self.store.file_sizes.in_use();
         (file.max(in_use), in_use)
     }
 

@@ -310,7 +310,7 @@ impl Defragmentation<'_> {
         // The old file has no name any more, so nothing has to be written to it.
         writer.file.stop_writes();
         writer.file = Arc::clone(&self.file);
-        writer.state = self.state.clone();
+        writer.state = State { received_bytes: writer.state.received_bytes, ..self.state.clone() };
         writer.buffered_bytes = 0;
         writer.journal = None;
         self.storage.publish(writer)

@@ -152,6 +152,7 @@ impl Storage {
         let bytes = space::check(self, &mut writer, commit, durability)?;
         let mut state = writer.state.clone();
         state.applied = commit.applied;
+        state.received_bytes += commit.record_bytes();
         if let Some(conf_state) = &commit.conf_state {
             state.conf_state = Some(conf_state.clone());
         }
@@ -296,7 +297,8 @@ impl Storage {
     /// [`Error::Stopped`].
     pub fn sizes(&self) -> Result<Sizes> {
         self.check()?;
-        let (taken, (rows, pages)) = (self.space().taken, self.view().rows_and_pages());
+        let (taken, view) = (self.space().taken, self.view());
+        let (rows, pages) = view.rows_and_pages();
         let live_bytes = pages.in_use(rows) + EMPTY_BYTES;
         Ok(Sizes {
             // What was just committed may not be in the file yet.
@@ -304,6 +306,7 @@ impl Storage {
             live_bytes,
             copy_bytes: pages.in_a_copy(rows) + EMPTY_BYTES,
             row_bytes: live_bytes.min(well_filled(rows) + EMPTY_BYTES),
+            received_bytes: view.received_bytes(),
         })
     }
 

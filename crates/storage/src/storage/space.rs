@@ -20,7 +20,7 @@ use crate::{
     medium::DiskSpace,
     pages::VolumeFile,
     parts,
-    types::{Commit, Durability, Margin, Options},
+    types::{Commit, Durability, Margin, Options, RECORD_HEAD_BYTES},
 };
 
 /// Commits that add data leave so many bytes free, so that removals, checkpoints and the log still have space.
@@ -40,9 +40,7 @@ const PAGE_HEAD_BYTES: u64 = 8;
 const SPREAD_PART: u64 = 4;
 /// For small records, this part of their size is added for branch pages.
 const BRANCH_PART: u64 = 32;
-/// Bytes that the file needs for a record in addition to its own: revision, checksum, flags and place in the page.
-const RECORD_HEAD_BYTES: u64 = 25;
-/// Checksum and flags alone.
+/// Bytes of the checksum and the flags of a record.
 const STORED_HEAD_BYTES: usize = 5;
 
 /// Without holes, free pages count only in runs of this length, which any record can use.

@@ -209,6 +209,7 @@ impl Apply {
         if batch.revoked_leases {
             shared.leases.revoked.notify_waiters();
         }
+        shared.store.file_sizes.add(&batch.commit);
         self.quota_is_used_up = shared.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
         let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);

@@ -46,10 +46,8 @@ const REMOVED_PART: u64 = 128;
 const REMOVED_BYTES_MIN: u64 = 1 << 20;
 /// A checkpoint is due so long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
-/// Only the pages of a checkpoint can be counted. If a count is due, the checkpoint comes after this time, or when this
-/// part of the quota has changed.
+/// Only the pages of a checkpoint can be counted. If a count is due, the checkpoint comes after this time.
 const COUNT_DELAY: Duration = Duration::from_secs(1);
-const COUNT_QUOTA_PART: u64 = 32;
 /// Records that one commit removes on a full disk. Each may need another page until the next checkpoint.
 const FULL_DISK_SLICE: usize = removals::SLICE / 8;
 
@@ -178,9 +176,6 @@ impl Flusher {
             >= space::checkpoint_log_bytes(&self.shared, left)
             || self.has_removed_much()
             || self.frees_pages
-            || self.shared.config.quota_bytes.is_some_and(|quota| {
-                self.shared.store.storage.uncounted_bytes() > quota / COUNT_QUOTA_PART
-            })
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };

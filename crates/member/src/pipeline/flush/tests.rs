@@ -205,6 +205,31 @@ fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: 
 }
 
 #[test]
+fn records_that_are_in_the_file_and_still_in_memory_count_once() {
+    let mut member = start(&SimDisk::new());
+    let value = etched_sim::Rng::new(1).bytes(1_000_000).into();
+    let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
+    member.propose(Field::Put, &put).expect("a working disk");
+    let shared = Arc::clone(&member.shared);
+    let check = |when| {
+        for bytes in [shared.live_bytes(), shared.sizes().1] {
+            assert!((1_000_000..1_100_000).contains(&bytes), "{bytes} bytes {when}");
+        }
+    };
+    check("in memory");
+    while shared.store.storage.view().counts().records == 0 {
+        member.flusher().commit_waiting().expect("a working disk");
+    }
+    assert!(shared.reader.memory_bytes() > 0);
+    check("in both places");
+    member.settle().expect("a working disk");
+    check("in the file");
+    member.copy_store().expect("a working disk");
+    shared.store.measure_file();
+    check("in a copy");
+}
+
+#[test]
 fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
     let disk = SimDisk::new();
     let mut member = start(&disk);

@@ -43,7 +43,7 @@ use crate::pipeline::raft::log::Log;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::OpenedStorage;
 use crate::state::config::{Config, wal_options};
-use crate::state::file_sizes::{self, FileSizes};
+use crate::state::file_sizes::FileSizes;
 use crate::state::gate::Gate;
 use crate::state::leases::Leases;
 use crate::state::lifecycle::Lifecycle;
@@ -183,9 +183,7 @@ pub fn boot<D: Disk>(
         users: Arc::new(Users::new(users)),
         cluster: Arc::new(RwLock::new(cluster)),
     };
-    let founds = log.begins && !log.start.entries.is_empty();
-    let counts_rows = file_sizes::counts_rows(&disk, &paths, found.format, founds);
-    let file_sizes = FileSizes::new(storage.sizes()?, counts_rows);
+    let file_sizes = FileSizes::new(storage.sizes()?);
     let OpenLog { cluster_id, member_id, .. } = log;
     let ids = IdGenerator::new(member_id, now.as_millis() as u64);
     // The closure of `new_cyclic` cannot return an error.
@@ -511,7 +509,7 @@ mod tests {
     #[test]
     fn the_size_of_the_file_is_known_before_its_first_commit() {
         let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
-        assert!(booted.shared.store.file_sizes.in_use(0) > 0);
+        assert!(booted.shared.store.file_sizes.for_quota() > 0);
     }
 
     /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries
