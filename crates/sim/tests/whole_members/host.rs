@@ -156,15 +156,11 @@ impl Host {
     fn open(&self, received: &ReceivedSnapshots, world: &World) -> Result<Running, Failed> {
         let outbox = Outbox::default();
         let process = Process {
-            peer_client: PeerClient::new(Link { id: self.id, outbox: outbox.clone() }),
             links: peers::Links::Other(Box::new(Link { id: self.id, outbox: outbox.clone() })),
             flow: world.flow,
-            audit: None,
-            tracer: None,
-            join_secret: None,
-            network_threads: 1,
             unix_time: world.now() + Duration::from_hours(self.lives),
             seed: Some(world.seed),
+            ..Process::new(PeerClient::new(Link { id: self.id, outbox: outbox.clone() }), 1)
         };
         let open = |path: &Path, options| snapshots::open_store(&self.disk, path, options);
         let (config, begins) = (world.config.clone(), Some(&self.begins));

@@ -303,7 +303,7 @@ mod tests {
         const DB: &str = "/data/member/snap/db";
         let disk = SimDisk::new();
         let config = Config {
-            corrupt_check_time: std::time::Duration::from_millis(1),
+            corrupt_check_time: Duration::from_millis(1),
             // Else the file would be written to, which finds out as well.
             commit_bytes: usize::MAX,
             checkpoint_log_bytes: u64::MAX,
