@@ -13,6 +13,7 @@ use etched_storage::Margin;
 
 use super::{TICK, on_thread};
 use crate::state::clock;
+use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -74,7 +75,7 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
         let is_own = shared.store.own_alarm.is_own(is_active, clock::now());
         if is_own != is_noted {
             // After an error, the next tick tries again.
-            let noted = on_thread(shared, move |shared| note(shared, is_own)).await;
+            let noted = on_thread(shared, move |shared| note(&shared.config, is_own)).await;
             is_noted ^= matches!(noted, Some(Ok(())));
         }
         if !std::mem::replace(&mut was_own, is_own) && is_own {
@@ -91,9 +92,9 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
 }
 
 /// Creates or removes the file that says that the alarm is the member's own.
-fn note(shared: &MemberState, is_own: bool) -> io::Result<()> {
+fn note(config: &Config, is_own: bool) -> io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt as _;
-    let paths = shared.config.paths();
+    let paths = config.paths();
     let changed = match is_own {
         true => {
             let mut options = std::fs::OpenOptions::new();

@@ -2,6 +2,7 @@
 //!
 //! The check pauses between its slices. If it finds damage, the member ends as after any failed read.
 
+use etched_metrics::Metrics;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,6 +10,8 @@ use super::on_thread;
 use crate::state::background::Pace;
 use crate::state::member::MemberState;
 use crate::state::raft::event::Event;
+use crate::state::raft::handle::RaftHandle;
+use crate::state::store::Store;
 
 /// Time between the end of a check and the next one.
 const INTERVAL: Duration = Duration::from_hours(24);
@@ -19,26 +22,28 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 pub(super) async fn run(shared: &Arc<MemberState>) {
     loop {
-        if let Some(Err(error)) = on_thread(shared, check).await {
+        if let Some(Err(error)) =
+            on_thread(shared, |shared| check(&shared.metrics, &shared.raft, &shared.store)).await
+        {
             return shared.raft.inbox.push(Event::unreadable(error.to_string()));
         }
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
-fn check(shared: &MemberState) -> etched_storage::Result<()> {
-    let (mut offset, mut pace) = (0, Pace::new(&shared.raft.status));
-    while !shared.store.flush.is_stopping() {
+fn check(metrics: &Metrics, raft: &RaftHandle, store: &Store) -> etched_storage::Result<()> {
+    let (mut offset, mut pace) = (0, Pace::new(&raft.status));
+    while !store.flush.is_stopping() {
         pace.begin_slice();
-        let checked = shared.store.storage.check_pages(offset, SLICE_BYTES)?;
-        shared.metrics.store_check_progress.set(checked.end as f64 / checked.length.max(1) as f64);
+        let checked = store.storage.check_pages(offset, SLICE_BYTES)?;
+        metrics.store_check_progress.set(checked.end as f64 / checked.length.max(1) as f64);
         if checked.end >= checked.length {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            shared.metrics.store_check_completed.set(now.as_secs() as f64);
+            metrics.store_check_completed.set(now.as_secs() as f64);
             break;
         }
         offset = checked.end;
-        std::thread::sleep(pace.rest(&shared.raft.status).max(PAUSE_MIN));
+        std::thread::sleep(pace.rest(&raft.status).max(PAUSE_MIN));
     }
     Ok(())
 }

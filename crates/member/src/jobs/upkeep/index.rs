@@ -11,6 +11,7 @@ use super::{TICK, on_thread};
 use crate::state::background::Pace;
 use crate::state::clock;
 use crate::state::member::MemberState;
+use crate::state::store::Store;
 
 /// A smaller store is read whole at a start, which is fast enough. An index stays down to half of this size.
 const STORE_BYTES_MIN: u64 = 256 << 20;
@@ -59,10 +60,11 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
     loop {
         tokio::time::sleep(TICK).await;
         // A compaction would make a new index stale at once.
-        if shared.store.flush.is_removing() || must_yield(shared) {
+        if shared.store.flush.is_removing() || must_yield(&shared.store) {
             continue;
         }
-        let (index, store_bytes) = (shared.store.storage.index_status(), store_bytes(shared));
+        let (index, store_bytes) =
+            (shared.store.storage.index_status(), store_bytes(&shared.store));
         let records = shared.store.storage.view().counts().records;
         let fits = |bytes| has_space_for(shared, bytes);
         let Some(job) = due(index, store_bytes, records, fits) else { continue };
@@ -99,8 +101,8 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
     }
 }
 
-fn store_bytes(shared: &MemberState) -> u64 {
-    shared.store.file_sizes.measured().live_bytes
+fn store_bytes(store: &Store) -> u64 {
+    store.file_sizes.measured().live_bytes
 }
 
 /// Whether `bytes` fit with a reserve, so that an index does not bring the member to alarm NOSPACE.
@@ -109,8 +111,8 @@ fn has_space_for(shared: &MemberState, bytes: u64) -> bool {
     !shared.is_near_quota(bytes + reserve) && !shared.store.disk.lacks_space()
 }
 
-fn must_yield(shared: &MemberState) -> bool {
-    shared.store.flush.is_stopping() || shared.store.flush.defragmenting().try_lock().is_err()
+fn must_yield(store: &Store) -> bool {
+    store.flush.is_stopping() || store.flush.defragmenting().try_lock().is_err()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -137,11 +139,11 @@ pub(crate) fn work(
     pause: &mut dyn FnMut(),
 ) -> Result<bool, Error> {
     let (mut writer, started) = (shared.store.storage.index_writer(), clock::now());
-    if must_yield(shared) {
+    if must_yield(&shared.store) {
         return Ok(true);
     }
     // An interrupted save has left its blocks.
-    remove_stale(shared, &mut writer, pause)?;
+    remove_stale(&shared.store, &mut writer, pause)?;
     let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
     // The size of a first index is not known, so it is measured before anything is written.
     let is_first = shared.store.storage.index_status().changed_bytes.is_none();
@@ -155,7 +157,7 @@ pub(crate) fn work(
         Some(Outcome::Yielded) => return Ok(true),
         Some(Outcome::TooLarge) | None => writer.discard()?,
     }
-    remove_stale(shared, &mut writer, pause)?;
+    remove_stale(&shared.store, &mut writer, pause)?;
     writer.checkpoint(|| shared.store.sync_commit(shared.store.storage.applied().index))?;
     shared.store.measure_file();
     if outcome == Some(Outcome::Saved) {
@@ -166,11 +168,11 @@ pub(crate) fn work(
 }
 
 fn remove_stale(
-    shared: &MemberState,
+    store: &Store,
     writer: &mut IndexWriter<'_>,
     pause: &mut dyn FnMut(),
 ) -> Result<(), Error> {
-    while !must_yield(shared) && writer.remove_stale()? {
+    while !must_yield(store) && writer.remove_stale()? {
         pause();
     }
     Ok(())
@@ -185,8 +187,8 @@ fn save(
     pause: &mut dyn FnMut(),
 ) -> Result<Outcome, Error> {
     let mut encoder = shared.reader.encode_index(writer.begin());
-    let (bytes_max, mut bytes) = (store_bytes(shared) / INDEX_PART, 0);
-    while !must_yield(shared) {
+    let (bytes_max, mut bytes) = (store_bytes(&shared.store) / INDEX_PART, 0);
+    while !must_yield(&shared.store) {
         let blocks = std::iter::from_fn(|| encoder.next_block(block_bytes).transpose());
         let blocks = blocks.take(STEP_BLOCKS).collect::<Result<Vec<_>, _>>()?;
         if blocks.is_empty() {

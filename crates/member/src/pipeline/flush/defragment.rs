@@ -19,6 +19,8 @@ use tokio::sync::oneshot;
 use crate::state::background::Pace;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
+use crate::state::raft::handle::RaftHandle;
+use crate::state::store::Store;
 
 /// Bytes of records that are copied in one step. A step takes some milliseconds.
 const STEP_BYTES: usize = 1 << 20;
@@ -80,7 +82,7 @@ async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Erro
         // The client may be gone.
         let _ = done.send(result);
         if let Some(old) = old {
-            shrink(&member, old);
+            shrink(&member.raft, &member.store, old);
         }
     };
     shared.lifecycle.threads.spawn("defragment", work)?;
@@ -101,7 +103,7 @@ fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
         );
         shared.lifecycle.serving.send_replace(false);
     }
-    let result = copy_in_steps(shared, is_asked);
+    let result = copy_in_steps(&shared.raft, &shared.store, is_asked);
     if stops_serving {
         tracing::info!(service = "", status = "SERVING", "grpc service status changed");
         shared.lifecycle.serving.send_replace(true);
@@ -114,22 +116,22 @@ fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
     Ok(old)
 }
 
-fn copy_in_steps(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
-    let mut copy = shared.store.storage.begin_defragment()?;
+fn copy_in_steps(raft: &RaftHandle, store: &Store, is_asked: bool) -> Result<Retired, Error> {
+    let mut copy = store.storage.begin_defragment()?;
     hit(Failpoint::DefragBeforeCopy);
-    let live_bytes = shared.store.storage.sizes()?.live_bytes;
+    let live_bytes = store.storage.sizes()?.live_bytes;
     let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
-    let mut pace = Pace::new(&shared.raft.status);
+    let mut pace = Pace::new(&raft.status);
     let mut is_busy = false;
     while match (is_asked, is_busy) {
         (true, _) => copy.step_quickly()?,
         (false, true) => copy.step_during_writes(STEP_BYTES)?,
         (false, false) => copy.step(STEP_BYTES)?,
     } {
-        if shared.store.flush.is_stopping() {
+        if store.flush.is_stopping() {
             return Err(Error::Stopped);
         }
-        let rest = pace.rest(&shared.raft.status);
+        let rest = pace.rest(&raft.status);
         is_busy = !is_asked && !rest.is_zero() && rested > 0;
         if is_busy {
             rested -= 1;
@@ -137,20 +139,20 @@ fn copy_in_steps(shared: &MemberState, is_asked: bool) -> Result<Retired, Error>
         }
         pace.begin_slice();
     }
-    Ok(copy.finish(|| shared.store.sync_commit(shared.store.storage.applied().index))?)
+    Ok(copy.finish(|| store.sync_commit(store.storage.applied().index))?)
 }
 
 /// Shrinks the replaced file step by step, with pauses, and frees it. Waits for its readers, but not for long. If
 /// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
-fn shrink(shared: &MemberState, mut old: Retired) {
-    let Some(_turn) = shared.store.flush.shrinking().try_lock() else { return };
+fn shrink(raft: &RaftHandle, store: &Store, mut old: Retired) {
+    let Some(_turn) = store.flush.shrinking().try_lock() else { return };
     let deadline = Instant::now() + READERS_MAX;
-    let mut pace = Pace::new(&shared.raft.status);
+    let mut pace = Pace::new(&raft.status);
     while old.shrink(SHRINK_BYTES) {
-        if shared.store.flush.is_stopping() || (old.is_read() && Instant::now() > deadline) {
+        if store.flush.is_stopping() || (old.is_read() && Instant::now() > deadline) {
             return;
         }
-        let rest = if old.is_read() { READERS_PAUSE } else { pace.rest(&shared.raft.status) };
+        let rest = if old.is_read() { READERS_PAUSE } else { pace.rest(&raft.status) };
         std::thread::sleep(rest);
         pace.begin_slice();
     }

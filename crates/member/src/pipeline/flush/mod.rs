@@ -173,7 +173,7 @@ impl Flusher {
         let logged = step.log_bytes.max(self.log_bytes);
         let left = self.limit_waiting_bytes();
         let due = logged.saturating_sub(self.checkpoint_log_bytes)
-            >= space::checkpoint_log_bytes(&self.shared, left)
+            >= space::checkpoint_log_bytes(&self.shared.config, left)
             || self.has_removed_much()
             || self.frees_pages
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use etched_wal::disk::{Disk as _, RealDisk};
 
+use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// Between two checkpoints, the log may grow by this part of the free space. The store's file grows by about as much at
@@ -38,8 +39,7 @@ impl MemberState {
 
 /// Bytes of log after which a checkpoint is due. Only a checkpoint frees old files of the log and the space of removed
 /// records. So on a volume with little space it comes earlier than configured, but not with each commit.
-pub(super) fn checkpoint_log_bytes(shared: &MemberState, left: u64) -> u64 {
-    let config = &shared.config;
+pub(super) fn checkpoint_log_bytes(config: &Config, left: u64) -> u64 {
     config.checkpoint_log_bytes.min((left / LEFT_PART).max(config.commit_bytes as u64))
 }
 

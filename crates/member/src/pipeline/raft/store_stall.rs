@@ -10,7 +10,8 @@ use etched_consensus::DISK_STALL_MAX;
 use etched_wal::disk::Disk;
 
 use super::RaftThread;
-use crate::state::member::MemberState;
+use crate::state::leases::Leases;
+use crate::state::lifecycle::Lifecycle;
 
 /// When apply and the flusher of this leader were last seen to work.
 #[derive(Debug)]
@@ -46,7 +47,7 @@ impl<D: Disk> RaftThread<D> {
     pub(super) fn hand_over_if_store_hangs(&mut self, now: Instant) {
         let apply = self.store_stall.apply.stalled(self.applied, self.last_committed, now);
         let flusher = self.store_stall.flusher.stalled(self.stored, self.applied, now);
-        let network = longest_silence(&self.shared);
+        let network = longest_silence(&self.shared.leases, &self.shared.lifecycle);
         // One entry may take seconds on every member. So apply gets as much time as a client waits.
         let timeout = self.shared.config.request_timeout();
         let what = if apply >= timeout {
@@ -71,7 +72,7 @@ impl<D: Disk> RaftThread<D> {
 }
 
 /// For how long a network thread has kept leases from expiring.
-fn longest_silence(shared: &MemberState) -> Duration {
-    let limit = shared.leases.expiry_limits.lock().iter().flatten().min().copied();
-    limit.map_or(Duration::ZERO, |limit| shared.now().saturating_sub(limit))
+fn longest_silence(leases: &Leases, lifecycle: &Lifecycle) -> Duration {
+    let limit = leases.expiry_limits.lock().iter().flatten().min().copied();
+    limit.map_or(Duration::ZERO, |limit| lifecycle.now().saturating_sub(limit))
 }
