@@ -79,3 +79,16 @@ fn a_start_gets_the_margin_in_steps() {
         assert_eq!([(); 3].map(|()| crate::release_margin(file.path())), [true, true, false]);
     }
 }
+
+/// Linux cannot sync the folder with the open files of a process.
+#[test]
+#[cfg(target_os = "linux")]
+fn a_file_is_opened_only_after_its_name_is_synced() {
+    use std::os::fd::AsRawFd;
+
+    let (file, folder) = (tempfile::NamedTempFile::new().unwrap(), "/proc/self/fd");
+    let medium = FileMedium::new(format!("{folder}/{}", file.as_raw_fd()).as_ref());
+    let results = [medium.open_main().map(drop), fs::File::open(folder).unwrap().sync_all()];
+    let [opened, synced] = results.map(|result| result.map_err(|error| error.kind()));
+    assert_eq!(opened, synced);
+}

@@ -3,9 +3,13 @@
 mod backlog;
 mod copies;
 mod disk;
+mod failures;
 mod files;
 mod free_pages;
 mod index;
+mod margin;
+mod packing;
 mod pages;
+mod races;
 mod records;
 mod sizes;

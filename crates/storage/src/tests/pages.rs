@@ -24,9 +24,14 @@ pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageSum> 
 }
 
 fn checked(file: &File) -> CheckedPages {
+    checked_through(file, Box::new(file.clone()))
+}
+
+/// The pages of `file`, as `backend` reads and writes them.
+pub(super) fn checked_through(file: &File, backend: Box<dyn StorageBackend>) -> CheckedPages {
     let mut unchanged = UnchangedPages::default();
     pages_of(file, true).into_iter().for_each(|(block, sum)| unchanged.add(block, sum));
-    CheckedPages::new(Box::new(file.clone()), Default::default(), &Options::default(), unchanged)
+    CheckedPages::new(backend, Default::default(), &Options::default(), unchanged)
 }
 
 #[test]
