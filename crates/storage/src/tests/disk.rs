@@ -179,7 +179,7 @@ impl Medium for Disk {
     }
 
     fn punch(&self, ranges: &[Range<u64>]) -> io::Result<()> {
-        if self.get().holes != Some(true) {
+        if self.get().holes != Some(true) || ranges.iter().any(Range::is_empty) {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let file = self.file();

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::io::ErrorKind;
 use std::panic;
 
-use super::disk::{Disk, filled};
+use super::disk::filled;
 use crate::guard::Guard;
 use crate::{Error, panic_line};
 
@@ -28,7 +28,7 @@ fn the_panic_hook_gets_a_line_only_for_a_panic_inside_the_file() {
 #[test]
 fn a_file_that_is_no_store_is_named_for_what_it_is() {
     let bbolt = [&[0; 16][..], &[0xED, 0xDA, 0x0C, 0xED]].concat();
-    let disk: Disk = filled(1, 1).0;
+    let disk = filled(1, 1).0;
     for (bytes, what) in [(vec![], "it is empty"), (bbolt, "bbolt"), (vec![1; 20], "unknown")] {
         disk.file().get().bytes = bytes;
         let error = disk.open().unwrap_err().to_string();

@@ -1,6 +1,7 @@
 //! Small tests of single decisions, with exact results. The folder `tests` of the crate has the random workloads.
 
 mod backlog;
+mod commits;
 mod copies;
 mod disk;
 mod failures;

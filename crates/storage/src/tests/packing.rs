@@ -18,7 +18,7 @@ fn freed(storage: &Storage, removed: &[i64]) -> u64 {
     (before.unwrap() - storage.count_pages().unwrap().unwrap()) / PAGE
 }
 
-/// A store with rows that take so many bytes, and that count.
+/// A store with groups of rows. Each has the bytes of a row, and their number.
 fn with_rows(rows: &[(usize, usize)]) -> (Disk, Storage) {
     let (disk, storage) = filled(0, 0);
     let records = rows.iter().flat_map(|&(bytes, count)| vec![record(row(bytes)); count]);
@@ -80,4 +80,32 @@ fn a_missing_record_costs_no_walk() {
         disk.file().get().reads
     });
     assert!(reads[0] <= reads[1] + 1, "{reads:?}");
+}
+
+/// The first formats have rows of several pages. A sample needs 128 leaves.
+#[test]
+fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
+    for (leaves, bytes, saved) in [(128, 3000, 0), (127, 4200, 0), (128, 4200, 1920)] {
+        let (disk, storage) = filled(0, 0);
+        let written = storage.writer().file.write(Durability::Checkpoint, |writing| {
+            let mut table = writing.open_table(crate::file::RECORDS)?;
+            for main in 0..leaves {
+                table.insert(at(main), &record(bytes).bytes[..])?;
+            }
+            Ok(())
+        });
+        written.unwrap();
+        assert_eq!(crate::trees::count(&disk.file()).unwrap().loose, 127 * saved, "{leaves}");
+    }
+}
+
+#[test]
+fn the_space_for_a_record_grows_with_the_byte_at_which_fewer_share_a_page() {
+    let share = |rows| PAGE.div_ceil(rows) + PAGE.div_ceil(rows).div_ceil(32);
+    // A part has 4070 bytes of the record, and gets a quarter more than its page.
+    let part = PAGE + PAGE / 4;
+    assert_eq!(
+        [4067, 4070 + 990, 4070 + 991].map(crate::record_bytes),
+        [share(1), part + share(4), part + share(3)]
+    );
 }
