@@ -110,16 +110,14 @@ impl Core {
 
     /// The records of revisions from the index. A pin, or the writer itself, keeps them.
     pub(crate) fn fetch(&self, revisions: &[Revision]) -> Result<Vec<Record>, Error> {
-        let mut records = Vec::with_capacity(revisions.len());
+        let mut found = Vec::with_capacity(revisions.len());
         for batch in revisions.chunks(BATCH) {
-            let mut found: Vec<Option<Record>> = {
-                let shared = self.shared.read();
-                batch.iter().map(|&revision| shared.memory.get(revision).cloned()).collect()
-            };
-            self.fill(batch, &mut found)?;
-            records.extend(unwrap_all(found));
+            let shared = self.shared.read();
+            found.extend(batch.iter().map(|&revision| shared.memory.get(revision).cloned()));
         }
-        Ok(records)
+        // Storage is asked once. The revisions of a batch may lie all over the file, so each would read the same pages.
+        self.fill(revisions, &mut found)?;
+        Ok(unwrap_all(found))
     }
 
     /// As [`Self::fetch`], but copies no record. `revisions` ascend. `visit` gets the place of each one in `revisions`
