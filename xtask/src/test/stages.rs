@@ -81,6 +81,7 @@ pub(super) const STAGES: &[Stage] = &[
     stage("dist", Set::All, Lane::Alone, dist),
     stage("quick", Set::Named, Lane::Sources, quick),
     stage("search", Set::Named, Lane::Alone, search),
+    stage("machine", Set::Named, Lane::Alone, machine),
 ];
 
 const fn stage(name: &'static str, set: Set, lane: Lane, plan: fn() -> Plan) -> Stage {
@@ -291,6 +292,11 @@ fn dist() -> Plan {
     files.args(["wheel", "image", "drop-in", "--check", "--programs"]);
     files.arg(server().with_file_name(""));
     only_tests(vec![files, tools::command(".", "python3", &["packaging/python/check.py"])])
+}
+
+/// The Debian package and power cuts, in an emulated machine.
+fn machine() -> Plan {
+    only_tests(vec![with_binary(tools::command(".", "python3", &["-B", "xtask/machine"]))])
 }
 
 /// The random tests, with seeds that follow from the time. The printed commands name them.
