@@ -47,12 +47,9 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     }
     let (notes, spans) = (Note::list(repository, timeline.name).await?, timeline.spans());
     let mut gaps = Vec::new();
-    // A loss can border on revisions that a note explains.
-    let mut add = |mut first: i64, last: i64, otherwise| {
-        while first <= last {
-            let (kind, end) = reason(&notes, first).unwrap_or((otherwise, last));
-            gaps.push(Gap { first, last: end.min(last), kind });
-            first = end.min(last) + 1;
+    let mut add = |first, last, otherwise| {
+        if first <= last {
+            gaps.push(Gap { first, last, kind: reason(&notes, first).unwrap_or(otherwise) });
         }
     };
     add(oldest, spans.first().map_or(0, |span| span.first - 1), GapKind::Lost);
@@ -75,12 +72,12 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     Ok(gaps)
 }
 
-/// What the notes say about a gap that begins with this revision, and the last revision for which they say so.
-fn reason(notes: &[Note], revision: i64) -> Option<(GapKind, i64)> {
+/// What the notes say about a gap that begins with this revision.
+fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
     notes.iter().find_map(|note| match *note {
-        Note::Pruned(last) if revision <= last => Some((GapKind::Pruned, last)),
+        Note::Pruned(last) if revision <= last => Some(GapKind::Pruned),
         Note::Skipped { first, last } if (first..=last).contains(&revision) => {
-            Some((GapKind::Skipped, last))
+            Some(GapKind::Skipped)
         }
         _ => None,
     })

@@ -45,7 +45,6 @@ mod format;
 mod gaps;
 mod held;
 mod location;
-pub mod locks;
 mod merge;
 mod names;
 mod notes;

@@ -283,12 +283,7 @@ impl Store {
     ///
     /// Returns None if there is nothing to do now. Otherwise call this again until `finished` is set.
     pub fn sweep(&mut self, budget: usize) -> Option<Sweep> {
-        self.sweep_to(i64::MAX, budget)
-    }
-
-    /// As [`Self::sweep`], but the compactions after the one at `limit` wait. The limit never gets lower.
-    pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<Sweep> {
-        self.compaction.sweep(limit, budget)
+        self.compaction.sweep(budget)
     }
 
     /// Returns the changes since the last call, in order, for storage.

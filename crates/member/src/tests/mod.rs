@@ -6,7 +6,6 @@ mod comparing;
 mod facts;
 mod files;
 mod helping;
-mod lines;
 mod monitoring;
 mod others;
 mod running;
