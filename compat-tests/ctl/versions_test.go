@@ -359,3 +359,21 @@ func TestAnOldVariableForLockedMemoryDoesNotPreventTheStart(t *testing.T) {
 	s := harness.StartBy(t, harness.Etched, harness.Way{Env: []string{"ETCD_EXPERIMENTAL_MEMORY_MLOCK=true"}, Through: limited})
 	require.Contains(t, s.Log(), "MEMORY_MLOCK is a setting of an older etcd; it has no effect")
 }
+
+// Bitnami's chart has JWT by default, and ours has simple tokens.
+func TestALoginAtAMemberWithJWTMakesNoSimpleToken(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+		key := filepath.Join(t.TempDir(), "key")
+		require.NoError(t, os.WriteFile(key, []byte("a secret"), 0o600))
+		cluster := harness.PrepareCluster(t, []harness.Kind{kind, harness.Etched}, "--bcrypt-cost=4", "--election-timeout=4000")
+		cluster.Members[0].SetEnv("ETCD_AUTH_TOKEN=jwt,sign-method=HS256,priv-key=" + key)
+		cluster.Begin(t)
+		old, own := caseOn(t, cluster.Members[0]), caseOn(t, cluster.Members[1])
+		populate(old)
+		old.as("root")
+		_, err := own.KV.DeleteRange(own.as("root"), deleteAll)
+		require.NoError(t, err)
+		_, err = own.KV.DeleteRange(metadata.AppendToOutgoingContext(own.Context(), "token", ".1"), deleteAll)
+		require.ErrorContains(t, err, "invalid auth token")
+	})
+}

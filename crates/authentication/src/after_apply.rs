@@ -14,9 +14,12 @@ impl Auth {
             self.passwords.forget(self.revision());
         }
         match request {
-            AuthRequest::Authenticate(request) => self.simple_tokens(|tokens| {
-                tokens.assign(request.simple_token.clone(), &request.name, now);
-            }),
+            // A login at a member with JWT has no letters. Everybody could guess that token.
+            AuthRequest::Authenticate(request) if !request.simple_token.is_empty() => {
+                self.simple_tokens(|tokens| {
+                    tokens.assign(request.simple_token.clone(), &request.name, now);
+                });
+            }
             AuthRequest::AuthUserDelete(request) => {
                 self.simple_tokens(|tokens| tokens.forget_user(&request.name));
             }
