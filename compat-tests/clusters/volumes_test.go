@@ -125,6 +125,13 @@ func (u *tenant) remove(group string) {
 	u.forget(group, nil)
 }
 
+func (u *tenant) removeAll() {
+	for _, group := range "abcl" {
+		u.remove(string(group))
+	}
+	u.awaitWrites()
+}
+
 func (u *tenant) alive() {
 	for _, member := range u.members {
 		require.True(u.t, member.Alive(), "%s has exited", member.Name())
@@ -152,6 +159,18 @@ func (u *tenant) check() {
 
 func (u *tenant) awaitWrites() {
 	Within(u.t, 2*time.Minute, "a write", func() bool { u.alive(); return u.write("a", 0, 100, 1) == nil })
+}
+
+func awaitCatchUp(t *testing.T, s *Server) {
+	reader := client(t, s)
+	Within(t, 2*time.Minute, "a read at "+s.Name(), func() bool { _, err := reader.Get(soon(t), "a"); return err == nil })
+}
+
+// killAndReturn waits longer than Restart does, because a member is ready only when it has caught up.
+func killAndReturn(t *testing.T, s *Server) {
+	s.Kill()
+	s.Launch(t)
+	awaitCatchUp(t, s)
 }
 
 // takeSpace is another program, which leaves so many bytes of the volume of a member.
@@ -237,14 +256,13 @@ func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
 		t.Run(fmt.Sprint(len(kinds)), func(t *testing.T) {
 			u := onVolumes(t, kinds, volumeBytes, Seed(t))
 			random := rand.New(rand.NewPCG(Seed(t), uint64(len(kinds))))
-			for range steps {
-				u.step(random)
+			// Each event comes once before any comes again.
+			events := random.Perm(volumeEvents)
+			for number := range steps {
+				u.step(random, events[number%volumeEvents])
 				u.check()
 			}
-			for _, group := range "abcl" {
-				u.remove(string(group))
-			}
-			u.awaitWrites()
+			u.removeAll()
 			sameHash(t, u.members)
 			for _, member := range u.members {
 				awaitRest(t, member, time.Second)
@@ -253,12 +271,14 @@ func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
 	}
 }
 
+const volumeEvents = 6
+
 // step writes values of one size, while one thing happens. If that fills a volume, it makes space again.
-func (u *tenant) step(random *rand.Rand) {
+func (u *tenant) step(random *rand.Rand, event int) {
 	t, member := u.t, u.members[len(u.members)-1]
 	keyBytes, valueBytes := []int{0, 0, 300, 3000}[random.IntN(4)], int(100*math.Pow(10, 4*random.Float64()))
 	total := min(random.IntN(volumeBytes*3/4), 10_000*valueBytes)
-	groups, event := []string{"a", "ab", "abc", "aaaaaaac"}[random.IntN(4)], random.IntN(4)
+	groups := []string{"a", "ab", "abc", "aaaaaaac"}[random.IntN(4)]
 	leave, order := random.Int64N(2)*random.Int64N(4<<20), random.Perm(4)
 	t.Logf("event %d: %d bytes to %s, keys of %d, values of %d", event, total, groups, keyBytes, valueBytes)
 	var failed error
@@ -282,8 +302,30 @@ func (u *tenant) step(random *rand.Rand) {
 			member.Kill()
 		}
 		failed = u.write(groups, keyBytes, valueBytes, total)
-		member.Kill()
-		member.Restart(t)
+		killAndReturn(t, member)
+	case 4:
+		// Every second page gets free, and then come values that need several pages in a row.
+		u.removeAll()
+		t.Log(u.write("ab", 0, 3900, volumeBytes))
+		u.remove("a")
+		u.awaitWrites()
+		failed = u.write("c", 0, 20_000+valueBytes/10, volumeBytes)
+	case 5:
+		// A member misses more data than its volume can hold, and the compactions in between.
+		u.removeAll()
+		if len(u.members) > 1 {
+			awaitCatchUp(t, member)
+			member.Kill()
+		}
+		all := u.members
+		u.members = all[:max(1, len(all)-1)]
+		for range 3 {
+			u.remove("a")
+			u.awaitWrites()
+			failed = u.write("a", 0, max(valueBytes, 10_000), volumeBytes*3/10)
+		}
+		killAndReturn(t, member)
+		u.members = all
 	}
 	if failed == nil {
 		return

@@ -32,7 +32,7 @@ const (
 func ageKeyFile(t *testing.T, key string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "key.txt")
-	require.NoError(t, os.WriteFile(path, []byte("# a comment\n"+key+"\n"), 0o600))
+	require.NoError(t, os.WriteFile(path, []byte("\ufeff# a comment\n"+key+"\n"), 0o600))
 	return path
 }
 
@@ -182,6 +182,35 @@ func TestARestoreOfKeysFitsIntoTheLimitsOfTheClusterAndCanBeOfOneKey(t *testing.
 		require.Equal(t, large, storedValue(from, "/large"))
 		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "nothing to restore")
 	}
+}
+
+func TestARestoreOfAPrefixNeitherRevivesNorBreaksALock(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		put := func(key, value string, lease int64) int64 {
+			answer, err := from.KV.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})
+			require.NoError(t, err)
+			return answer.Header.Revision
+		}
+		b, former, present := inFolder(t), from.Grant(0xa1, 600), from.Grant(0xb2, 600)
+		for _, key := range []string{"/job/a1", "/locks/released", "/locks/taken", "/services/web"} {
+			put(key, "old", former)
+		}
+		restore := []string{"--revision", fmt.Sprint(put("/locks/setting", "old", 0)), "--endpoints", from.Server.URL(), "--apply"}
+		stop(t, b.started(t, from.Server.URL()))
+		_, err := from.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		require.NoError(t, err)
+		put("/job/b2", "new", present)
+		put("/locks/taken", "new", present)
+		said := b.must(t, "restore", append(restore, "--prefix", "/")...)
+		for key, value := range map[string]string{"/job/a1": "", "/job/b2": "new", "/locks/released": "", "/locks/taken": "new",
+			"/services/web": "old", "/locks/setting": "old"} {
+			require.Equal(t, value, storedValue(from, key), key)
+			require.Equal(t, value != "old", strings.Contains(said, "skip "+key), said)
+		}
+		require.Contains(t, b.must(t, "restore", append(restore, "--prefix", "/")...), "only the skipped keys differ")
+		b.must(t, "restore", append(restore, "--only-key", "/locks/released")...)
+		require.Equal(t, "old", storedValue(from, "/locks/released"))
+	})
 }
 
 func TestTheConsoleRestoresTheLargestValueFromAnEncryptedBackup(t *testing.T) {

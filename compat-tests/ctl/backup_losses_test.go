@@ -74,9 +74,7 @@ func TestABackupFailsVerifyAllForLostRevisionsButNotForPrunedOrSkippedOnes(t *te
 		harmed := inFolder(t)
 		require.NoError(t, os.CopyFS(harmed.place, os.DirFS(b.place)))
 		harmed.remove(t, pattern)
-		said, err := harmed.command("verify", "--all", "--from", harmed.place).CombinedOutput()
-		require.Error(t, err, "%s", said)
-		require.Contains(t, string(said), "revisions "+lost+" are missing")
+		harmed.failsVerifyAll(t, "revisions "+lost+" are missing")
 	}
 	b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
 	from.Put("unseen", "1")
@@ -87,6 +85,49 @@ func TestABackupFailsVerifyAllForLostRevisionsButNotForPrunedOrSkippedOnes(t *te
 	said := b.must(t, "verify", "--all")
 	require.Contains(t, said, "revisions 1 to 2 were pruned")
 	require.Contains(t, said, "revisions 4 to 4 are missing: the cluster compacted them")
+}
+
+func (b backups) failsVerifyAll(t *testing.T, words string) {
+	t.Helper()
+	said, err := b.command("verify", "--all", "--from", b.place).CombinedOutput()
+	require.Error(t, err, "%s", said)
+	require.Contains(t, string(said), words)
+}
+
+func TestABackupFailsVerifyAllForALossBesideSkippedRevisionsUntilItIsPruned(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, b := sourceOf(t, harness.Etched), inFolder(t)
+	stop(t, b.started(t, from.Server.URL()))
+	from.Put("unseen", "1")
+	compactPhysically(from, from.Put("unseen", "2").Header.Revision)
+	running := b.started(t, from.Server.URL())
+	b.reaches(t, from)
+	b.reaches(t, from)
+	compactPhysically(from, b.reaches(t, from))
+	stop(t, running)
+	stop(t, b.started(t, from.Server.URL()))
+	b.must(t, "verify", "--all")
+	b.remove(t, "bases/000000000000000000[3-6]-0000000000000000003-*")
+	b.failsVerifyAll(t, "to 5 are missing, and cannot be restored")
+	b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+	b.must(t, "verify", "--all")
+}
+
+func TestABackupFailsVerifyAllWithoutATimelineBetweenTwoOthers(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := inFolder(t)
+	for number := range 3 {
+		from := sourceOf(t, harness.Etched)
+		from.Put("a", fmt.Sprint(number))
+		stop(t, b.started(t, from.Server.URL()))
+	}
+	b.must(t, "verify", "--all")
+	require.NoError(t, os.RemoveAll(filepath.Join(b.place, b.timelines(t)[1].Timeline)))
+	b.failsVerifyAll(t, "-0003 is missing")
+	b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+	b.must(t, "verify", "--all")
 }
 
 func TestABackupStoresTheLastUsersAtItsExitAndSaysWhenItLacksThem(t *testing.T) {

@@ -280,7 +280,7 @@ func TestWhatCannotGoBackIsRefusedInOneLineAndASecondTryWorks(t *testing.T) {
 	refused(filepath.Join(data, "nothing"), "no such file or directory")
 	source := source(t)
 	source.Server.Stop(t)
-	refused(source.Server.DataDir, "bbolt file, as etcd keeps its data in")
+	refused(source.Server.DataDir, "already is a data directory of etcd;")
 	for name, damage := range map[string]func(content []byte) []byte{
 		"cut short": func(content []byte) []byte { return content[:len(content)/2] },
 		"empty":     func([]byte) []byte { return nil },

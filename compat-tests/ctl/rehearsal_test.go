@@ -56,6 +56,20 @@ func TestARehearsalFindsTheResultOfEachReleaseEqualAndChangesNothing(t *testing.
 	})
 }
 
+func TestARehearsalTakesACopyOfARunningMemberWithASnapshotAsItsDatabase(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd35, etcd36, harness.Etcd}, func(t *testing.T, kind harness.Kind) {
+		from, first, second := sourceOf(t, kind), filepath.Join(t.TempDir(), "first"), filepath.Join(t.TempDir(), "second")
+		from.Put("a", "1")
+		from.Must("snapshot", "save", first)
+		from.Put("a", "2")
+		from.Must("snapshot", "save", second)
+		from.Put("a", "3")
+		data := copied(t, from.Server.DataDir)
+		require.NoError(t, os.Rename(second, data+"/member/snap/db"))
+		require.Regexp(t, "(?s)^Result: equal.*put 1", rehearsed(t, 0, first, data))
+	})
+}
+
 func TestARehearsalNamesWhatDiffersOrIsMissingOrWouldBeRefused(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)

@@ -88,3 +88,26 @@ func TestDirectoriesOfEarlierReleasesOpenInThisOne(t *testing.T) {
 		})
 	}
 }
+
+func TestAChangeOfTheStoresFormatIsReportedOnce(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	const words = "a newer format, which an older etched refuses"
+	for name, reports := range map[string]func(data string) int{
+		"start": func(data string) int {
+			served := harness.Start(t, harness.Etched, "--data-dir", data)
+			served.Stop(t)
+			return strings.Count(served.Log(), words)
+		},
+		"defrag": func(data string) int {
+			_, said, code := execute(t, "etchedutl", "defrag", "--data-dir", data)
+			require.Zero(t, code, said)
+			return strings.Count(said, words)
+		},
+	} {
+		dir := t.TempDir()
+		require.NoError(t, exec.Command("tar", "-xzf", filepath.Join("testdata", "etched-0.1-format-2.tar.gz"), "-C", dir).Run())
+		require.Equal(t, 1, reports(filepath.Join(dir, "fix")), name)
+		require.Zero(t, reports(filepath.Join(dir, "fix")), name)
+	}
+}

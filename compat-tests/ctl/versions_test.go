@@ -151,6 +151,7 @@ func oldCluster(t *testing.T, kind harness.Kind, flags ...string) []*harness.Ser
 func handBack(t *testing.T, s *harness.Server, kind harness.Kind) string {
 	t.Helper()
 	said := etchedutlSays(t, "migrate", "--to", string(kind), "--data-dir", s.DataDir, "--out-dir", s.DataDir+".back")
+	require.Contains(t, said, "wrote a data directory for "+string(kind)+": ")
 	s.Kind, s.DataDir = kind, s.DataDir+".back"
 	return said
 }

@@ -58,6 +58,14 @@ func TestHelmRefusesAMoveFromBitnamiThatWouldLoseMembersOrSettings(t *testing.T)
 			name, value, _ := strings.Cut(strings.ReplaceAll(line, ".default.", "."+c.Namespace+"."), "=")
 			variables = append(variables, Object{"name": name, "value": value})
 		}
+		const jwt = "jwt,priv-key=/opt/bitnami/etcd/certs/token/jwt-token.pem,sign-method=RS256,ttl=10m"
+		variables = append(variables, Object{"name": "ETCD_AUTH_TOKEN", "value": jwt})
+		// Helm takes over only objects of its own release.
+		create := func(resource, name, field string, content Object) {
+			c.Must(http.StatusCreated, http.MethodPost, c.Path("v1", resource), Object{field: content, "metadata": Object{
+				"name": name, "labels": Object{"app.kubernetes.io/managed-by": "Helm"},
+				"annotations": Object{"meta.helm.sh/release-name": release, "meta.helm.sh/release-namespace": c.Namespace}}})
+		}
 		setPod := func(lifecycle Object) {
 			c.Must(http.StatusOK, http.MethodDelete, c.Path("v1", "pods", podName(1)), nil)
 			c.Must(http.StatusCreated, http.MethodPost, c.Path("v1", "pods"), Object{"metadata": Object{"name": podName(1)}, "spec": Object{
@@ -73,11 +81,32 @@ func TestHelmRefusesAMoveFromBitnamiThatWouldLoseMembersOrSettings(t *testing.T)
 		refuses("has replicaCount=3", "replicaCount=1")
 		refuses("needs ETCD_INITIAL_ADVERTISE_PEER_URLS", "clusterDomain=other")
 		refuses("needs ETCD_AUTO_COMPACTION_RETENTION=0", "autoCompactionRetention=8h")
+		refuses("needs ETCD_AUTH_TOKEN=" + jwt)
+		create("secrets", fullName+"-jwt-token", "stringData", Object{"jwt-token.pem": "key"})
 		refuses("would lose the variable ETCD_ELECTION_TIMEOUT", "--set-json=extraEnvVars=[]")
 		refuses("the password of root is unknown")
-		c.helmDoes("install", fromBitnami, peerAutoTLS, patient, "auth.rbac.rootPassword=secret")
+		const password, balanced = "auth.rbac.rootPassword=secret", "service.type=LoadBalancer"
+		refuses("store-etcd-1 is not ready", password)
+		c.setMembers(true, true, false)
+
+		create("services", fullName, "spec", Object{"type": "LoadBalancer", "loadBalancerSourceRanges": []string{"192.0.2.0/24"},
+			"ports": []Object{{"name": "client", "port": 2379, "targetPort": "client"}}})
+		refuses("has service.type=LoadBalancer", password)
+		refuses(`source-ranges: "192.0.2.0/24"`, password, balanced)
+		const ranges = `--set-json=service.annotations={"service.beta.kubernetes.io/load-balancer-source-ranges":"192.0.2.0/24"}`
+		create("persistentvolumeclaims", fullName+"-snapshotter", "spec", Object{
+			"accessModes": []string{"ReadWriteMany"}, "resources": Object{"requests": Object{"storage": "1Gi"}}})
+		refuses("would delete your snapshots", password, balanced, ranges)
+		c.keepSnapshots()
+		c.helmDoes("install", fromBitnami, peerAutoTLS, patient, password, balanced, ranges)
 		c.expectCluster(3, "existing")
 	})
+}
+
+func (c *Case) keepSnapshots() {
+	c.Helper()
+	c.Must(http.StatusOK, http.MethodPatch, c.Path("v1", "persistentvolumeclaims", fullName+"-snapshotter"),
+		patch{mergePatch, `{"metadata":{"annotations":{"helm.sh/resource-policy":"keep"}}}`})
 }
 
 // startBitnami runs the init container of the way back, and then etcd 3.5 on the volume of a pod.
@@ -147,6 +176,7 @@ func TestAReleaseOfBitnamiKeepsItsClaimsServiceAndPassword(t *testing.T) {
 func (c *Case) moveRelease(chart string) {
 	bitnami := func(flags ...string) {
 		said, err := helm(c, append([]string{"upgrade", "--install", release, chart, "--reset-values", "--no-hooks", "--set=replicaCount=3",
+			"--set=disasterRecovery.enabled=true",
 			"--kubeconfig=" + c.kubeconfig(c, c.Namespace, c.admin), "--namespace=" + c.Namespace}, flags...)...)
 		require.NoError(c, err, "%s: %s", chart, said)
 	}
@@ -172,11 +202,22 @@ func (c *Case) moveRelease(chart string) {
 		bitnami(password, "--set=removeMemberOnContainerTermination=false")
 		c.awaitRollout(2)
 	}
+	c.helmRefuses("would delete your snapshots", "upgrade", "--reset-values", fromBitnami)
+	c.keepSnapshots()
+	// The oldest charts have no key.
+	keys := func() (found []any) {
+		for _, secret := range listAt(c.Get(query(c.Path("v1", "secrets"), "fieldSelector", "metadata.name="+fullName+"-jwt-token")), "items") {
+			found = append(found, at(secret, "data"))
+		}
+		return found
+	}
+	keysBefore := keys()
 	c.helmRefuses("the values fit", "upgrade", "--reset-values", fromBitnami)
 	orphan()
 	c.helmDoes("upgrade", "--reset-values", fromBitnami)
 	c.awaitRollout(2)
 	require.Equal(c, before, kept())
+	require.Equal(c, keysBefore, keys())
 	orphan()
 	bitnami(password, "--values="+backToBitnami)
 	c.awaitRollout(2)

@@ -31,7 +31,8 @@ func helm(t testing.TB, args ...string) (string, error) {
 	if path == "" {
 		t.Skip("[needs micromamba]")
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), Deadline)
+	// The context of a Case has the deadline of one request, but Helm makes many, and a chart may generate keys.
+	ctx, cancel := context.WithTimeout(context.Background(), startDeadline)
 	defer cancel()
 	command := exec.CommandContext(ctx, path, args...)
 	command.Env = []string{"HOME=" + t.TempDir(), "KUBECONFIG=/dev/null"}
@@ -39,6 +40,9 @@ func helm(t testing.TB, args ...string) (string, error) {
 	var out, errs bytes.Buffer
 	command.Stdout, command.Stderr = &out, &errs
 	err := command.Run()
+	if ctx.Err() != nil {
+		t.Fatalf("helm %v has not ended within %v: %s", args, startDeadline, &errs)
+	}
 	if err != nil {
 		return errs.String(), err
 	}

@@ -2,7 +2,9 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -40,7 +42,8 @@ func runKeepAlive(ctx context.Context, b *bench) error {
 }
 
 // runExpire grants as many leases as there are -keys so that all end within one second, and offers
-// puts at a rate: before that second, and from it on until all leases are gone.
+// puts at a rate: before that second, and from it on until all leases are gone. With -batch, each lease has
+// so many keys, and a watcher gets their previous values.
 func runExpire(ctx context.Context, b *bench) error {
 	began := time.Now()
 	at := began.Add(time.Duration(b.at) * time.Second)
@@ -52,11 +55,18 @@ func runExpire(ctx context.Context, b *bench) error {
 			// One that is granted less than a second later lives a second less: all end at `at` or
 			// within the second after it.
 			left := time.Until(at) + time.Second - time.Nanosecond
-			_, err := b.conn(worker).Grant(ctx, int64(left/time.Second))
-			return err
+			lease, err := b.conn(worker).Grant(ctx, int64(left/time.Second))
+			if err != nil || b.batch == 1 {
+				return err
+			}
+			return b.attachKeys(ctx, worker, lease.ID)
 		}}
 	if err := b.measured(ctx, "grant", grants); err != nil {
 		return err
+	}
+	allDeleted := func() error { return nil }
+	if b.batch > 1 {
+		allDeleted = b.watchLeasedKeys(ctx)
 	}
 	b.report.Values["seconds left after the grants"] = time.Until(at).Seconds()
 	puts := b.workload(b.puts())
@@ -73,11 +83,44 @@ func runExpire(ctx context.Context, b *bench) error {
 		return ctx.Err()
 	}
 	return b.beside(ctx, "during", puts, func() error {
-		err := b.leasesGone(ctx)
+		err := errors.Join(b.leasesGone(ctx), allDeleted())
 		// The last of them ended a second after the first.
 		b.report.Values["seconds from the last end until all gone"] = max(time.Since(at).Seconds()-1, 0)
 		return err
 	})
+}
+
+const leasedPrefix = "leased/"
+
+// attachKeys puts -batch keys with a lease.
+func (b *bench) attachKeys(ctx context.Context, worker int, lease clientv3.LeaseID) error {
+	puts, value := make([]clientv3.Op, b.batch), string(b.values().next(worker, b.valueSize))
+	for n := range puts {
+		puts[n] = clientv3.OpPut(fmt.Sprintf("%s%d/%x", leasedPrefix, n, lease), value, clientv3.WithLease(lease))
+	}
+	for some := range slices.Chunk(puts, bulkBatch) {
+		if _, err := b.conn(worker).Txn(ctx).Then(some...).Commit(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// watchLeasedKeys watches the keys of all leases. Its result waits until each was deleted.
+func (b *bench) watchLeasedKeys(ctx context.Context) func() error {
+	answers := b.conns[0].Watch(ctx, leasedPrefix, clientv3.WithPrefix(), clientv3.WithPrevKV())
+	done := make(chan error, 1)
+	go func() {
+		left := int(b.keys) * b.batch
+		for answer := range answers {
+			if left -= len(answer.Events); left == 0 {
+				done <- nil
+				return
+			}
+		}
+		done <- fmt.Errorf("the watch lacks %d deletions", left)
+	}()
+	return func() error { return <-done }
 }
 
 func (b *bench) leasesGone(ctx context.Context) error {

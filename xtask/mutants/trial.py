@@ -26,6 +26,8 @@ MEMORY_KIB = 4 << 20
 SECONDS_MAX = 2
 # Each seed of these tests reaches other code, and counts as a test of its own.
 SEEDS = {"operator::simulated_operators_lose_nothing": 24}
+# Root would not reach the code for files that refuse writes.
+WITH_PERMISSIONS = ["setpriv", "--bounding-set=-dac_override", "--inh-caps=-dac_override"] if os.geteuid() == 0 else []
 
 
 @dataclass(frozen=True)
@@ -52,7 +54,7 @@ def run(test: Test, seconds: float, **environment: str) -> tuple[int, float]:
     name, _, seed = test.name.partition(" ")
     limits = f'ulimit -v {MEMORY_KIB}; ulimit -c 0; ulimit -St {int(seconds)}; exec "$0" --exact "$1"'
     with tempfile.TemporaryDirectory() as folder, subprocess.Popen(
-            ["sh", "-c", limits, test.program, name], cwd=test.folder, start_new_session=True,
+            [*WITH_PERMISSIONS, "sh", "-c", limits, test.program, name], cwd=test.folder, start_new_session=True,
             env={**os.environ, **SAME_INPUTS, **environment, "ETCHED_SEED": seed or "1", "TMPDIR": folder},
             stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         # For a test that waits for ever. Other programs may make a test slow, so this limit is much higher.

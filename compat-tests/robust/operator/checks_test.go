@@ -42,7 +42,7 @@ func (c *cluster) fork() *timeline {
 func (c *cluster) write(ctx context.Context, m *machine, in *timeline) error {
 	c.mu.Lock()
 	c.writes++
-	key := fmt.Sprintf("%06d-at-%s", c.writes, m.name)
+	key := fmt.Sprintf("%09d-at-%s", c.writes, m.name)
 	in.sent[key] = true
 	last := key
 	if len(in.acknowledged) > 0 {
@@ -84,9 +84,9 @@ func (c *cluster) takeHarm() []string {
 	return slices.Sorted(maps.Values(c.harm))
 }
 
-// read returns the version of each key, by a linearizable read.
+// read returns the version of each key, by a linearizable read. It leaves out the objects of the long run.
 func (m *machine) read(ctx context.Context) (map[string]int64, error) {
-	answer, err := pb.NewKVClient(m.conn).Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+	answer, err := pb.NewKVClient(m.conn).Range(ctx, &pb.RangeRequest{Key: []byte("0"), RangeEnd: []byte{0}})
 	versions := map[string]int64{}
 	for _, kv := range answer.GetKvs() {
 		versions[string(kv.Key)] = kv.Version

@@ -16,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/relay"
 )
 
 const (
@@ -34,6 +35,10 @@ type cluster struct {
 	isBeforeUpgrade bool
 	// random makes the choices. Procedures draw from it in the same way, whatever the servers do.
 	random *rand.Rand
+	// network, if there is one, carries the bytes between the members.
+	network *relay.Network
+	// spared, if there is one, is never the first of an order.
+	spared *machine
 
 	// machines are all that were ever used. The other three fields are what the operator wants now.
 	machines []*machine
@@ -127,7 +132,11 @@ func (c *cluster) order() []*machine {
 		return fmt.Errorf("%s does not lead", next.name)
 	})
 	c.say("%s leads", next.name)
-	return c.shuffled()
+	all := c.shuffled()
+	if all[0] == c.spared {
+		slices.Reverse(all)
+	}
+	return all
 }
 
 func retry(limit time.Duration, call func(context.Context) error) error {

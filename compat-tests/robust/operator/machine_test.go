@@ -42,6 +42,9 @@ type machine struct {
 	conn                  *grpc.ClientConn
 	log                   *os.File
 	releasePorts          func()
+	// With a network, peerURL is that of a relay in front of listenURL. The rules of the network need the id.
+	listenURL string
+	id        atomic.Uint64
 
 	// The settings count from the next start by the operator.
 	volume                *volume
@@ -58,6 +61,12 @@ func (c *cluster) newMachine() *machine {
 	must(err)
 	m := &machine{name: fmt.Sprint("m", len(c.machines)), client: client, peerURL: "http://" + peer,
 		releasePorts: release, volume: c.newVolume(c.timeline), unsupervise: func() {}}
+	m.listenURL = m.peerURL
+	if c.network != nil {
+		front, err := c.network.Listen("127.0.0.1:0", peer, m.id.Load)
+		must(err)
+		m.peerURL, m.releasePorts = "http://"+front.Address, func() { front.Close(); release() }
+	}
 	again := backoff.Config{BaseDelay: writePause, Multiplier: 1, MaxDelay: writePause}
 	m.conn, err = grpc.NewClient("passthrough:///"+client, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: again, MinConnectTimeout: callLimit}))
@@ -109,7 +118,7 @@ func (c *cluster) start(machines ...*machine) {
 // startWith runs the server with further flags, and its client, until the operator stops them.
 func (c *cluster) startWith(m *machine, more ...string) {
 	program, timeline := c.program(), m.volume.timeline
-	flags := slices.Concat(m.identity(), []string{"--initial-cluster-state", m.state, "--listen-peer-urls", m.peerURL,
+	flags := slices.Concat(m.identity(), []string{"--initial-cluster-state", m.state, "--listen-peer-urls", m.listenURL,
 		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client}, more)
 	c.say("start %s", strings.Join(flags, " "))
 	launch := func() error {

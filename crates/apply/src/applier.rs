@@ -350,7 +350,12 @@ impl Applier {
 
     /// Removes the old records of up to `budget` keys. None while a reader still reads below the compact revision.
     pub fn sweep(&mut self, budget: usize) -> Option<Swept> {
-        let sweep = self.store.sweep(budget)?;
+        self.sweep_to(i64::MAX, budget)
+    }
+
+    /// As [`Self::sweep`], but the compactions after the one at `limit` wait. The limit never gets lower.
+    pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<Swept> {
+        let sweep = self.store.sweep_to(limit, budget)?;
         let swept = Swept { records: sweep.dropped.len(), finished: sweep.finished };
         self.commit.removed.extend(sweep.dropped);
         if let Some(finished) = sweep.finished {

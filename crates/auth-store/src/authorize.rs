@@ -1,5 +1,7 @@
 //! Checks the permissions of requests. One function checks a whole request, before it is proposed and again in apply.
 
+use std::cell::Cell;
+
 use etched_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
@@ -11,8 +13,6 @@ use crate::{Caller, Error, Store};
 pub trait LeaseKeys {
     /// Calls `check` for the keys of a lease, in any order, until it returns an error. A lease that does not exist has
     /// no keys. There may be very many keys, so they must not be copied for this.
-    ///
-    /// There may be very many: they are not to be copied for this.
     ///
     /// # Errors
     /// The first error of `check`.
@@ -66,7 +66,8 @@ impl Store {
         if !self.is_enabled() {
             return Ok(());
         }
-        let check = Check { store: self, caller, leases };
+        let user = self.user(&caller.username);
+        let check = Check { store: self, caller, user, leases, writable_lease: Cell::new(0) };
         match asked {
             Action::Range(request) => check.read(&request.key, &request.range_end),
             Action::Put(request) => check.put(request),
@@ -88,16 +89,15 @@ impl Store {
 struct Check<'a, L> {
     store: &'a Store,
     caller: &'a Caller,
+    user: Option<&'a User>,
     leases: &'a L,
+    /// The lease of the last put that had one. The puts of a transaction often share a lease with many keys.
+    writable_lease: Cell<i64>,
 }
 
 impl<L: LeaseKeys> Check<'_, L> {
-    fn user(&self) -> Option<&User> {
-        self.store.user(&self.caller.username)
-    }
-
     fn has_role(&self, role: &str) -> bool {
-        self.user().is_some_and(|user| user.has_role(role))
+        self.user.is_some_and(|user| user.has_role(role))
     }
 
     /// Accepts an old revision, because whether the caller is root does not depend on permissions of keys.
@@ -105,7 +105,7 @@ impl<L: LeaseKeys> Check<'_, L> {
         if self.caller.username.is_empty() {
             return Err(Error::UserEmpty);
         }
-        match self.user() {
+        match self.user {
             None => Err(Error::UserNotFound),
             Some(user) if user.is_root() => Ok(()),
             Some(_) => Err(Error::PermissionDenied),
@@ -119,7 +119,7 @@ impl<L: LeaseKeys> Check<'_, L> {
         if self.caller.revision < self.store.revision() {
             return Err(Error::OldRevision);
         }
-        let user = self.user().ok_or(Error::PermissionDenied)?;
+        let user = self.user.ok_or(Error::PermissionDenied)?;
         if user.is_root() || self.store.permissions(user).allow(access, key, range_end) {
             return Ok(());
         }
@@ -138,7 +138,10 @@ impl<L: LeaseKeys> Check<'_, L> {
         self.write(&request.key, b"")?;
         // Revoking a lease deletes its keys. So a user who attaches a key must also have the permission to revoke the
         // lease.
-        self.lease(Access::Write, request.lease)?;
+        if request.lease != 0 && request.lease != self.writable_lease.get() {
+            self.lease(Access::Write, request.lease)?;
+            self.writable_lease.set(request.lease);
+        }
         if request.prev_kv { self.read(&request.key, b"") } else { Ok(()) }
     }
 
@@ -174,5 +177,54 @@ impl<L: LeaseKeys> Check<'_, L> {
         }
         // The order of the keys does not matter, because the error is the same for each.
         self.leases.each_key(lease, &mut |key| self.keys(access, key, b""))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_proto::authpb::{Permission, permission::Type};
+
+    use super::*;
+    use crate::ROOT;
+
+    /// Counts its walks. Only the key of lease 1 is permitted.
+    struct Walks(Cell<usize>);
+
+    impl LeaseKeys for Walks {
+        fn each_key(
+            &self,
+            lease: i64,
+            check: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
+        ) -> Result<(), Error> {
+            self.0.set(self.0.get() + 1);
+            check(if lease == 1 { b"own" } else { b"foreign" })
+        }
+    }
+
+    #[test]
+    fn puts_share_the_check_of_their_lease_and_of_no_other() {
+        let mut store = Store::default();
+        for name in [ROOT, "app"] {
+            let user = pb::AuthUserAddRequest { name: name.into(), ..Default::default() };
+            store.add_user(&user).unwrap();
+            store.add_role(&pb::AuthRoleAddRequest { name: name.into() }).unwrap();
+            store.grant_role(name, name).unwrap();
+        }
+        let own =
+            Permission { perm_type: Type::Write as i32, key: "own".into(), ..Default::default() };
+        let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm: Some(own) };
+        store.grant_permission(&grant).unwrap();
+        store.enable().unwrap();
+        let caller = Caller { username: "app".into(), revision: store.revision() };
+        let puts = |leases: [i64; 4]| {
+            let put = |lease| pb::PutRequest { key: "own".into(), lease, ..Default::default() };
+            let ops =
+                leases.map(|lease| pb::RequestOp { request: Some(Op::RequestPut(put(lease))) });
+            let txn = pb::TxnRequest { success: ops.into(), ..Default::default() };
+            let walks = Walks(Cell::new(0));
+            (store.authorize(&caller, Action::Txn(&txn), &walks), walks.0.get())
+        };
+        assert_eq!(puts([1, 1, 0, 1]), (Ok(()), 1));
+        assert_eq!(puts([1, 1, 2, 1]), (Err(Error::PermissionDenied), 2));
     }
 }

@@ -54,8 +54,9 @@ impl User {
         self.stored.roles.iter().any(|own| own == role)
     }
 
+    /// This is asked for each key of a request. It relies on the order of the roles, as etcd does.
     pub(crate) fn is_root(&self) -> bool {
-        self.has_role(ROOT)
+        self.stored.roles.binary_search_by(|own| own.as_str().cmp(ROOT)).is_ok()
     }
 
     pub(crate) fn has_password(&self) -> bool {

@@ -146,7 +146,10 @@ impl fmt::Debug for Encryption {
 
 /// The lines that are no comments.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
+    // Editors add a byte order mark, and the text can consist of several files.
+    text.lines()
+        .map(|line| line.trim_start_matches('\u{feff}').trim())
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
 /// Writes its bytes into the header, in hexadecimal digits. It does not use the key of the file.

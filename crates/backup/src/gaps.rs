@@ -47,9 +47,12 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     }
     let (notes, spans) = (Note::list(repository, timeline.name).await?, timeline.spans());
     let mut gaps = Vec::new();
-    let mut add = |first, last, otherwise| {
-        if first <= last {
-            gaps.push(Gap { first, last, kind: reason(&notes, first).unwrap_or(otherwise) });
+    // A loss can border on revisions that a note explains.
+    let mut add = |mut first: i64, last: i64, otherwise| {
+        while first <= last {
+            let (kind, end) = reason(&notes, first).unwrap_or((otherwise, last));
+            gaps.push(Gap { first, last: end.min(last), kind });
+            first = end.min(last) + 1;
         }
     };
     add(oldest, spans.first().map_or(0, |span| span.first - 1), GapKind::Lost);
@@ -72,12 +75,12 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     Ok(gaps)
 }
 
-/// What the notes say about a gap that begins with this revision.
-fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
+/// What the notes say about a gap that begins with this revision, and the last revision for which they say so.
+fn reason(notes: &[Note], revision: i64) -> Option<(GapKind, i64)> {
     notes.iter().find_map(|note| match *note {
-        Note::Pruned(last) if revision <= last => Some(GapKind::Pruned),
+        Note::Pruned(last) if revision <= last => Some((GapKind::Pruned, last)),
         Note::Skipped { first, last } if (first..=last).contains(&revision) => {
-            Some(GapKind::Skipped)
+            Some((GapKind::Skipped, last))
         }
         _ => None,
     })

@@ -45,6 +45,7 @@ mod format;
 mod gaps;
 mod held;
 mod location;
+pub mod locks;
 mod merge;
 mod names;
 mod notes;

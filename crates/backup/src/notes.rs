@@ -10,7 +10,7 @@ use crate::repository::Repository;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Note {
-    /// `prune` has removed objects with revisions up to this one.
+    /// Revisions up to this one may be absent because of `prune`.
     Pruned(i64),
     /// The cluster had compacted some of these revisions before the backup could read them.
     Skipped { first: i64, last: i64 },

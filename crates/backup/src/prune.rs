@@ -55,10 +55,11 @@ struct Old {
 }
 
 impl Old {
-    /// The highest revision in the old bases and pieces.
+    /// The highest revision that may need the old bases and pieces. A piece that stays can begin below its base.
     fn last_revision(&self) -> Option<i64> {
         let of_pieces = self.pieces.iter().map(|piece| piece.end.main - 1);
-        self.bases.iter().map(|base| base.revision).chain(of_pieces).max()
+        let compacted = self.replaced_by.map(|base| base.floor - 1);
+        self.bases.iter().map(|base| base.revision).chain(of_pieces).chain(compacted).max()
     }
 
     fn has_all_bases(&self, timeline: &Timeline) -> bool {

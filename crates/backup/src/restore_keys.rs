@@ -44,8 +44,10 @@ pub struct KeysPlan {
 pub struct KeysRestored {
     /// The revision of the cluster with which the backup was compared.
     pub revision: i64,
-    /// Keys that differ, all of which were changed if the plan says so.
+    /// Chosen keys that differ, all of which were changed if the plan says so.
     pub keys: usize,
+    /// Keys that differ, but were not chosen.
+    pub left: usize,
     /// Whether the cluster or the backup has any of the keys.
     pub has_keys: bool,
     /// Leases of these keys whose TTL the backup does not have. Those that have ended get [`UNKNOWN_TTL`].
@@ -68,8 +70,8 @@ pub enum KeysError {
     Changed { key: bytes::Bytes, revision: i64, made: usize },
 }
 
-/// Compares the cluster with the keys of `view`. Calls `tell` with each difference, in which `old` is the cluster's value,
-/// and then changes the key if the plan says so.
+/// Compares the cluster with the keys of `view`. Calls `choose` with each difference, in which `old` is the cluster's value,
+/// and then changes a chosen key if the plan says so.
 ///
 /// # Errors
 /// [`KeysError`].
@@ -77,7 +79,7 @@ pub async fn restore_keys(
     view: &View,
     access: &Access,
     plan: KeysPlan,
-    tell: &mut dyn FnMut(&Difference),
+    choose: &mut dyn FnMut(&Difference) -> bool,
 ) -> Result<KeysRestored, KeysError> {
     let mut rows = view.rows().peekable();
     // The first row needs a look at the whole snapshot. A connection should not wait for that.
@@ -86,7 +88,7 @@ pub async fn restore_keys(
     let mut batch =
         Batch { session, view, changes: Vec::new(), bytes: 0, made: 0, granted: BTreeSet::new() };
     let revision = plan.shown.unwrap_or_default();
-    let mut restored = KeysRestored { revision, keys: 0, has_keys, unknown_leases: 0 };
+    let mut restored = KeysRestored { revision, keys: 0, left: 0, has_keys, unknown_leases: 0 };
     let mut leases = BTreeSet::from([0]);
     let mut next = Some(view.keys().range_start());
     while let Some(first) = next {
@@ -102,7 +104,10 @@ pub async fn restore_keys(
         });
         for difference in differences(there, wanted) {
             let difference = difference?;
-            tell(&difference);
+            if !choose(&difference) {
+                restored.left += 1;
+                continue;
+            }
             restored.keys += 1;
             if let Some(kv) = difference.new.as_ref().filter(|kv| leases.insert(kv.lease)) {
                 restored.unknown_leases += usize::from(view.ttl(kv.lease)?.is_none());

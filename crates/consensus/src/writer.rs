@@ -173,6 +173,17 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
+    /// Removes the segments that were kept only for slow followers, because the disk is full.
+    ///
+    /// # Errors
+    /// [`Error::Wal`].
+    pub fn release_kept(&mut self) -> Result<(), Error> {
+        if let Some(&(index, _)) = self.checkpoints.last() {
+            self.wal.release_to(index)?;
+        }
+        Ok(())
+    }
+
     /// Waits for the removal of the segments that [`Self::checkpointed`] released. Their space is free then.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! too large for a transaction is compared first, and then put.
 
 use bytes::Bytes;
+use etched_backup::locks::may_be_lock;
 use etched_proto::etcdserverpb as pb;
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,6 @@ use crate::cluster::require_leader;
 use crate::difference::{Difference, difference_of_values};
 use crate::error::StoreError;
 use crate::keys::Key;
-use crate::leases::may_be_lock;
 use crate::store::Store;
 use crate::syntax;
 use crate::view::Extent;

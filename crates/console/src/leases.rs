@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use etched_backup::locks::{has_lock_word, name_of};
 use etched_client::Channel;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
@@ -41,8 +42,6 @@ const SORTED_MAX: i64 = 10_000;
 const VALUE_BYTES_MAX: usize = 200;
 /// The clients for Python put this before the name of a lock.
 const PYTHON_PREFIX: &[u8] = b"/locks/";
-/// Words in the key of a lock without a queue.
-const LOCK_WORDS: [&[u8]; 5] = [b"lock", b"locks", b"mutex", b"leader", b"election"];
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Leases {
@@ -182,25 +181,6 @@ struct Waiter {
     /// What a candidate of an election proclaims.
     value: Key,
     lease: Option<Lease>,
-}
-
-/// The name of the lock, if the key is that of `lease` in one.
-fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
-    let slash = key.iter().rposition(|byte| *byte == b'/')?;
-    let id = i64::from_str_radix(std::str::from_utf8(&key[slash + 1..]).ok()?, 16).ok()?;
-    (id == lease && lease != 0).then(|| key.slice(..slash))
-}
-
-fn has_lock_word(key: &[u8]) -> bool {
-    let is_of_lock = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known));
-    // Events of Kubernetes have leases, and the names of any objects.
-    !key.starts_with(b"/registry/") && key.split(|byte| !byte.is_ascii_alphabetic()).any(is_of_lock)
-}
-
-/// Whether a key may be a part of a lock of either kind. A lock with any name has no value, or the bytes of a UUID.
-pub(crate) fn may_be_lock(kv: &KeyValue) -> bool {
-    let is_token = kv.value.is_empty() || (kv.value.len() == 16 && !kv.value.is_ascii());
-    kv.lease != 0 && (name_of(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key) || is_token)
 }
 
 /// # Errors

@@ -8,6 +8,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use etched_backup::locks::may_be_lock;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
@@ -82,7 +83,7 @@ pub(crate) async fn undelete(
             unknown.insert(leases::exists(store, kv.lease).await?);
         }
         // Its former holder would not know that it has a lock again.
-        let is_lock = leases::may_be_lock(&kv);
+        let is_lock = may_be_lock(&kv);
         if leases[&kv.lease] && !is_lock { missing.push(kv) } else { done.without_lease += 1 }
     }
     if write {

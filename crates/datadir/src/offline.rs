@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_mvcc::{KvHash, Store};
-use etched_storage::{Error as StorageError, OpenedState, Options, Storage};
+use etched_storage::{Error as StorageError, FORMAT_VERSION, OpenedState, Options, Storage};
 use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::error::StartError;
@@ -61,12 +61,12 @@ impl Offline {
         }
     }
 
-    /// Returns the free pages of a data directory's store to the disk.
+    /// Gives the free pages of a data directory's store back to the disk. Returns whether the store has a newer format now.
     ///
     /// # Errors
     /// [`StartError::Storage`].
-    pub fn defragment(self, data_dir: &Path, progress: &Progress) -> Result<(), StartError> {
-        let (storage, _) = self.open(&store_file(data_dir), Storage::open)?;
+    pub fn defragment(self, data_dir: &Path, progress: &Progress) -> Result<bool, StartError> {
+        let (storage, found) = self.open(&store_file(data_dir), Storage::open)?;
         let records = storage.view().counts().records;
         progress.set(0, records);
         let mut copy = storage.begin_defragment()?;
@@ -74,7 +74,8 @@ impl Offline {
             progress.set(copy.records(), records);
         }
         progress.set(records, records);
-        Ok(copy.finish(|| true).map(drop)?)
+        copy.finish(|| true)?;
+        Ok(found.format < FORMAT_VERSION)
     }
 
     fn open(

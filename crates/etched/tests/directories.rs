@@ -275,7 +275,11 @@ fn what_cannot_go_back_is_said_in_one_line_and_leaves_nothing() {
     said(&folder, "snapshot restore snapshot --data-dir data");
     said(&folder, "migrate --to etcd --data-dir data --out-dir etcd");
     let of_etcd = refused(&folder, "migrate --to etcd --data-dir etcd --out-dir out");
-    assert!(of_etcd.contains("a bbolt file, as etcd keeps its data in"), "{of_etcd}");
+    assert!(of_etcd.contains("etcd already is a data directory of etcd;"), "{of_etcd}");
+    assert_eq!(
+        said(&folder, "migrate --to etcd --data-dir etcd --in-place").trim_end(),
+        "etcd already is a data directory of etcd; nothing has changed"
+    );
     std::fs::rename(folder.join("data/member/wal"), folder.join("wal")).unwrap();
     let line = "migrate --to etcd --data-dir data --out-dir out";
     let no_log =

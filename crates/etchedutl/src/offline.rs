@@ -63,7 +63,10 @@ pub(crate) fn defragment(given: &ParsedArguments, usage: String) -> Result<Strin
             with_progress_bar(|progress| offline(given).defragment(Path::new(data_dir), progress));
         done.map_err(|error| message(&error))
     });
-    done.map(|()| String::new()).map_err(|reason| {
+    if done == Ok(true) {
+        eprintln!("warning: the store now has a newer format, which an older etched refuses");
+    }
+    done.map(|_| String::new()).map_err(|reason| {
         Failure::Failed(format!("Failed to defragment etcd data[{data_dir}] ({reason})"))
     })
 }

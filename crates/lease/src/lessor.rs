@@ -26,6 +26,12 @@ const SPREAD_PER_SECOND: usize = SPREAD_FROM * 3 / 4;
 /// A member that has not run for so many nanoseconds was paused.
 const PAUSE_MIN: u64 = NANOS_PER_SECOND;
 
+/// A pass over expired leases stops when they have so many keys, because other writes wait while these are deleted.
+const KEYS_PER_PASS: usize = 1000;
+
+/// It still takes the leases that expired so many nanoseconds ago. Otherwise a slow disk would make them ever later.
+const PUT_OFF_MAX: u64 = NANOS_PER_SECOND;
+
 /// The settings of a lessor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
@@ -393,25 +399,32 @@ impl Lessor {
         nanos(now).saturating_sub(self.expiry_delay).min(self.expiry_limit).max(self.run_out)
     }
 
-    /// At most `max` expired leases, earliest first. The leader proposes to revoke them.
+    /// At most `max` expired leases, earliest first, and fewer if they have many keys. The leader proposes to revoke them.
     ///
     /// Returns a lease again only if it still exists after [`EXPIRED_RETRY_INTERVAL`]. The leader calls this every
-    /// [`crate::EXPIRY_PASS_INTERVAL`] with [`crate::EXPIRED_PER_PASS`]; after a full result, it calls again after
+    /// [`crate::EXPIRY_PASS_INTERVAL`] with [`crate::EXPIRED_PER_PASS`]; if more are left, it calls again after
     /// [`crate::FULL_PASS_INTERVAL`]. Costs O(result x log n). Empty unless primary.
     pub fn expired(&mut self, now: Duration, max: usize) -> Vec<i64> {
         let run_out = self.run_out(now);
         self.run_out = run_out;
         let now = nanos(now);
         let retry_at = now.saturating_add(nanos(EXPIRED_RETRY_INTERVAL));
-        let mut ids = Vec::new();
+        let (mut ids, mut keys) = (Vec::new(), 0);
         while ids.len() < max {
-            let Some(id) = self.expiring.pop_due(run_out) else { break };
+            let late = if keys < KEYS_PER_PASS { 0 } else { PUT_OFF_MAX };
+            let Some(id) = self.expiring.pop_due(run_out.saturating_sub(late)) else { break };
             let lease = self.leases.get_mut(&id).expect("a queued lease exists");
+            keys += lease.keys.len();
             lease.offer_at = retry_at;
             self.expiring.insert(retry_at, id);
             ids.push(id);
         }
         ids
+    }
+
+    /// Whether the last call of [`Self::expired`] has left expired leases for the next one.
+    pub fn has_more_expired(&self) -> bool {
+        self.expiring.next().is_some_and(|at| at <= self.run_out)
     }
 
     /// The earliest time at which [`Self::expired`] or [`Self::due_checkpoints`] will return something.

@@ -77,8 +77,12 @@ impl Compaction {
         self.state.scheduled == self.state.finished
     }
 
-    pub(crate) fn sweep(&mut self, budget: usize) -> Option<Sweep> {
-        let compact_revision = self.state.scheduled.filter(|_| !self.is_complete())?;
+    pub(crate) fn sweep(&mut self, limit: i64, budget: usize) -> Option<Sweep> {
+        let scheduled = self.state.scheduled.filter(|_| !self.is_complete())?;
+        if limit < scheduled && limit <= self.state.finished.unwrap_or(-1) {
+            return None;
+        }
+        let compact_revision = scheduled.min(limit);
         let mut shared = self.core.shared.write();
         assert!(compact_revision <= shared.compact_revision, "only unreadable records are pruned");
         if self.core.pins.lowest().is_some_and(|lowest| lowest < compact_revision) {

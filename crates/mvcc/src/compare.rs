@@ -13,7 +13,7 @@ use crate::limit;
 use crate::record::Revision;
 use crate::shared::{Core, Snapshot};
 
-/// Number of records that are read together, so that a compare over a range needs little memory.
+/// Number of records that are read together. A compare that is false reads no further batch.
 const BATCH: usize = limit(256, 2);
 
 /// Whether the compare is true for every key of its range. If there is no such key, the compare sees a key with all
@@ -23,8 +23,7 @@ const BATCH: usize = limit(256, 2);
 /// value.
 pub(crate) fn holds(core: &Core, snapshot: &Snapshot, compare: &Compare) -> Result<bool, Error> {
     let keys = KeyRange::new(&compare.key, &compare.range_end);
-    let target = CompareTarget::try_from(compare.target);
-    if matches!(target, Ok(CompareTarget::Value | CompareTarget::Lease)) {
+    if reads_records(compare) {
         return records_hold(core, snapshot, keys, compare);
     }
     let (mut any, mut all) = (false, true);
@@ -34,6 +33,11 @@ pub(crate) fn holds(core: &Core, snapshot: &Snapshot, compare: &Compare) -> Resu
         if all { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     Ok(if any { all } else { kv_holds(compare, &Kv::default()) })
+}
+
+/// Whether the index lacks the field that is compared.
+pub(crate) fn reads_records(compare: &Compare) -> bool {
+    [CompareTarget::Value as i32, CompareTarget::Lease as i32].contains(&compare.target)
 }
 
 fn records_hold(
@@ -51,11 +55,15 @@ fn records_hold(
         let is_value = compare.target == CompareTarget::Value as i32;
         return Ok(!is_value && kv_holds(compare, &Kv::default()));
     }
+    revisions.sort_unstable();
     for batch in revisions.chunks(BATCH) {
-        for (revision, record) in batch.iter().zip(core.fetch(batch)?) {
-            if !kv_holds(compare, &Kv::of(*revision, &record.bytes)?) {
-                return Ok(false);
-            }
+        let mut all = true;
+        core.visit(batch, &mut |nth, bytes| {
+            all &= kv_holds(compare, &Kv::of(batch[nth], bytes)?);
+            Ok(())
+        })?;
+        if !all {
+            return Ok(false);
         }
     }
     Ok(true)

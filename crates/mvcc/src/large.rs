@@ -24,15 +24,13 @@ use crate::kv::field_len;
 use crate::limit;
 use crate::pins::RevisionPin;
 use crate::range::{self, RangeSize};
-use crate::record::{Record, RecordsError, Revision};
-use crate::shared::{Core, lost, resolve};
+use crate::record::{RecordsError, Revision};
+use crate::shared::{Core, resolve};
 
 /// Bytes of a block.
 const BLOCK: usize = limit(256 << 10, 7);
 /// Number of records that are looked up together.
 const BATCH: usize = limit(32 << 10, 3);
-/// Number of places that are looked up without releasing the lock.
-const HOLD: usize = limit(512, 2);
 /// A window is scattered if its reader would pass more than so many other records for each record that it needs.
 const WASTE_MAX: i64 = 4;
 /// Tag of `RangeResponse.kvs`.
@@ -204,38 +202,10 @@ type Put<'a> = dyn FnMut(usize, &[u8]) + 'a;
 
 /// Copies the records to their places in the answer, each as a field `kvs`. Reads them in the order of their revisions.
 pub(crate) fn copy_records(core: &Core, places: &[RecordSlot], put: &mut Put) -> Result<(), Error> {
-    places.chunks(BATCH).try_for_each(|batch| copy_batch(core, batch, put))
-}
-
-fn copy_batch(core: &Core, places: &[RecordSlot], put: &mut Put) -> Result<(), Error> {
-    let mut missing: Vec<RecordSlot> = Vec::new();
-    for batch in places.chunks(HOLD) {
-        // The records are copied after the lock is released, because they may be large.
-        let found: Vec<Option<Record>> = {
-            let shared = core.shared.read();
-            batch.iter().map(|place| shared.memory.get(place.revision()).cloned()).collect()
-        };
-        for (place, record) in batch.iter().zip(found) {
-            match record {
-                Some(record) => place.put(&record.bytes, put)?,
-                None => missing.push(*place),
-            }
-        }
-    }
-    let revisions: Vec<Revision> = missing.iter().map(|place| place.revision()).collect();
-    let (mut seen, mut failed) = (0, None);
-    core.records.visit_sorted(&revisions, &mut |nth, bytes| {
-        if nth != seen {
-            lost(revisions[seen]);
-        }
-        seen += 1;
-        failed = missing[nth].put(bytes, put).err().or(failed.take());
-    })?;
-    match failed {
-        Some(error) => Err(error.into()),
-        None if seen < revisions.len() => lost(revisions[seen]),
-        None => Ok(()),
-    }
+    places.chunks(BATCH).try_for_each(|batch| {
+        let revisions: Vec<Revision> = batch.iter().map(RecordSlot::revision).collect();
+        core.visit(&revisions, &mut |nth, bytes| batch[nth].put(bytes, put))
+    })
 }
 
 impl RecordSlot {

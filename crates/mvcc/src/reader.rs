@@ -142,6 +142,23 @@ impl Reader {
         Ok((txn::read_only(&self.core, &snapshot, request)?, snapshot.current))
     }
 
+    /// As [`Reader::txn_read_only`], but returns None if the answer is not quick, or if it needs more than `bytes_max`
+    /// bytes of records.
+    ///
+    /// # Errors
+    /// Those of [`Reader::txn_read_only`].
+    pub fn txn_at_once(
+        &self,
+        request: &TxnRequest,
+        bytes_max: usize,
+    ) -> Result<Option<(TxnReply, i64)>, Error> {
+        let snapshot = self.core.snapshot();
+        if !txn::is_small(&snapshot, request, bytes_max) {
+            return Ok(None);
+        }
+        Ok(Some((txn::read_only(&self.core, &snapshot, request)?, snapshot.current)))
+    }
+
     /// Bytes of the stored records that the answer to a transaction would need if it ran now. Only compares read records.
     ///
     /// # Errors

@@ -110,16 +110,54 @@ impl Core {
 
     /// The records of revisions from the index. A pin, or the writer itself, keeps them.
     pub(crate) fn fetch(&self, revisions: &[Revision]) -> Result<Vec<Record>, Error> {
-        let mut records = Vec::with_capacity(revisions.len());
+        let mut found = Vec::with_capacity(revisions.len());
         for batch in revisions.chunks(BATCH) {
-            let mut found: Vec<Option<Record>> = {
+            let shared = self.shared.read();
+            found.extend(batch.iter().map(|&revision| shared.memory.get(revision).cloned()));
+        }
+        // Storage is asked once. The revisions of a batch may lie all over the file, so each would read the same pages.
+        self.fill(revisions, &mut found)?;
+        Ok(unwrap_all(found))
+    }
+
+    /// As [`Self::fetch`], but copies no record. `revisions` ascend. `visit` gets the place of each one in `revisions`
+    /// and its bytes, in any order.
+    pub(crate) fn visit(
+        &self,
+        revisions: &[Revision],
+        visit: &mut impl FnMut(usize, &[u8]) -> Result<(), RecordsError>,
+    ) -> Result<(), Error> {
+        let mut missing = Vec::new();
+        for (first, batch) in (0..).step_by(BATCH).zip(revisions.chunks(BATCH)) {
+            // The records are visited after the lock is released, because they may be large.
+            let found: Vec<Option<Record>> = {
                 let shared = self.shared.read();
                 batch.iter().map(|&revision| shared.memory.get(revision).cloned()).collect()
             };
-            self.fill(batch, &mut found)?;
-            records.extend(unwrap_all(found));
+            for (place, record) in (first..).zip(found) {
+                match record {
+                    Some(record) => visit(place, &record.bytes)?,
+                    None => missing.push(place),
+                }
+            }
         }
-        Ok(records)
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let stored: Vec<Revision> = missing.iter().map(|&place| revisions[place]).collect();
+        let (mut seen, mut failed) = (0, None);
+        self.records.visit_sorted(&stored, &mut |nth, bytes| {
+            if nth != seen {
+                lost(stored[seen]);
+            }
+            seen += 1;
+            failed = visit(missing[nth], bytes).err().or(failed.take());
+        })?;
+        match failed {
+            Some(error) => Err(error.into()),
+            None if seen < stored.len() => lost(stored[seen]),
+            None => Ok(()),
+        }
     }
 
     /// Looks up the records in storage that memory does not have.

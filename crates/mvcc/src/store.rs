@@ -283,7 +283,12 @@ impl Store {
     ///
     /// Returns None if there is nothing to do now. Otherwise call this again until `finished` is set.
     pub fn sweep(&mut self, budget: usize) -> Option<Sweep> {
-        self.compaction.sweep(budget)
+        self.sweep_to(i64::MAX, budget)
+    }
+
+    /// As [`Self::sweep`], but the compactions after the one at `limit` wait. The limit never gets lower.
+    pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<Sweep> {
+        self.compaction.sweep(limit, budget)
     }
 
     /// Returns the changes since the last call, in order, for storage.

@@ -10,7 +10,7 @@
 
 use etched_proto::etcdserverpb::request_op::Request;
 use etched_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
 use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnReply};
 
@@ -22,6 +22,9 @@ use crate::leases::Leases;
 use crate::range::{self, Selection};
 use crate::record::Revision;
 use crate::shared::{Core, Snapshot};
+
+/// A transaction that visits more keys is not small.
+const SMALL_KEYS_MAX: usize = crate::limit(128, 4);
 
 /// The operations that run, after all compares, also those of nested transactions.
 #[derive(Debug)]
@@ -165,6 +168,34 @@ fn check_revision(snapshot: &Snapshot, revision: i64) -> Result<(), Error> {
         revision if revision < snapshot.compact_revision => Err(Error::Compacted),
         _ => Ok(()),
     }
+}
+
+/// Whether a transaction that only reads is quick in either branch, and needs at most `bytes_max` bytes of records.
+pub(crate) fn is_small(snapshot: &Snapshot, request: &TxnRequest, bytes_max: usize) -> bool {
+    let (tree, current) = (&snapshot.tree, snapshot.current);
+    let (mut keys, mut bytes) = (0, 0);
+    let mut fits = |range: &RangeRequest| {
+        let revision = range_revision(range.revision, current);
+        if check_revision(snapshot, range.revision).is_err()
+            || !range::is_small(tree, range, revision, current)
+        {
+            return false;
+        }
+        if !range.count_only {
+            let size = range::measure(tree, range, revision);
+            (keys, bytes) = (keys + size.count, bytes + size.bytes);
+        }
+        keys <= SMALL_KEYS_MAX && bytes <= bytes_max
+    };
+    let compared = |compare: &Compare| RangeRequest {
+        key: compare.key.clone(),
+        range_end: compare.range_end.clone(),
+        keys_only: !compare::reads_records(compare),
+        ..RangeRequest::default()
+    };
+    let mut ops = request.success.iter().chain(&request.failure);
+    request.compare.iter().all(|compare| fits(&compared(compare)))
+        && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if fits(range)))
 }
 
 /// Answers a transaction that only reads.

@@ -56,7 +56,7 @@ pub enum Error {
     },
     /// The disk is full.
     #[error("no space left on the disk for database file {file}{}", if *.usable { "" } else {
-        ": its last write was cut short, restart after making room (the log holds every change)"
+        ": its last write was cut short (the log holds every change)"
     })]
     NoSpace {
         /// Path of the file.

@@ -184,6 +184,23 @@ impl View {
         self.scan_with(Misses::Searched, from, until, visit)
     }
 
+    /// As [`scan`](Self::scan), for all records. It is faster, but notices a missed record only at its end.
+    ///
+    /// # Errors
+    /// As [`scan`](Self::scan).
+    pub fn scan_counted(
+        &self,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let (mut count, mut flow) = (0, ControlFlow::Continue(()));
+        let (from, until) = (Revision::start_of(0), Revision::start_of(i64::MAX));
+        self.scan_with(Misses::Counted, from, until, &mut |revision, record| {
+            (count, flow) = (count + 1, visit(revision, record));
+            flow
+        })?;
+        if flow.is_break() { Ok(()) } else { self.check_records(count) }
+    }
+
     /// As [`scan`](Self::scan).
     ///
     /// A leaf that was overwritten by another leaf has valid records, and a walk would jump to their revisions. So
@@ -378,7 +395,7 @@ impl View {
     ///
     /// # Errors
     /// [`Error::Damaged`].
-    pub fn check_records(&self, found: u64) -> Result<()> {
+    pub(crate) fn check_records(&self, found: u64) -> Result<()> {
         self.check_count("key", found, self.state.counts.records)
     }
 }

@@ -202,7 +202,7 @@ fn full(error: &io::Error) -> bool {
 
 fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::StorageFull => "; free space on that file system and start again",
+        io::ErrorKind::StorageFull => "; free space on that file system",
         io::ErrorKind::ReadOnlyFilesystem => "; the file system is mounted read-only",
         io::ErrorKind::PermissionDenied => "; the server must own the directory",
         _ => "",

@@ -116,7 +116,8 @@ persistence:
   # By default, the default class of the Kubernetes cluster. Kubernetes refuses later changes of this value and the next
   # one.
   storageClass: ""
-  # At least 2.2 times the quota of the store, which is 2 GiB by default, and 500 MB.
+  # At least 2.2 times the quota of the store, which is 2 GiB by default, and 500 MB. Twice as much if most values are
+  # encrypted or compressed and have 1 to 7 KB.
   size: 8Gi
 
 service:

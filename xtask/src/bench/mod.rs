@@ -5,6 +5,7 @@
 //!       [--json FILE] [--before COMMAND] [--strace] [--without-etcd]
 //!       [SCENARIO or GROUP...]
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
+//! bench calls [--only REGEX]       each call at two sizes, the worst first
 //! bench page [--short]             all that docs/PERFORMANCE.md shows except the floods, and fills its tables
 //! bench headline [--short]         the load of Kubernetes alone, and fills its table
 //! bench --write SCENARIO...        these loads, and fills their rows of the tables
@@ -22,6 +23,7 @@
 //! is a failure too, and so is an etched that is far behind etcd.
 
 mod benchmark;
+mod calls;
 mod floor;
 mod load;
 mod options;
@@ -52,12 +54,17 @@ const ETCD: usize = 1;
 
 /// Runs the scenarios named, or all of them, and prints the table.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
+    if let [command, rest @ ..] = arguments
+        && command == "calls"
+    {
+        let filter = calls::filter(rest)?;
+        return calls::run(&build(false)?, filter);
+    }
     let options = Options::parse(arguments)?;
     if let Some(file) = &options.from {
         return again(file, &options);
     }
-    tools::require(&[&tools::GO])?;
-    let programs = build(&options)?;
+    let programs = build(!options.chosen(scenarios::WITH_FLOORS, 0).is_empty())?;
     let about = page::about(&programs, &options.scale)?;
     let mut bench = Bench {
         programs,
@@ -250,12 +257,13 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
 }
 
 /// Builds all that runs: etched, the floor for the small requests, etcd, benchmark, the load generator.
-fn build(options: &Options) -> Result<Programs, String> {
+fn build(with_floor: bool) -> Result<Programs, String> {
+    tools::require(&[&tools::GO])?;
     // In one build, etched would get the floor's features of libraries.
     if std::env::var_os("ETCHED_BIN").is_none() {
         tools::run(tools::cargo(&["build", "--release", "--package=etched", "--bins"]))?;
     }
-    if !options.chosen(scenarios::WITH_FLOORS, 0).is_empty() {
+    if with_floor {
         tools::run(tools::cargo(&["build", "--release", "--package=floor", "--example=floor"]))?;
     }
     let load = tools::target().join("compat").join("load");

@@ -207,6 +207,18 @@ impl Server {
         self.pids().iter().map(|pid| cpu_seconds(&format!("/proc/{pid}/stat"), 13)).sum()
     }
 
+    /// Bytes that the members have sent to the disk so far.
+    pub(super) fn written_bytes(&self) -> Result<f64, String> {
+        let written = |pid| {
+            let counts = read(&format!("/proc/{pid}/io"))?;
+            let bytes = counts
+                .lines()
+                .find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<f64>().ok());
+            bytes.ok_or_else(|| format!("/proc/{pid}/io is not as expected"))
+        };
+        self.pids().into_iter().map(written).sum()
+    }
+
     /// Resident memory now, or its peak, in bytes.
     pub(super) fn memory(&self, which: Memory) -> Result<f64, String> {
         self.pids().into_iter().map(|pid| memory(pid, which)).sum()

@@ -27,6 +27,12 @@ use lanes::{Job, Outcome};
 use skips::Allowed;
 use stages::{Lane, Plan, STAGES, Set, Stage, debug_server};
 
+/// The stage `compat` has all tests of this one.
+const PART_OF_COMPAT: &str = "compat-main";
+/// A run of several stages mostly builds once, so it omits what only later builds and debuggers need.
+const BUILT_ONCE: [(&str, &str); 2] =
+    [("CARGO_INCREMENTAL", "0"), ("CARGO_PROFILE_DEV_DEBUG", "false")];
+
 /// `cargo xtask compare`: builds the programs without optimisation, and passes its arguments to `compat-tests/run`. A
 /// `--server` among them names another build.
 pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
@@ -50,7 +56,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let outcomes = run_stages(&chosen, !strict.is_empty());
     let is_left = |stage: &&Stage| outcomes.iter().all(|outcome| outcome.name != stage.name);
     let left = STAGES.iter().filter(|stage| stage.set <= Set::All).filter(is_left);
-    let left: Vec<_> = left.map(|stage| stage.name).collect();
+    let left: Vec<_> =
+        left.map(|stage| stage.name).filter(|name| *name != PART_OF_COMPAT).collect();
     let sum = summary::print(&outcomes, &left, began.elapsed());
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
 }
@@ -70,11 +77,21 @@ fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
             "no stage is called {name:?}; there are {known}, and the sets default, gate and all"
         ));
     }
-    Ok(STAGES.iter().filter(|stage| names.iter().any(|name| includes(name, stage))).collect())
+    let mut chosen: Vec<_> =
+        STAGES.iter().filter(|stage| names.iter().any(|name| includes(name, stage))).collect();
+    if chosen.iter().any(|stage| stage.name == "compat") {
+        chosen.retain(|stage| stage.name != PART_OF_COMPAT);
+    }
+    Ok(chosen)
 }
 
 fn run_stages(chosen: &[&Stage], is_strict: bool) -> Vec<Outcome> {
-    let job = |name, set, commands| {
+    let job = |name, set, mut commands: Vec<Command>| {
+        if chosen.len() > 1 {
+            for command in &mut commands {
+                command.envs(BUILT_ONCE);
+            }
+        }
         let allowed = Allowed { of_machine: !is_strict, of_all: set != Set::All };
         Job { name, commands, allowed }
     };
@@ -124,7 +141,9 @@ mod tests {
     #[test]
     fn each_set_includes_the_smaller_one_and_none_searches_with_new_seeds() {
         let (default, gate, all) = (chosen(&[]), chosen(&["gate"]), chosen(&["all"]));
-        assert!(gate.starts_with(&default) && all.starts_with(&gate));
+        let replaced: Vec<_> = default.into_iter().filter(|name| !gate.contains(name)).collect();
+        assert_eq!(replaced, [PART_OF_COMPAT]);
+        assert!(gate.contains(&"compat") && all.starts_with(&gate));
         assert!(gate.contains(&"lint") && all.contains(&"upgrades") && !all.contains(&"search"));
     }
 

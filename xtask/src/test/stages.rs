@@ -59,11 +59,12 @@ pub(super) enum Lane {
 
 pub(super) const STAGES: &[Stage] = &[
     stage("rust", Set::Default, Lane::Sources, rust),
-    stage("compat", Set::Default, Lane::First, compat),
+    stage("compat-main", Set::Default, Lane::First, compat_main),
     stage("crash", Set::Default, Lane::Second, crash),
     stage("robust", Set::Default, Lane::Second, robust),
     stage("kube", Set::Default, Lane::Alone, || parts(&["kube-apiserver"])),
     stage("console", Set::Default, Lane::Alone, || parts(&["console"])),
+    stage("compat", Set::Gate, Lane::First, compat),
     stage("lint", Set::Gate, Lane::Sources, lint),
     stage("publish", Set::Gate, Lane::Sources, || only_tests(publish())),
     stage("operator", Set::Gate, Lane::Alone, || parts(&["operator"])),
@@ -80,6 +81,7 @@ pub(super) const STAGES: &[Stage] = &[
     stage("dist", Set::All, Lane::Alone, dist),
     stage("quick", Set::Named, Lane::Sources, quick),
     stage("search", Set::Named, Lane::Alone, search),
+    stage("machine", Set::Named, Lane::Alone, machine),
 ];
 
 const fn stage(name: &'static str, set: Set, lane: Lane, plan: fn() -> Plan) -> Stage {
@@ -212,8 +214,17 @@ impl Plan {
     }
 }
 
+fn compat_main() -> Plan {
+    compat_of(&["ctl", "api", "peer", "examples", "etcd3", "aetcd"])
+}
+
 fn compat() -> Plan {
-    let mut plan = parts(&[]);
+    compat_of(&[])
+}
+
+/// Some parts of `compat-tests/run`, or its usual ones.
+fn compat_of(names: &[&str]) -> Plan {
+    let mut plan = parts(names);
     plan.builds.push(in_workspace(&["build", "--example=voter", "--example=grants"]));
     plan.tests[0].env("ETCHED_EXAMPLES", debug_server().with_file_name("examples"));
     plan.with_go("compat-tests/descriptors", "./...").with_go("compat-tests", "./load")
@@ -281,6 +292,11 @@ fn dist() -> Plan {
     files.args(["wheel", "image", "drop-in", "--check", "--programs"]);
     files.arg(server().with_file_name(""));
     only_tests(vec![files, tools::command(".", "python3", &["packaging/python/check.py"])])
+}
+
+/// The Debian package and power cuts, in an emulated machine.
+fn machine() -> Plan {
+    only_tests(vec![with_binary(tools::command(".", "python3", &["-B", "xtask/machine"]))])
 }
 
 /// The random tests, with seeds that follow from the time. The printed commands name them.

@@ -16,8 +16,6 @@ const VISIT_COST: usize = 32;
 pub(super) const DELETE_COST: usize = 512;
 /// Bytes of memory for each key of an answer, in addition to its record.
 pub(super) const KEY_BYTES: usize = 64;
-/// A compare reads so many records at a time.
-const COMPARED_AT_ONCE: usize = 256;
 /// A quick estimate looks at so many keys, and takes the others to be like these.
 const QUICK_KEYS: usize = 512;
 /// It also looks at only so many ranges, and takes each further one to be this much work.
@@ -31,8 +29,6 @@ pub(super) struct Estimate {
     pub(super) work: usize,
     /// Bytes of its answer.
     pub(super) answer: usize,
-    /// Bytes of values that a compare has in memory at the same time.
-    pub(super) compared: usize,
     /// Whether `answer` is a guess, because the estimate was quick.
     pub(super) is_rough: bool,
     /// How many values the answer can have at most. This depends only on the request.
@@ -44,7 +40,6 @@ impl Estimate {
         Self {
             work: amount(self.work, other.work),
             answer: amount(self.answer, other.answer),
-            compared: self.compared.max(other.compared),
             is_rough: self.is_rough || other.is_rough,
             values_max: at_most(amount(self.values_max.into(), other.values_max.into())),
         }
@@ -107,13 +102,12 @@ impl<'a> Estimator<'a> {
     }
 
     fn compare(&mut self, compare: &pb::Compare) -> Estimate {
-        let count = self.count(&compare.key, &compare.range_end);
-        if ![CompareTarget::Value as i32, CompareTarget::Lease as i32].contains(&compare.target) {
-            return Estimate { work: count * VISIT_COST, ..Estimate::default() };
-        }
-        let Estimate { work, answer, .. } = self.range(&keys(&compare.key, &compare.range_end));
-        let compared = answer / count.max(1) * count.min(COMPARED_AT_ONCE);
-        Estimate { work, compared, ..Estimate::default() }
+        let of_records = [CompareTarget::Value as i32, CompareTarget::Lease as i32];
+        let work = match of_records.contains(&compare.target) {
+            true => self.range(&keys(&compare.key, &compare.range_end)).work,
+            false => self.count(&compare.key, &compare.range_end) * VISIT_COST,
+        };
+        Estimate { work, ..Estimate::default() }
     }
 
     pub(super) fn range(&mut self, range: &pb::RangeRequest) -> Estimate {
@@ -162,7 +156,6 @@ impl<'a> Estimator<'a> {
             work: bytes.saturating_add(visited * VISIT_COST),
             // `returned` includes keys that a filter drops. No record is smaller than a quarter of the overhead.
             answer: bytes.saturating_add((returned * KEY_BYTES).min(bytes.saturating_mul(4))),
-            compared: 0,
             is_rough: is_guess || measured < returned,
             values_max,
         }

@@ -35,6 +35,11 @@ use etched_net::origin::Origin;
 /// Ranges up to this number of keys are answered on the network thread. Larger ones use the read pool, so that other
 /// requests of the thread do not wait for them.
 const INLINE_KEYS_MAX: i64 = 500;
+/// The same for a range with a sort or without a limit, as locks and elections read them.
+const FEW_KEYS: usize = 32;
+/// A transaction that needs more bytes of records uses the read pool. The unsent data of its caller would not slow a
+/// flood of them down, because a compare adds nothing to the answer.
+const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
 
 pub(super) async fn range(
     shared: Arc<Api>,
@@ -57,7 +62,7 @@ pub(super) async fn range(
     shared.metrics.mvcc_range.inc();
     let started = Instant::now();
     let metrics = Arc::clone(&shared);
-    let result = if is_small(&request)
+    let result = if is_small(&shared, &request)
         && !shared.slow_reads.are_recent(started)
         && let Some(small) = range_at_once(&shared, &request).transpose()
     {
@@ -80,11 +85,12 @@ pub(super) async fn range(
 }
 
 /// The store refuses this for old revisions: there, even a small range can be slow.
-fn is_small(request: &pb::RangeRequest) -> bool {
+fn is_small(shared: &Api, request: &pb::RangeRequest) -> bool {
     let sorted = request.sort_order != 0 || request.sort_target != 0;
     request.range_end.is_empty()
         || request.count_only
         || (!sorted && request.limit > 0 && request.limit <= INLINE_KEYS_MAX)
+        || shared.reader.count(&request.key, &request.range_end) <= FEW_KEYS
 }
 
 /// Answers a slow range on the read pool, unless the answer is large.
@@ -149,7 +155,7 @@ async fn read_large(
         on_read_pool(move || Ok((Estimator::exact(&reader).range(&request), request))).await?;
     check_size(shared, estimate, || as_txn(pb::request_op::Request::RequestRange(request.clone())))
         .await?;
-    let reserved = Reserved::of(shared, &shared.memory.reads, estimate.answer, 0).await;
+    let reserved = Reserved::of(shared, &shared.memory.reads, estimate.answer).await;
     let shared = Arc::clone(shared);
     read_bytes(estimate.work, move || {
         let (answer, revision) =
@@ -159,12 +165,16 @@ async fn read_large(
     .await
 }
 
-fn range_at_once(shared: &Api, request: &pb::RangeRequest) -> Result<Option<Framed>, Status> {
+/// Most bytes of records that a read may need on the network thread.
+fn inline_bytes_max(shared: &Api) -> usize {
     // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
     let used = shared.memory.unsent.used();
     let is_busy = used.by_caller >= LARGE_BYTES || used.by_all >= shared.memory.unsent.bytes;
-    let answer =
-        shared.reader.range_at_once(request, if is_busy { SMALL_BYTES } else { LARGE_BYTES });
+    if is_busy { SMALL_BYTES } else { LARGE_BYTES }
+}
+
+fn range_at_once(shared: &Api, request: &pb::RangeRequest) -> Result<Option<Framed>, Status> {
+    let answer = shared.reader.range_at_once(request, inline_bytes_max(shared));
     let Some((mut answer, revision)) = answer.map_err(|error| shared.failed(&error))? else {
         return Ok(None);
     };
@@ -279,13 +289,35 @@ async fn read_only_txn(
     }
     let allowed = shared.require(credentials.credentials(), Action::Txn(&request))?;
     let (started, metrics) = (Instant::now(), Arc::clone(&shared));
-    let result = answer_read_only(shared, request, allowed).await;
+    let result = if !shared.slow_reads.are_recent(started)
+        && let Some(small) = txn_at_once(&shared, &request, allowed).transpose()
+    {
+        shared.slow_reads.note(started);
+        small
+    } else {
+        Box::pin(txn_on_pool(shared, request, allowed)).await
+    };
     metrics.metrics.requested(TimedRequest::ReadonlyTxn, result.is_ok(), started.elapsed());
     result
 }
 
-/// Answers a transaction that only reads. `allowed` is the revision of the auth store at its check.
-async fn answer_read_only(
+/// Answers a small transaction that only reads. `allowed` is the revision of the auth store at its check.
+fn txn_at_once(
+    shared: &Api,
+    request: &pb::TxnRequest,
+    allowed: u64,
+) -> Result<Option<Framed>, Status> {
+    let answer =
+        shared.reader.txn_at_once(request, inline_bytes_max(shared).min(INLINE_TXN_BYTES_MAX));
+    let Some((answer, revision)) = answer.map_err(|error| shared.failed(&error))? else {
+        return Ok(None);
+    };
+    shared.still_allowed(allowed)?;
+    reply(&TxnReply { header: Some(shared.header(revision)), ..answer }).map(Some)
+}
+
+/// As [`txn_at_once`], for one that may be slow or large.
+async fn txn_on_pool(
     shared: Arc<Api>,
     request: Box<pb::TxnRequest>,
     allowed: u64,
@@ -298,8 +330,7 @@ async fn answer_read_only(
         false => (quick, request),
     };
     check_size(&shared, estimate, || (*request).clone()).await?;
-    let reserved =
-        Reserved::of(&shared, &shared.memory.reads, estimate.answer, estimate.compared).await;
+    let reserved = Reserved::of(&shared, &shared.memory.reads, estimate.answer).await;
     let reading = Arc::clone(&shared);
     let (answer, reserved) = read_bytes(estimate.work, move || {
         let (answer, revision) =

@@ -81,7 +81,7 @@ pub(super) async fn time_to_live(
         false => 0,
     };
     let (pool, bytes) = (&shared.memory.write_answers, keys_bytes(&shared, &request));
-    let reserved = Reserved::of(&shared, pool, bytes, 0).await;
+    let reserved = Reserved::of(&shared, pool, bytes).await;
     let here = match shared.is_leader() {
         true => time_here(&shared, &request).await,
         false => Err(Error::LeaderChanged),
@@ -137,7 +137,7 @@ pub(super) async fn leases(
     credentials: Credentials,
 ) -> Result<Framed, Status> {
     let count = shared.lessor().lease_count();
-    let reserved = Reserved::of(&shared, &shared.memory.reads, count * LISTED_BYTES, 0).await;
+    let reserved = Reserved::of(&shared, &shared.memory.reads, count * LISTED_BYTES).await;
     let listing = shared.lessor().listing();
     let header = Some(shared.header(shared.reader.current_revision()));
     let check = match shared.auth.is_enabled() {

@@ -93,8 +93,8 @@ async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status>
 fn send(shared: &Api, view: &View, to: &mpsc::Sender<Messages>) -> Result<(), Status> {
     let (started, version) = (Instant::now(), shared.storage_version());
     tracing::info!(storage_version = version, "sending database snapshot to client");
-    let mut chunk = BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
-    let mut messages = 0;
+    let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
+    let (mut chunk, mut messages) = (empty(), 0);
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
     let written = snapshot::write(view, |part| {
         let (remaining_bytes, blob) = (part.remaining, part.bytes.into());
@@ -105,7 +105,7 @@ fn send(shared: &Api, view: &View, to: &mpsc::Sender<Messages>) -> Result<(), St
         );
         messages += 1;
         if chunk.len() >= CHUNK_BYTES {
-            let whole = std::mem::take(&mut chunk).freeze();
+            let whole = std::mem::replace(&mut chunk, empty()).freeze();
             return to.blocking_send(Ok((whole, std::mem::take(&mut messages)))).map_err(gone);
         }
         Ok(())

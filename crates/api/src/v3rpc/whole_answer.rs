@@ -18,7 +18,7 @@ use etched_proto::raw::Wire;
 use etched_watch::{Overflow as _, Overflowed};
 use tonic::Status;
 
-use super::blocking::read_bytes;
+use super::blocking::{on_read_pool, read_bytes};
 use super::estimate::Estimate;
 use super::pieces::{self, Sender};
 use super::reply::reply;
@@ -47,12 +47,12 @@ impl Reserved {
         fits.then(|| Self::OnePiece(Some(shared.memory.unsent.share_now(bytes))))
     }
 
-    /// Waits for the memory of an answer of about `bytes`, and of `other` bytes that are read before it.
-    pub(super) async fn of(shared: &Api, pool: &MemoryPool, bytes: usize, other: usize) -> Self {
-        match Self::at_once(shared, bytes.max(other)) {
+    /// Waits for the memory of an answer of about `bytes`.
+    pub(super) async fn of(shared: &Api, pool: &MemoryPool, bytes: usize) -> Self {
+        match Self::at_once(shared, bytes) {
             Some(reserved) => reserved,
             // The records and the encoded answer exist at the same time.
-            None => Self::Pieces(pool.share(bytes.saturating_mul(2).max(other)).await),
+            None => Self::Pieces(pool.share(bytes.saturating_mul(2)).await),
         }
     }
 
@@ -85,13 +85,10 @@ pub(super) async fn check_size(
     if exceeded_limit(shared, estimate.answer).is_none() {
         return Ok(());
     }
-    let reserved = Reserved::of(shared, &shared.memory.reads, 0, estimate.compared).await;
     let (reading, request) = (Arc::clone(shared), request());
-    let measure = move || {
-        let _reserved = reserved;
-        reading.reader.answer_bytes(&request).map_err(|error| reading.failed(&error))
-    };
-    match exceeded_limit(shared, read_bytes(estimate.compared, measure).await?) {
+    let measure =
+        move || reading.reader.answer_bytes(&request).map_err(|error| reading.failed(&error));
+    match exceeded_limit(shared, on_read_pool(measure).await?) {
         None => Ok(()),
         Some(limit) => Err(Status::resource_exhausted(format!(
             "etched: the answer does not fit into the server's memory limit \

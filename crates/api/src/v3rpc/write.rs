@@ -131,7 +131,7 @@ impl Write {
                 check_size(shared, self.estimate, || request.clone()).await?;
             }
         }
-        let reserved = shared.writes.in_time(Reserved::of(shared, pool, bytes, 0)).await?;
+        let reserved = shared.writes.in_time(Reserved::of(shared, pool, bytes)).await?;
         let borrowed = match bytes.saturating_mul(2).saturating_sub(pool.bytes) {
             0 => None,
             lacking => Some(shared.memory.reads.share(lacking).await),

@@ -134,7 +134,9 @@ fn check_credentials(env: &Variables) -> Result<(), String> {
         ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", None),
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI", Some("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")),
     ];
-    match sources.into_iter().find(|(name, _)| env.contains_key(*name)) {
+    let is_on =
+        |name: &str| env.get(name).is_some_and(|value| !value.eq_ignore_ascii_case("false"));
+    match sources.into_iter().find(|(name, _)| is_on(name)) {
         Some((name, Some(needed))) if !env.contains_key(needed) => Err(format!("{name} needs {needed}")),
         None if is_true(env, "AWS_EC2_METADATA_DISABLED") => {
             Err("AWS_EC2_METADATA_DISABLED is set, and neither a variable nor the profile has credentials".to_owned())

@@ -1,6 +1,6 @@
 //! The settings of Azure's Blob Storage, by the names that Azure's own tools use.
 
-use object_store::azure::MicrosoftAzureBuilder;
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use url::Url;
 
 use super::variables::{Variables, check_name, endpoint, settings};
@@ -46,7 +46,44 @@ pub(super) fn azure(mut env: Variables, url: &str) -> Result<MicrosoftAzureBuild
     if let Some(endpoint) = env.get("IDENTITY_ENDPOINT") {
         builder = builder.with_msi_endpoint(endpoint);
     }
-    Ok(settings(&env, "AZURE_")?.fold(builder, |all, (key, value)| all.with_config(key, value)))
+    builder =
+        settings(&env, "AZURE_")?.fold(builder, |all, (key, value)| all.with_config(key, value));
+    check_login(&env, &builder)?;
+    Ok(builder)
+}
+
+/// Refuses a login that `object_store` would ignore, to use the identity of the machine instead.
+fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), String> {
+    use AzureConfigKey as Key;
+    let has = |key: Key| builder.get_config_value(&key).is_some_and(|value| value != "false");
+    let others = [
+        Key::AccessKey,
+        Key::SasKey,
+        Key::Token,
+        Key::UseAzureCli,
+        Key::UseEmulator,
+        Key::SkipSignature,
+        Key::CredentialType,
+    ];
+    let has_proof = has(Key::ClientSecret) || has(Key::FederatedTokenFile);
+    if others.into_iter().any(has) || (has_proof && has(Key::ClientId) && has(Key::AuthorityId)) {
+        return Ok(());
+    }
+    if has_proof {
+        return Err(
+            "a client secret or a federated token needs AZURE_CLIENT_ID and AZURE_TENANT_ID"
+                .to_owned(),
+        );
+    }
+    match ["AZURE_CLIENT_CERTIFICATE_PATH", "AZURE_PASSWORD"]
+        .into_iter()
+        .find(|name| env.contains_key(*name))
+    {
+        Some(name) => {
+            Err(format!("{name} is not supported: set AZURE_CLIENT_SECRET or AZURE_STORAGE_KEY"))
+        }
+        None => Ok(()),
+    }
 }
 
 /// An emulator has the account in its path, and Azure in its host name. A signature works with any name.

@@ -25,9 +25,11 @@ use variables::Variables;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Variables with which Google's tools use another place or login, and the variable of `object_store` for each.
-const OF_GOOGLE: [(&str, &str); 4] = [
+const OF_GOOGLE: [(&str, &str); 6] = [
     ("STORAGE_EMULATOR_HOST", "GOOGLE_BASE_URL"),
     ("CLOUDSDK_API_ENDPOINT_OVERRIDES_STORAGE", "GOOGLE_BASE_URL"),
+    ("CLOUDSDK_AUTH_ACCESS_TOKEN", "GOOGLE_APPLICATION_CREDENTIALS"),
+    ("CLOUDSDK_AUTH_ACCESS_TOKEN_FILE", "GOOGLE_APPLICATION_CREDENTIALS"),
     ("CLOUDSDK_AUTH_CREDENTIAL_FILE_OVERRIDE", "GOOGLE_APPLICATION_CREDENTIALS"),
     ("CLOUDSDK_AUTH_IMPERSONATE_SERVICE_ACCOUNT", "GOOGLE_APPLICATION_CREDENTIALS"),
 ];

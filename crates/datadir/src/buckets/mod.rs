@@ -53,19 +53,13 @@ pub fn write_to<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
 
 fn write_records<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     let mut key = [0; Revision::BYTES_MAX];
-    let (mut given, mut count) = (Ok(()), 0);
-    view.scan(
-        etched_mvcc::Revision::start_of(0),
-        etched_mvcc::Revision::start_of(i64::MAX),
-        &mut |etched_mvcc::Revision { main, sub }, record| {
-            let revision = Revision { main, sub, tombstone: record.tombstone };
-            count += 1;
-            given = sink.pair(revision.bytes(&mut key), record.bytes);
-            if given.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        },
-    )?;
-    given?;
-    Ok(view.check_records(count)?)
+    let mut given = Ok(());
+    view.scan_counted(&mut |etched_mvcc::Revision { main, sub }, record| {
+        let revision = Revision { main, sub, tombstone: record.tombstone };
+        given = sink.pair(revision.bytes(&mut key), record.bytes);
+        if given.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    given
 }
 
 /// Rows that etched keeps in the state of the file, and not in a table.

@@ -1,8 +1,10 @@
 //! `etchedutl backup restore`: into a data directory, into a snapshot file, or with `--prefix` or `--only-key` into a running cluster.
 
 use std::env::temp_dir;
+use std::io::{Write as _, stderr};
 use std::path::Path;
 
+use etched_backup::locks::may_be_lock;
 use etched_backup::{
     Difference, Error, History, Keys, KeysPlan, KeysRestored, RestoreError, Restored, Server,
     UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
@@ -30,9 +32,10 @@ const PREFIX: Flag = flag(
     "prefix",
     Kind::Text,
     "",
-    "Restore only the keys with this prefix, into the running cluster at --endpoints. Shows the changes; makes them only with --apply",
+    "Restore only the keys with this prefix, except locks, into the running cluster at --endpoints. Shows the changes; makes them only with --apply",
 );
-const ONLY_KEY: Flag = flag("only-key", Kind::Text, "", "As --prefix, but for exactly this key");
+const ONLY_KEY: Flag =
+    flag("only-key", Kind::Text, "", "As --prefix, but for exactly this key, even if it is a lock");
 const SNAPSHOT: Flag = flag(
     "snapshot-file",
     Kind::Text,
@@ -237,14 +240,8 @@ fn into_cluster(
     if shown.is_some() && !apply {
         return Err(refused("--shown needs --apply"));
     }
-    let mut tell = |difference: &Difference| {
-        let text = match is_json {
-            true => show::difference_as_json(difference, PLANNED, None),
-            false => show::difference(difference, PLANNED, None),
-        };
-        // A closed pipe must not stop a restore half way.
-        let _ = show::print(&text);
-    };
+    let is_one = is_given(given, &ONLY_KEY);
+    let mut choose = |difference: &Difference| announce(difference, is_one, is_json);
     let (found, restored) = with_backup(given, usage, async |backup| {
         let found = wanted.find(&backup).await?;
         let (name, id) = (found.timeline.name, cluster_id(&access).await);
@@ -258,15 +255,29 @@ fn into_cluster(
         let view = View::at(&backup, &found.timeline, found.revision, keys, &temp_dir()).await;
         let view = view.map_err(message)?;
         show::damages(&view);
-        let restored = restore_keys(&view, &access, KeysPlan { shown, apply }, &mut tell).await;
+        let restored = restore_keys(&view, &access, KeysPlan { shown, apply }, &mut choose).await;
         Ok::<_, String>((found, restored.map_err(|error| error.to_string())?))
     })?;
     eprint!("{}", leases_text(restored.unknown_leases));
-    Ok(if is_json {
-        String::new()
-    } else {
-        keys_text(&found, restored, apply, is_given(given, &ONLY_KEY))
-    })
+    Ok(if is_json { String::new() } else { keys_text(&found, restored, apply, is_one) })
+}
+
+/// Prints what becomes of a key, and returns whether it is restored. A lock is restored only if the user names its key.
+fn announce(difference: &Difference, is_named: bool, is_json: bool) -> bool {
+    // A closed pipe must not stop a restore half way.
+    if !is_named && difference.old.iter().chain(&difference.new).any(may_be_lock) {
+        let key = show::key(&difference.kv().key);
+        let _ = writeln!(
+            stderr(),
+            "skip {key}: it looks like a lock; if it is none, restore it with --only-key"
+        );
+        return false;
+    }
+    let _ = show::print(&match is_json {
+        true => show::difference_as_json(difference, PLANNED, None),
+        false => show::difference(difference, PLANNED, None),
+    });
+    true
 }
 
 fn keys_text(found: &Found, restored: KeysRestored, apply: bool, is_one: bool) -> String {
@@ -277,6 +288,9 @@ fn keys_text(found: &Found, restored: KeysRestored, apply: bool, is_one: bool) -
         }
         0 if !has_keys => {
             format!("neither the cluster nor revision {from} has a key with this prefix\n")
+        }
+        0 if restored.left > 0 => {
+            format!("nothing to restore: only the skipped keys differ from revision {from}\n")
         }
         0 if found.end.is_some() => format!(
             "nothing to restore: all keys are as at revision {from}, the last one in the backup; --at or --revision names an earlier one\n"

@@ -65,7 +65,7 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
     let newest = backup.newest(|_| true).ok().flatten().or(backup.timelines.last());
     let newest = newest.ok_or_else(|| Error::NoBase.to_string())?;
     backup.check_identity(newest).await.map_err(|error| error.to_string())?;
-    let (mut failed, mut count, mut has_losses) = (0, 0, false);
+    let (mut failed, mut count, mut has_losses) = (0, 0, report_lost_timelines(backup));
     for timeline in &backup.timelines {
         for base in &timeline.bases {
             let verified = verify_base(backup, timeline, *base).await;
@@ -101,6 +101,20 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
         0 => Ok(()),
         _ => Err(format!("{failed} of {count} bases cannot be restored")),
     }
+}
+
+/// Returns whether a timeline is missing between two others of its cluster. `prune` removes the older ones first, unless
+/// they have no base.
+fn report_lost_timelines(backup: &Backup) -> bool {
+    let mut is_lost = false;
+    for two in backup.timelines.windows(2).filter(|two| !two[0].bases.is_empty()) {
+        let (older, newer) = (two[0].name, two[1].name);
+        if older.cluster == newer.cluster && newer.serial - older.serial > 1 {
+            eprintln!("a timeline between {older} and {newer} is missing");
+            is_lost = true;
+        }
+    }
+    is_lost
 }
 
 fn gap_text(timeline: &Timeline, Gap { first, last, kind }: Gap) -> String {

@@ -29,7 +29,7 @@ pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Resul
     let format = Format::simple_or_json(given)?;
     let own = settings::only_of_etched(given)?;
     let all_stopped = given.is_on(ALL_STOPPED.name);
-    let failed = |reason| Failure::Failed(format!("cannot migrate {dir} to etcd: {reason}"));
+    let failed = |reason| Failure::Failed(format!("cannot migrate {dir} to {release}: {reason}"));
     let done =
         with_progress_bar(|progress| convert(release, Path::new(dir), all_stopped, progress));
     match (done.map_err(|error| failed(restore::export_message(&error)))?, format) {
@@ -41,6 +41,9 @@ pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Resul
             let report =
                 json!({"converted": done == InPlace::Converted, "etchedOnlySettings": own});
             Ok(format!("{report}\n"))
+        }
+        (InPlace::NotNeeded, _) if super::is_of_etcd(dir) => {
+            Ok(format!("{dir} already is a data directory of etcd; nothing has changed\n"))
         }
         (InPlace::NotNeeded, _) => {
             Ok(format!("{dir} has no data of etched; nothing has changed\n"))

@@ -156,18 +156,29 @@ fn exists(store: &Path) -> Result<(), Failure> {
     })
 }
 
+fn is_of_etcd(data_dir: &str) -> bool {
+    let file = std::fs::File::open(store_file(Path::new(data_dir)));
+    file.is_ok_and(|file| etched_bolt::Database::open(file).is_ok())
+}
+
 /// A directory that etcd starts from.
 fn back(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
     let (data_dir, out_dir) = (given.text(&DATA_DIR), given.text(&OUT_DIR));
     let format = Format::simple_or_json(given)?;
+    let to = given.text(&TO);
     exists(&store_file(Path::new(data_dir)))?;
+    if is_of_etcd(data_dir) {
+        return Err(Failure::Failed(format!(
+            "{data_dir} already is a data directory of etcd; --to converts only one of etched"
+        )));
+    }
     let own = settings::only_of_etched(given)?;
     let plan =
         Export { data_dir: data_dir.into(), wal_dir: wal_dir(given), out_dir: out_dir.into() };
     let made = with_progress_bar(|progress| export_for(release, &plan, progress));
     let (made, needs_all) = made.map_err(|error| {
         let reason = restore::export_message(&error);
-        Failure::Failed(format!("cannot migrate {data_dir} to etcd: {reason}"))
+        Failure::Failed(format!("cannot migrate {data_dir} to {to}: {reason}"))
     })?;
     let Exported { member_id, cluster_id, index, term, waiting, database_bytes } = made;
     Ok(match format {
@@ -181,7 +192,7 @@ fn back(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
             )
         }
         _ => format!(
-            "wrote a data directory for etcd: {out_dir}\n\
+            "wrote a data directory for {to}: {out_dir}\n\
              member {member_id:x} of cluster {cluster_id:x}\n\
              database of {database_bytes} bytes at index {index} of term {term}, {waiting} later entries in the write-ahead log\n\
              {quota}{advice}{data_dir} has not changed; start etched on {data_dir} or etcd on {out_dir}, never both\n",

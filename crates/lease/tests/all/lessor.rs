@@ -307,6 +307,19 @@ fn a_pass_offers_at_most_what_was_asked_for_and_the_earliest_first() {
 }
 
 #[test]
+fn leases_with_many_keys_expire_in_several_passes_but_at_most_a_second_late() {
+    let mut lessor = with_leases(7, 10);
+    for number in 0..3500 {
+        lessor.attach(&number.to_string().into(), 1 + number % 7).unwrap();
+    }
+    assert_eq!(lessor.expired(START + secs(10), 10), [1, 2]);
+    assert!(lessor.has_more_expired());
+    assert_eq!(lessor.expired(START + Duration::from_millis(10_999), 10), [3, 4]);
+    assert_eq!(lessor.expired(START + secs(11), 10), [5, 6, 7]);
+    assert!(!lessor.has_more_expired());
+}
+
+#[test]
 fn a_hundred_thousand_leases_expire_within_two_seconds_of_full_passes() {
     let mut lessor = with_leases(100_000, 10);
     let mut seen = 0;

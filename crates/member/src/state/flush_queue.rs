@@ -9,6 +9,10 @@
 //! 2. Steps are written in that order. A step that was put back comes first again.
 //!
 //! So when a step is written, the file has all earlier changes, and a commit need not look at other steps.
+//!
+//! A member that catches up applies entries long before its file has them. The leader had space for some of them only
+//! after a compaction. So on a disk with little space, a step ends with each compaction, and the sweep goes only as far as
+//! the compactions that the file has. Then its removals can overtake a step that does not fit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +27,7 @@ use tokio::sync::oneshot;
 
 use crate::state::clock;
 use crate::state::raft::event::Waiter;
-use crate::state::removals::{self, Batch, append};
+use crate::state::removals::{self, Batch, Removals, append};
 
 /// Most bytes of records that are in memory and in the log, but not in the file yet. Above it, proposals with new data
 /// wait for the flusher. On a disk with little space the limit is lower.
@@ -31,8 +35,10 @@ pub const MEMORY_TABLE_BYTES_MAX: usize = 64 << 20;
 /// How long a change may wait for others before it is written.
 const COMMIT_DELAY: Duration = Duration::from_secs(2);
 /// A step has at most so many times the bytes that make a commit due. Steps get that large only when the disk is slow.
-/// On a disk that is nearly full, a small step may still fit when all waiting changes together would not.
 const STEP_COMMITS: usize = 8;
+/// A step has at most this part of the bytes that may wait for a disk with little space. The log frees the space of a step
+/// only after its commit, so small steps may fit one after the other when a large one would not.
+const STEP_PART: usize = 4;
 /// If the new value of a row has so many bytes, an older waiting value of the same row is dropped.
 const LARGE_ROW: usize = 4096;
 
@@ -50,9 +56,9 @@ pub struct FlushQueue {
     pub(crate) removing: AtomicUsize,
     /// Whether a compaction will drop further records. Apply sets this.
     pub(crate) sweeping: AtomicBool,
-    /// See [`Self::waiting_bytes_max`].
-    waiting_bytes_max: AtomicUsize,
-    /// The same on a disk with much free space.
+    /// Bytes of waiting records that the disk surely has space for.
+    fitting_bytes: AtomicUsize,
+    /// [`Self::waiting_bytes_max`] on a disk with much free space.
     memory_bytes_max: AtomicUsize,
     /// Locked during a defragmentation. There is one at a time.
     defragmenting: Arc<tokio::sync::Mutex<()>>,
@@ -70,7 +76,17 @@ struct State {
     open: Step,
     /// Records that are in the file now, so that their memory can be freed.
     freed: Vec<Flushed>,
+    /// The revision of the last compaction that the file has.
+    stored_compaction: i64,
+    /// The revision of the last compaction whose sweep may have begun.
+    swept_compaction: Option<i64>,
     stop: bool,
+}
+
+impl State {
+    fn close_step(&mut self) {
+        self.full.push_back(std::mem::take(&mut self.open));
+    }
 }
 
 /// The changes of one commit.
@@ -136,7 +152,7 @@ impl FlushQueue {
             changed: Condvar::new(),
             removing: AtomicUsize::new(0),
             sweeping: AtomicBool::new(false),
-            waiting_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
+            fitting_bytes: AtomicUsize::new(usize::MAX),
             memory_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
             defragmenting: Arc::default(),
             deleting: Arc::default(),
@@ -147,16 +163,43 @@ impl FlushQueue {
     /// Adds the changes of an applied batch.
     pub fn push(&self, step: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
         self.removing.fetch_add(step.removed.len(), Ordering::Relaxed);
+        let most = self.commit_bytes.saturating_mul(STEP_COMMITS).min(self.fitting_step_bytes());
+        let ends = self.has_little_space() && removals::compaction_in(&step.rows).is_some();
         let mut state = self.state.lock();
-        let overflows = state.open.bytes + bytes > self.commit_bytes.saturating_mul(STEP_COMMITS);
-        if overflows && state.open.since.is_some() {
-            let full = std::mem::take(&mut state.open);
-            state.full.push_back(full);
+        if state.open.bytes + bytes > most && state.open.since.is_some() {
+            state.close_step();
         }
         let is_first = state.open.since.is_none();
         state.open.add(step, bytes, log_bytes, waiters);
-        if is_first || state.open.is_due(self.commit_bytes) {
+        if ends {
+            state.close_step();
+        }
+        if is_first || ends || state.open.is_due(self.commit_bytes) {
             self.changed.notify_one();
+        }
+    }
+
+    /// Called when the file has the compaction at `revision`.
+    pub(crate) fn compaction_stored(&self, revision: i64) {
+        self.state.lock().stored_compaction = revision;
+    }
+
+    /// Called before each slice of a sweep, with the last `applied` compaction. Returns the last one that it may sweep.
+    pub(crate) fn begin_sweep(&self, applied: i64) -> i64 {
+        let mut state = self.state.lock();
+        let limit = if self.has_little_space() { state.stored_compaction } else { applied };
+        let limit = state.swept_compaction.map_or(limit, |swept| swept.max(limit));
+        *state.swept_compaction.insert(limit)
+    }
+
+    /// Moves the dropped records of all waiting steps to `removals`, if the file has their compactions. The caller must
+    /// hold no step, because older records go first.
+    pub(crate) fn take_dropped(&self, removals: &mut Removals) {
+        let state = &mut *self.state.lock();
+        if state.swept_compaction <= Some(state.stored_compaction) {
+            for step in state.full.iter_mut().chain([&mut state.open]) {
+                removals.add(std::mem::take(&mut step.dropped));
+            }
         }
     }
 
@@ -207,19 +250,32 @@ impl FlushQueue {
     /// Most bytes of records that are not in the file yet. All of them must fit into the file. Above it, proposals with
     /// new data wait.
     pub(crate) fn waiting_bytes_max(&self) -> usize {
-        self.waiting_bytes_max.load(Ordering::Relaxed)
+        self.fitting_bytes().min(self.memory_bytes_max.load(Ordering::Relaxed))
+    }
+
+    /// Bytes of waiting records that the disk surely has space for.
+    pub(crate) fn fitting_bytes(&self) -> usize {
+        self.fitting_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The limit that the free space sets for the bytes of a step.
+    pub(crate) fn fitting_step_bytes(&self) -> usize {
+        (self.fitting_bytes() / STEP_PART).max(self.commit_bytes)
+    }
+
+    /// Whether the disk limits the waiting records more than the memory does.
+    pub(crate) fn has_little_space(&self) -> bool {
+        self.fitting_bytes() < MEMORY_TABLE_BYTES_MAX
     }
 
     /// Lowers [`MEMORY_TABLE_BYTES_MAX`], so that a test reaches it with little data.
     #[cfg(any(test, feature = "testing"))]
     pub fn limit_memory(&self, bytes: usize) {
         self.memory_bytes_max.store(bytes, Ordering::Relaxed);
-        self.set_waiting_bytes_max(self.waiting_bytes_max());
     }
 
-    pub(crate) fn set_waiting_bytes_max(&self, bytes: usize) {
-        let bytes = bytes.min(self.memory_bytes_max.load(Ordering::Relaxed));
-        self.waiting_bytes_max.store(bytes, Ordering::Relaxed);
+    pub(crate) fn set_fitting_bytes(&self, bytes: usize) {
+        self.fitting_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// The lock for defragmentations.

@@ -9,7 +9,7 @@
 //! in order, so older records of a key go first (see [`Sweep::dropped`](etched_mvcc::Sweep)).
 
 use bytes::Bytes;
-use etched_apply::applier::FINISHED_COMPACTION;
+use etched_apply::applier::{FINISHED_COMPACTION, SCHEDULED_COMPACTION};
 use etched_mvcc::Revision;
 use etched_storage::Table;
 
@@ -133,6 +133,12 @@ pub(crate) fn append<T>(to: &mut Vec<T>, mut from: Vec<T>) {
     } else {
         to.append(&mut from);
     }
+}
+
+/// The revision of the last compaction that these rows schedule.
+pub(crate) fn compaction_in(rows: &[Row]) -> Option<i64> {
+    let row = rows.iter().rfind(|row| row.0 == Table::Meta && row.1 == SCHEDULED_COMPACTION)?;
+    Some(i64::from_be_bytes(*row.2.as_ref()?.first_chunk()?))
 }
 
 /// Takes out the rows that say a compaction is complete.

@@ -6,6 +6,8 @@ use etched_apply::raft_request::Field;
 use etched_proto::etcdserverpb::{AlarmType, PutRequest};
 use tokio::task::spawn_local;
 
+use super::lines;
+use super::others::assert_has;
 use super::running::{Running, caller, pass, with_member};
 use crate::integrity::repair::compare;
 use crate::state::gate::Gate::SelfRepair;
@@ -223,5 +225,17 @@ fn a_member_that_has_joined_without_data_is_repaired_without_earlier_agreement()
         pass(1000).await;
         member.apply([1, 1], 1).await;
         assert_eq!(member.verdict(), "repair");
+    });
+}
+
+#[test]
+fn a_member_of_the_quorum_names_the_one_that_differs() {
+    with_member(&[], async |member| {
+        member.compare();
+        pass(1000).await;
+        member.apply([0, 0], 1).await;
+        assert_eq!(lines::take("different data"), [""; 0]);
+        member.apply([0, 1], 1).await;
+        assert_has(&lines::take("different data").concat(), r#"peer-ids={"3"}"#);
     });
 }

@@ -291,3 +291,15 @@ fn a_status_is_confirmed_only_by_a_quorum() {
         assert_eq!(status(true).await, (false, false));
     });
 }
+
+#[test]
+fn a_learner_asks_the_leader_first() {
+    with_member(&[AutoJoin], async |Running { shared, others, stop, .. }| {
+        shared.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
+        shared.update_is_learner();
+        shared.raft.status.leader.store(3, Ordering::Release);
+        spawn_local(promote::run(Arc::clone(shared), stop.subscribe()));
+        pass(300).await;
+        assert_eq!(others.asked(PROMOTE), [3, 2]);
+    });
+}

@@ -6,6 +6,7 @@ mod comparing;
 mod facts;
 mod files;
 mod helping;
+mod lines;
 mod monitoring;
 mod others;
 mod running;

@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
+use etched_cluster::initial::InitialMember;
 use tokio::task::spawn_local;
 
-use super::others::{history, removal, urls, view};
-use super::running::{Running, pass, with_member};
+use super::lines;
+use super::others::{config, history, removal, urls, view};
+use super::running::{Running, pass, with_config, with_member};
 use crate::integrity::repair::monitor;
 use crate::start::standby::was_replaced;
+use crate::state::config::Config;
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 use crate::state::repair::history::{EMPTY, UNRECORDED};
 use crate::state::repair::protocol::{ClusterView, STATUS};
@@ -129,5 +132,30 @@ fn a_removed_member_joins_again_only_if_it_was_replaced() {
             member.others.run(other);
             assert_eq!(was_replaced(&member.shared).await, replaced_at.is_some());
         }
+    });
+}
+
+#[test]
+fn members_of_another_history_without_a_leader_are_reported_once() {
+    with_member(&[], async |member| {
+        member.lose_leader();
+        member.others.run(ClusterView { has_leader: false, ..restored(2) });
+        member.monitor().await;
+        assert_eq!(lines::take("another history").len(), 1);
+        member.others.run(member.view(2));
+        pass(3000).await;
+        assert!(lines::take("another history").is_empty() && !member.has_stopped());
+    });
+}
+
+/// Otherwise a repair would wait for the member that the flags name.
+#[test]
+fn the_last_of_two_members_saves_that_it_is_alone() {
+    let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
+    let config = Config { initial_cluster: [1, 2].map(initial).into(), ..config(&[]) };
+    with_config(config, async |member| {
+        member.shared.cluster.write().members.retain(|id, _| *id == 1);
+        member.monitor().await;
+        assert_eq!(member.files.peers().unwrap().members.len(), 1);
     });
 }

@@ -17,7 +17,7 @@ use crate::state::gate::Gate;
 use crate::state::peers::calls::{Calls, Pending, Pieces};
 use crate::state::repair::damage::{Damage, Kind};
 use crate::state::repair::history::History;
-use crate::state::repair::protocol::{ClusterView, STATUS, Standby, Status};
+use crate::state::repair::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
 use crate::state::repair::removals::{Removal, Replaced};
 
 pub(super) const CLUSTER: u64 = 9;
@@ -74,9 +74,10 @@ impl Calls for Others {
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
-        _: bool,
+        repeatable: bool,
         wait: Duration,
     ) -> Pending<'a, Bytes> {
+        assert!(!repeatable || request.uri() != JOIN, "a request for an id is sent once");
         let (id, mut script) = (url.rsplit(':').next().unwrap().parse().unwrap(), self.0.lock());
         let (answer, delay) =
             (script.answers.get(&(id, request.uri().to_string())).cloned(), script.delay);

@@ -18,6 +18,7 @@ use crate::integrity::repair::serve::{self, Answer};
 use crate::pipeline::raft::stepped::{SteppedMember, Thread};
 use crate::start::bootstrap::Process;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::state::network_thread;
@@ -39,8 +40,14 @@ pub(super) struct Running {
 
 /// Runs `test` beside a new member. Its threads make turns while it has a quorum.
 pub(super) fn with_member(flipped: &[Gate], test: impl AsyncFnOnce(&Running) + Send) {
+    with_config(config(flipped), test);
+}
+
+/// The same with any settings.
+pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Send) {
+    super::lines::collect();
     let run = async move || {
-        let (config, disk, others) = (config(flipped), SimDisk::new(), Others::default());
+        let (disk, others) = (SimDisk::new(), Others::default());
         let files = RepairFiles::new(disk.clone(), &config);
         let open = |path: &Path, options| disk.open_store(path, options);
         let begins = InitialCluster {

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use etched_cluster::initial::ClusterState;
+use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_datadir::error::StartError;
 use etched_wal::HardState;
 use etched_wal::disk::Disk as _;
 
+use super::lines;
 use super::others::{CLUSTER, assert_has, damage, history, removal, urls, view};
 use super::running::caller;
 use super::stopped::{OLD_STORE, Stopped, mark};
@@ -421,5 +422,57 @@ async fn only_a_log_that_begins_with_a_snapshot_and_has_had_no_leader_counts_as_
         assert_has(&member.repair(Kind::Store).await, NO_HELP);
         let (_, history) = member.status().log.unwrap();
         assert_eq!((history.restored, history.origin), wanted);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_quorum_is_asked_for_its_store_again_after_a_refusal() {
+    let mut member = Stopped::with_data(&[]).beside(|view| view.is_confirmed = false);
+    member.patience = Duration::from_millis(200);
+    member.repair(Kind::Store).await;
+    assert_eq!(member.others.asked(STORE), [2, 3, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_has_applied_nothing_is_not_asked_for_its_store() {
+    let member = Stopped::empty(&[])
+        .beside(|view| (view.is_confirmed, view.history) = (false, Some(Default::default())));
+    member.create_log().close().unwrap();
+    assert_has(&member.repair(Kind::Store).await, NO_HELP);
+    assert_eq!(member.others.asked(STORE), [0; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_listens_before_it_asks_for_an_id_or_a_store() {
+    let empty = Stopped::empty(&[AutoJoin]).beside(HEALTHY);
+    assert_eq!(empty.outcome().await, "joins as 11");
+    let damaged = Stopped::with_data(&[]).beside(HEALTHY);
+    damaged.offer_store(2, 9, 2);
+    assert_eq!(damaged.repair(Kind::Store).await, "starts");
+    assert!(empty.pages.take().is_some() && damaged.pages.take().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_are_ignored_when_64_others_are_known() {
+    for others in [63, 64] {
+        let mut member = Stopped::empty(&[AutoJoin]);
+        let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };
+        member.config.initial_cluster = (1..=1 + others).map(initial).collect();
+        (member.callers, member.patience) = (vec![99], Duration::ZERO);
+        member.outcome().await;
+        assert_eq!(member.others.asked(STATUS).len(), 64);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_member_says_why_every_ten_seconds_but_not_during_a_usual_first_start() {
+    for (mut member, seconds, wanted) in [
+        (Stopped::empty(&[AutoJoin]), 2, 0),
+        (Stopped::empty(&[AutoJoin]), 14, 2),
+        (Stopped::with_data(&[]).beside(RESTORED), 1, 1),
+    ] {
+        member.patience = Duration::from_secs(seconds);
+        member.outcome().await;
+        assert_eq!(lines::take("waiting for the other members").len(), wanted, "{seconds} s");
     }
 }

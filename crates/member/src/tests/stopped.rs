@@ -44,6 +44,7 @@ pub(super) struct Stopped {
 
 impl Stopped {
     pub(super) fn empty(flipped: &[Gate]) -> Self {
+        super::lines::collect();
         let initial = |id| InitialMember { name: member(id).name, peer_urls: urls(id) };
         let config = Config { initial_cluster: (1..=3).map(initial).collect(), ..config(flipped) };
         let others = Others::default();

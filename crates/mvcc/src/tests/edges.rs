@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use etched_proto::etcdserverpb::compare::CompareTarget;
 use etched_proto::etcdserverpb::request_op::Request;
 use etched_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
 use super::fake::Rig;
@@ -115,4 +116,27 @@ fn a_record_and_a_compact_revision_are_checked_before_a_store_is_opened() {
         Store::open(Arc::clone(&Rig::new().records) as _, compact).is_ok()
     };
     assert!(opens(Revision::MAIN_MAX) && !opens(Revision::MAIN_MAX + 1));
+}
+
+#[test]
+fn only_a_small_transaction_is_answered_at_once() {
+    let mut rig = Rig::new();
+    rig.put("a", "a value that is longer than the fifty bytes which the reader may need");
+    rig.put("b", "");
+    let reader = rig.store.reader();
+    let at_once = |txn: &TxnRequest, bytes| reader.txn_at_once(txn, bytes).unwrap().is_some();
+    let reads = |range, times| txn(vec![Request::RequestRange(range); times]);
+    assert!(at_once(&reads(everything(), 2), 1000));
+    assert!(!at_once(&reads(everything(), 3), 1000), "too many keys");
+    assert!(!at_once(&reads(everything(), 1), 50), "too many bytes");
+    let failure = reads(everything(), 1).success;
+    assert!(!at_once(&TxnRequest { failure, ..Default::default() }, 50));
+    let count = RangeRequest { count_only: true, ..everything() };
+    assert!(at_once(&reads(count.clone(), 3), 0));
+    assert!(!at_once(&reads(RangeRequest { revision: 2, ..count }, 1), 1000), "an old revision");
+    for (target, is_small) in [(CompareTarget::Mod, true), (CompareTarget::Value, false)] {
+        let compare =
+            vec![Compare { key: "a".into(), target: target as i32, ..Default::default() }];
+        assert_eq!(at_once(&TxnRequest { compare, ..Default::default() }, 50), is_small);
+    }
 }

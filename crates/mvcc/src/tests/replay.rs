@@ -63,7 +63,10 @@ impl Replay {
             }
             Step::Txn(txn) => {
                 let reader = rig.store.reader();
-                let read_only = check::is_read_only(txn).then(|| reader.txn_read_only(txn));
+                let read_only = check::is_read_only(txn).then(|| {
+                    let at_once = reader.txn_at_once(txn, 100).transpose();
+                    at_once.unwrap_or_else(|| reader.txn_read_only(txn))
+                });
                 let reply = rig.store.txn(txn, &mut rig.leases, ReplyMode::Full);
                 let reply = reply.map(|reply| decoded(&reply));
                 assert_eq!(reply, model.txn(txn));

@@ -176,7 +176,10 @@ impl Supervisor {
                 Ok(Restart::After(running, None))
             }
             None if running.shared.has_failed_for_space() => {
-                tracing::warn!(error = failure, "a write has found no space; starting anew");
+                tracing::warn!(
+                    error = failure,
+                    "a write has found no space; opening the files again"
+                );
                 Ok(Restart::WithoutSpace(running))
             }
             _ => Err(Exit::Failed(Box::new(running), failure)),
@@ -233,17 +236,23 @@ impl Supervisor {
         }
     }
 
-    /// Pauses, unless the member is told to stop. Failures that follow each other closely get longer pauses.
+    /// Pauses, unless the member is told to stop.
     fn wait_for_space(&self) {
         let (ended, last) = self.space_pause.get();
-        let next = if ended.elapsed() < 2 * SPACE_PAUSE_MAX { 2 * last } else { Duration::ZERO };
-        let time = next.clamp(SPACE_PAUSE, SPACE_PAUSE_MAX);
+        let time = next_space_pause(last, ended.elapsed());
         self.space_pause.set((Instant::now() + time, time));
         let mut stopped = self.stopped.clone();
         self.runtime.block_on(async {
             _ = tokio::time::timeout(time, stopped.wait_for(|stop| *stop)).await
         });
     }
+}
+
+/// The pause that follows the `last` one, which ended so long `ago`. Failures that follow each other closely get longer
+/// pauses.
+fn next_space_pause(last: Duration, ago: Duration) -> Duration {
+    let next = if ago < 2 * SPACE_PAUSE_MAX { 2 * last } else { Duration::ZERO };
+    next.clamp(SPACE_PAUSE, SPACE_PAUSE_MAX)
 }
 
 fn lacks_space(error: &StartError) -> bool {
@@ -321,4 +330,19 @@ fn execute_again(config: &Config, damage: &Damage) -> String {
         return format!("{}; the next start repairs this member ({error})", damage.reason);
     }
     standby::advice(config, &files, damage)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_for_space_doubles_up_to_its_limit_and_is_short_again_after_a_quiet_time() {
+        let mut last = Duration::ZERO;
+        let pauses = [0, 0, 1, 0, 0, 0, 15, 16, 0].map(|seconds| {
+            last = next_space_pause(last, Duration::from_secs(seconds));
+            last.as_millis()
+        });
+        assert_eq!(pauses, [250, 500, 1000, 2000, 4000, 8000, 8000, 250, 500]);
+    }
 }

@@ -113,3 +113,26 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
     volume.search().unwrap();
     assert!(give_back(u64::MAX).iter().all(|block| !free.contains(block)));
 }
+
+#[test]
+fn neighbouring_blocks_go_back_in_one_call_and_no_more_than_are_wanted() {
+    let file = filled(1, 1).0.file();
+    let (end, mut calls) = (file.len().unwrap() + 64 * PAGE, Vec::new());
+    let volume = VolumeFile::new(Arc::new(file), true);
+    volume.set_len(end).and_then(|()| volume.search()).unwrap();
+    let given = volume.give_back(16 * PAGE, |runs| {
+        calls.extend(runs.iter().map(|run| (run.start, run.end)));
+        Some(16 * PAGE)
+    });
+    given.unwrap();
+    assert_eq!(calls, [(end - 16 * PAGE, end)]);
+}
+
+#[test]
+fn a_large_waiting_write_asks_for_all_of_its_blocks() {
+    let file = File::default();
+    file.get().fails = Some(("w", StorageFull));
+    let volume = VolumeFile::new(Arc::new(file), true);
+    volume.write(0, &[1; 3 * BLOCK]).unwrap();
+    assert_eq!(volume.backlog(), (1, 3 * PAGE));
+}

@@ -1,7 +1,9 @@
 //! When a copy replaces the file, and what it contains.
 
+use etched_mvcc::Record;
+
 use super::disk::{Disk, MIB, adding, at, checkpoint, filled, mains, removing};
-use crate::{Commit, Error, Options, Table};
+use crate::{Commit, Error, Options, Storage, Table};
 
 #[test]
 fn a_copy_gets_the_changes_behind_it_and_the_old_file_stays_for_its_readers() {
@@ -69,4 +71,49 @@ fn a_copy_needs_space_only_for_what_it_still_lacks() {
     assert_eq!(copy.records(), 100);
     copy.finish(|| true).unwrap();
     assert_eq!(storage.uncounted_bytes(), 0);
+}
+
+#[test]
+fn a_small_store_is_copied_with_its_rows_and_without_a_count_of_its_pages() {
+    let (disk, storage) = filled(1, 1);
+    let rows = ["a", "b"].map(|key| (Table::Lease, key.into(), Some("lease".into())));
+    checkpoint(&storage, Commit { rows: rows.into(), ..Commit::default() });
+    let sizes = storage.sizes().unwrap();
+    drop(storage.begin_defragment().unwrap());
+    assert!(disk.get().copy.is_none());
+    assert_eq!(storage.sizes().unwrap(), sizes);
+    storage.defragment().unwrap();
+    assert_eq!(storage.sizes().unwrap(), sizes);
+    let rows = ["a", "b"].map(|key| (key.into(), "lease".into()));
+    assert_eq!(storage.rows(Table::Lease).unwrap(), rows);
+}
+
+/// A store with so many records of one MiB.
+fn large(count: i64) -> (Disk, Storage) {
+    let (disk, storage) = filled(0, 0);
+    let record = Record { tombstone: false, bytes: vec![0; 1 << 20].into() };
+    let records = (0..count).map(|main| (at(main), record.clone())).collect();
+    checkpoint(&storage, Commit { records, ..Commit::default() });
+    (disk, storage)
+}
+
+#[test]
+fn a_quick_step_ends_after_sixteen_slices() {
+    let (_, storage) = large(17);
+    let mut copy = storage.begin_defragment().unwrap();
+    assert_eq!((copy.step_quickly().unwrap(), copy.records()), (true, 16));
+}
+
+#[test]
+fn a_copy_that_has_caught_up_much_is_synced_again_before_commits_wait() {
+    let [little, much] = [0, 3].map(|count| {
+        let (disk, storage) = large(count);
+        let copy = storage.begin_defragment().unwrap();
+        let file = disk.get().copy.clone().unwrap();
+        file.take_steps();
+        copy.finish(|| false).unwrap_err();
+        // redb also syncs when the file grows.
+        file.take_steps().matches("ws").count()
+    });
+    assert!(little > 0 && much == 2 * little, "{little}, {much}");
 }

@@ -28,6 +28,8 @@ pub(super) struct Contents {
     pub(super) reads: usize,
     /// The steps that fail, and their error.
     pub(super) fails: Option<(&'static str, io::ErrorKind)>,
+    /// Bytes that writes may still take. The margin adds what it releases.
+    pub(super) writable: Option<u64>,
 }
 
 impl File {
@@ -87,6 +89,9 @@ impl StorageBackend for File {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if let Some(left) = &mut self.get().writable {
+            *left = left.checked_sub(data.len() as u64).ok_or(io::ErrorKind::StorageFull)?;
+        }
         self.step('w')?.bytes[offset as usize..][..data.len()].copy_from_slice(data);
         self.get().taken.extend(offset / PAGE..(offset + data.len() as u64).div_ceil(PAGE));
         Ok(())
@@ -110,6 +115,11 @@ pub(super) struct Folder {
     /// Whether it can make holes. With None, the file takes no space.
     pub(super) holes: Option<bool>,
     pub(super) reserved: u64,
+    /// Each size that the margin's file was asked to have.
+    pub(super) asked: Vec<u64>,
+    pub(super) reserves_nothing: bool,
+    /// Another size of the volume.
+    pub(super) total: Option<u64>,
     pub(super) new_files_are_full: bool,
     /// The sync after a rename fails.
     pub(super) install_fails: bool,
@@ -169,7 +179,7 @@ impl Medium for Disk {
     }
 
     fn punch(&self, ranges: &[Range<u64>]) -> io::Result<()> {
-        if self.get().holes != Some(true) {
+        if self.get().holes != Some(true) || ranges.iter().any(Range::is_empty) {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let file = self.file();
@@ -182,7 +192,12 @@ impl Medium for Disk {
     }
 
     fn reserve(&self, bytes: u64) {
-        self.get().reserved = bytes;
+        let (file, mut folder) = (self.file(), self.get());
+        if let Some(left) = &mut file.get().writable {
+            *left += folder.reserved.saturating_sub(bytes);
+        }
+        folder.asked.push(bytes);
+        folder.reserved = if folder.reserves_nothing { 0 } else { bytes };
     }
 
     fn reserved(&self) -> u64 {
@@ -192,11 +207,8 @@ impl Medium for Disk {
     fn space(&self) -> io::Result<DiskSpace> {
         let blocks = self.file().get().taken.len() as u64;
         let taken = self.get().holes.map_or(0, |_| blocks * PAGE);
-        Ok(DiskSpace {
-            available: self.get().available.unwrap_or(64 * MIB),
-            taken,
-            total: 64 * MIB,
-        })
+        let total = self.get().total.unwrap_or(64 * MIB);
+        Ok(DiskSpace { available: self.get().available.unwrap_or(total), taken, total })
     }
 }
 

@@ -1,14 +1,16 @@
 //! Files of the real file system, and their errors.
 
 use std::fs;
+use std::ops::Bound::Unbounded;
+use std::os::unix::fs::PermissionsExt;
 
 use rustix::io::Errno;
 
-use super::disk::PAGE;
+use super::disk::{PAGE, filled};
 use crate::medium::FileMedium;
 use crate::read_only::ReadOnlyMedium;
 use crate::trees::BLOCK;
-use crate::{Error, Medium};
+use crate::{Error, Medium, Options, ReplacedFile, Storage};
 
 #[test]
 fn only_a_failed_read_of_a_sector_is_damage() {
@@ -78,4 +80,66 @@ fn a_start_gets_the_margin_in_steps() {
         );
         assert_eq!([(); 3].map(|()| crate::release_margin(file.path())), [true, true, false]);
     }
+}
+
+/// Linux cannot sync the folder with the open files of a process.
+#[test]
+#[cfg(target_os = "linux")]
+fn a_file_is_opened_only_after_its_name_is_synced() {
+    use std::os::fd::AsRawFd;
+
+    let (file, folder) = (tempfile::NamedTempFile::new().unwrap(), "/proc/self/fd");
+    let medium = FileMedium::new(format!("{folder}/{}", file.as_raw_fd()).as_ref());
+    let results = [medium.open_main().map(drop), fs::File::open(folder).unwrap().sync_all()];
+    let [opened, synced] = results.map(|result| result.map_err(|error| error.kind()));
+    assert_eq!(opened, synced);
+}
+
+#[test]
+fn an_open_removes_an_unfinished_copy_unless_another_process_makes_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let [path, copy] = ["db", "db.new"].map(|name| folder.path().join(name));
+    let other = fs::File::create(&copy).unwrap();
+    other.lock().unwrap();
+    assert!(matches!(Storage::open(&path, Options::default()), Err(Error::InUse { .. })));
+    other.unlock().unwrap();
+    fs::write(&path, &filled(1, 1).0.file().get().bytes).unwrap();
+    Storage::open(&path, Options::default()).unwrap();
+    assert!(!copy.exists());
+}
+
+#[test]
+fn a_file_that_is_only_read_gets_no_holes_and_no_margin() {
+    let (medium, hole) = (ReadOnlyMedium::new("db".as_ref()), 0..PAGE);
+    medium.reserve(PAGE);
+    assert!(medium.is_read_only() && medium.punch(&[hole]).is_err() && medium.reserved() == 0);
+}
+
+#[test]
+fn a_growing_margin_adds_no_bytes_to_a_copy_of_its_folder() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut medium = FileMedium::new(file.path());
+    medium.margin = Some(file.path().into());
+    medium.reserve(4 * PAGE);
+    medium.reserve(medium.reserved());
+    assert_eq!(fs::metadata(&file).unwrap().len(), 0);
+}
+
+#[test]
+fn a_file_without_leases_does_not_seem_to_have_other_readers() {
+    let folder = tempfile::tempdir().unwrap();
+    assert!(fs::File::open(folder.path()).unwrap().is_only_handle().is_err());
+}
+
+/// Root may write to any file, so there it tests the usual way to open one.
+#[test]
+fn a_protected_file_is_locked_by_its_reader_until_the_close() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o400)).unwrap();
+    let open = |()| ReadOnlyMedium::new(file.path()).open_main().unwrap().unwrap();
+    let [first, second] = [(); 2].map(open);
+    assert!(first.try_lock_range(Unbounded, Unbounded).unwrap());
+    assert!(!second.try_lock_range(Unbounded, Unbounded).unwrap());
+    first.close().unwrap();
+    assert!(second.try_lock_range(Unbounded, Unbounded).unwrap());
 }

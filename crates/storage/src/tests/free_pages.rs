@@ -6,7 +6,7 @@ use super::disk::{Disk, MIB, adding, checkpoint, mains, removing};
 use crate::{Commit, Margin, Medium, Options, Storage};
 
 /// A store with a margin of 8 MiB, and a little more than so many MiB of free pages.
-fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
+pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
     let (disk, count) = (Disk::default(), 64 * mib + 8);
     disk.get().holes = Some(holes);
     let storage =

@@ -1,6 +1,8 @@
 //! When the saved key index is used, and when it becomes durable.
 
-use etched_mvcc::SavedIndex;
+use std::ops::ControlFlow;
+
+use etched_mvcc::{RawRecord, SavedIndex};
 
 use super::disk::{Disk, MIB, adding, at, checkpoint, filled, removing};
 use super::pages::pages_of;
@@ -93,7 +95,16 @@ fn an_index_whose_blocks_run_backwards_is_refused() {
 
 /// An older release would remove records without noting that for the index.
 #[test]
-fn an_index_gives_an_older_file_the_present_format() {
+fn an_index_or_a_commit_gives_an_older_file_the_present_format() {
+    assert_format_rises(|_| ());
+    assert_format_rises(|storage| {
+        let mut writer = storage.index_writer();
+        writer.begin();
+        writer.finish().unwrap();
+    });
+}
+
+fn assert_format_rises(before_checkpoint: fn(&Storage)) {
     let (disk, storage) = filled(1, 1);
     let row = codec::row_value(codec::OWN_TABLE, codec::FORMAT_KEY, &2_u32.to_le_bytes());
     let table = redb::TableDefinition::<&[u8], &[u8]>::new(codec::OWN_TABLE);
@@ -107,9 +118,32 @@ fn an_index_gives_an_older_file_the_present_format() {
         let (storage, found) =
             Storage::open_on(std::sync::Arc::new(disk.clone()), Default::default()).unwrap();
         assert_eq!(found.format, format);
-        let mut writer = storage.index_writer();
-        writer.begin();
-        writer.finish().unwrap();
+        before_checkpoint(&storage);
         checkpoint(&storage, Commit::default());
     }
+}
+
+#[test]
+fn a_start_gets_the_blocks_of_the_newest_whole_index_and_the_records_after_it() {
+    let (disk, storage) = saved();
+    let (mut writer, blocks) = (storage.index_writer(), [vec![7], vec![8]]);
+    writer.begin();
+    writer.add(&blocks).and_then(|()| writer.finish()).unwrap();
+    assert_eq!([(); 2].map(|()| writer.remove_stale().unwrap()), [true, false]);
+    writer.begin();
+    writer.add(&[vec![9]]).unwrap();
+    drop(writer);
+    assert_eq!([(); 2].map(|()| storage.index_writer().remove_stale().unwrap()), [true, false]);
+    assert_eq!(storage.index_status().bytes, 2 * (9 + 4 + 1), "key, checksum and block");
+    checkpoint(&storage, adding(5..7, 1));
+    let index = disk.killed().open().unwrap().saved_index().unwrap().unwrap();
+    let found: Vec<_> = (0..index.blocks()).map(|number| index.block(number).unwrap()).collect();
+    assert_eq!(found, blocks);
+    let mut newer = Vec::new();
+    let mut part = |revision, _: RawRecord<'_>| {
+        newer.push(revision);
+        ControlFlow::Continue(())
+    };
+    index.scan_newer(&mut [&mut part]).unwrap();
+    assert_eq!(newer, [at(5), at(6)]);
 }

@@ -24,9 +24,14 @@ pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageSum> 
 }
 
 fn checked(file: &File) -> CheckedPages {
+    checked_through(file, Box::new(file.clone()))
+}
+
+/// The pages of `file`, as `backend` reads and writes them.
+pub(super) fn checked_through(file: &File, backend: Box<dyn StorageBackend>) -> CheckedPages {
     let mut unchanged = UnchangedPages::default();
     pages_of(file, true).into_iter().for_each(|(block, sum)| unchanged.add(block, sum));
-    CheckedPages::new(Box::new(file.clone()), Default::default(), &Options::default(), unchanged)
+    CheckedPages::new(backend, Default::default(), &Options::default(), unchanged)
 }
 
 #[test]
@@ -159,4 +164,36 @@ fn a_page_in_a_later_region_is_found() {
     file.write(0, &bytes[..BLOCK]).and_then(|()| file.write(3 * PAGE, &bytes[BLOCK..])).unwrap();
     file.write((1 + 3 * 302 + 2 + 5) * PAGE, &bytes[old..old + BLOCK]).unwrap();
     assert_eq!(pages_of(&file, false).len(), count);
+}
+
+#[test]
+fn the_checksums_take_little_more_memory_than_their_blocks_need() {
+    let (file, sums) = (File::of(vec![0; 200 * BLOCK]), crate::BlockChecksums::default());
+    let options = Options { sums: Some(sums.clone()), ..Options::default() };
+    let pages = CheckedPages::new(Box::new(file), Default::default(), &options, Default::default());
+    for blocks in 1..=200 {
+        pages.read((blocks - 1) * PAGE, &mut [0; BLOCK]).unwrap();
+        assert!(sums.0.read().unwrap().len() as u64 <= blocks + blocks / 8);
+    }
+}
+
+#[test]
+fn a_reader_keeps_more_pages_than_one_list_of_redb_has() {
+    let (disk, storage) = filled(410, 2100);
+    let (_reader, of_reader) = (storage.view(), pages_of(&disk.file(), false));
+    checkpoint(&storage, removing(0..410));
+    let used = trees::used_blocks(&disk.file()).unwrap().unwrap();
+    assert!(of_reader.keys().all(|block| used[*block as usize]));
+}
+
+#[test]
+fn a_table_whose_keys_and_values_have_fixed_widths_is_verified() {
+    let (disk, storage) = filled(1, 1);
+    let before = pages_of(&disk.file(), false).len();
+    let written = storage.writer().file.write(crate::Durability::Checkpoint, |writing| {
+        writing.open_table(redb::TableDefinition::<u64, u32>::new("numbers"))?.insert(1, 2)?;
+        Ok(())
+    });
+    written.unwrap();
+    assert_eq!(pages_of(&disk.file(), false).len(), before + 1);
 }

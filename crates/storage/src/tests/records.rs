@@ -139,3 +139,66 @@ fn a_scan_of_all_that_is_cancelled_is_no_damage() {
     let mut part = |_, _: RawRecord<'_>| ControlFlow::Break(());
     filled(2, 1).1.view().scan_all(&mut [&mut part]).unwrap();
 }
+
+#[test]
+fn many_records_come_in_the_order_of_the_question_after_the_earlier_ones() {
+    let (_, storage) = filled(1, 10);
+    checkpoint(&storage, adding(1..2, 11));
+    let mut found = vec![None];
+    storage.get_many(&[1, 7, 0].map(at), &mut found).unwrap();
+    assert_eq!(found, [None, Some(record(11)), None, Some(record(10))]);
+}
+
+#[test]
+fn a_scan_makes_no_look_up_for_each_record() {
+    let ((disk, storage), mut count) = (filled(100, 50), 0);
+    disk.file().get().reads = 0;
+    let mut visit = |_, _| {
+        count += 1;
+        ControlFlow::Continue(())
+    };
+    storage.scan(at(0), at(100), &mut visit).unwrap();
+    assert!(count == 100 && disk.file().get().reads < 50);
+}
+
+#[test]
+fn a_scan_that_counts_nothing_still_reports_a_damaged_record() {
+    let (_, storage) = filled(3, 20);
+    let written = storage.writer().file.write(Durability::Buffered, |writing| {
+        writing.open_table(crate::file::RECORDS)?.insert(at(1), &[0; 25][..])?;
+        Ok(())
+    });
+    written.unwrap();
+    checkpoint(&storage, Commit::default());
+    let mut part = |_, _: RawRecord<'_>| ControlFlow::Continue(());
+    assert!(storage.view().scan_from(at(0), &mut [&mut part]).unwrap_err().is_damage());
+}
+
+#[test]
+fn a_thread_takes_over_the_records_of_a_slow_one() {
+    let (_, storage) = filled(0, 0);
+    let records = (0..64).map(|nth| (at(3000 * nth), record(1))).collect();
+    checkpoint(&storage, Commit { records, ..Commit::default() });
+    // The slow thread stays at its first record until the other one has read 60.
+    let (both, mut counts) = (&std::sync::Barrier::new(2), [0; 2]);
+    let [of_slow, of_quick] = &mut counts;
+    let [mut slow, mut quick] =
+        [(of_slow, [1, 1]), (of_quick, [1, 60])].map(|(count, meetings)| {
+            move |_: Revision, _: RawRecord<'_>| {
+                *count += 1;
+                meetings.iter().filter(|at| **at == *count).for_each(|_| _ = both.wait());
+                ControlFlow::Continue(())
+            }
+        });
+    storage.view().scan_all(&mut [&mut slow, &mut quick]).unwrap();
+    assert_eq!(counts[0] + counts[1], 64);
+}
+
+#[test]
+fn a_record_is_packed_only_if_that_saves_an_eighth() {
+    let is_packed = |noise| {
+        let bytes = [&record(noise).bytes[..], &vec![0; 800 - noise]].concat();
+        crate::packed::pack(&mut Vec::new(), &bytes)
+    };
+    assert_eq!([640, 700].map(is_packed), [true, false]);
+}

@@ -173,7 +173,7 @@ fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
         }
     };
     assert!(error.is_disk_full());
-    assert!(error.to_string().ends_with("free space on that file system and start again"));
+    assert!(error.to_string().ends_with("free space on that file system"));
     let beyond = wal.appended_bytes().checked_sub(SEGMENT / 4 * 3).unwrap();
     assert!(beyond <= SEGMENT / 32 + 100, "{beyond}");
     // A state that is not written yet counts too.

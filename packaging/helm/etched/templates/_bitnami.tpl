@@ -8,9 +8,17 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- $namespace := .Release.Namespace -}}
 {{- $count := int .Values.replicaCount -}}
 {{- $running := false -}}
+{{- $unready := "" -}}
 {{- range until (add1 $count | int) -}}
 {{- $name := printf "%s-%d" $full . -}}
-{{- range $container := lookup "v1" "Pod" $namespace $name | dig "spec" "containers" list -}}
+{{- $pod := lookup "v1" "Pod" $namespace $name -}}
+{{- $ready := false -}}
+{{- range dig "status" "conditions" list $pod -}}
+{{- if and (eq .type "Ready") (eq .status "True") }}{{ $ready = true }}{{ end -}}
+{{- end -}}
+{{- /* The last pod is replaced first, so it need not be ready. */ -}}
+{{- if and (not $ready) (lt (add1 .) $count) }}{{ $unready = $name }}{{ end -}}
+{{- range $container := dig "spec" "containers" list $pod -}}
 {{- if and (eq .name "etcd") (toJson .volumeMounts | contains "\"/bitnami/etcd\"") -}}
 {{- $running = true -}}
 {{- include "etched.checkBitnamiPod" (list $ $name $container) -}}
@@ -31,9 +39,48 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- if and $rbac.create (not (or $rbac.rootPassword $rbac.existingSecret (lookup "v1" "Secret" $namespace $full))) -}}
 {{- fail "auth.rbac: the password of root is unknown. Set rootPassword or existingSecret, or create=false for a store without users." -}}
 {{- end -}}
+{{- if and $running $unready (ne (int .Values.upgradeUnready) (int .Release.Revision)) -}}
+{{- printf "fromBitnami: %s is not ready, so the store could stop when another pod is replaced. Wait until it is ready, or add --set upgradeUnready=%d." $unready (int .Release.Revision) | fail -}}
 {{- end -}}
+{{- end -}}
+{{- if $running }}{{ include "etched.checkBitnamiObjects" . }}{{ end -}}
 {{- if and $running (lookup "apps/v1" "StatefulSet" $namespace $full | dig "spec" "template" "spec" "containers" list | toJson | contains "\"/bitnami/etcd\"") -}}
 {{- printf "fromBitnami: the values fit. Now run `kubectl delete statefulset %s --cascade=orphan`, and repeat this command. The pods keep running." $full | fail -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Stops Helm before it would change the address of the service, open it to more clients, or delete snapshots. */}}
+{{- define "etched.checkBitnamiObjects" -}}
+{{- $full := include "etched.fullname" . -}}
+{{- $own := .Values.service -}}
+{{- with lookup "v1" "Service" .Release.Namespace $full -}}
+{{- $port := (first .spec.ports).port | int -}}
+{{- if or (ne .spec.type $own.type) (ne $port (int $own.port)) -}}
+{{- printf "service: %s has service.type=%s and service.port=%d. Keep both during the move." $full .spec.type $port | fail -}}
+{{- end -}}
+{{- if eq .spec.type "LoadBalancer" -}}
+{{- $needed := omit (.metadata.annotations | default dict) "meta.helm.sh/release-name" "meta.helm.sh/release-namespace" -}}
+{{- with .spec.loadBalancerSourceRanges -}}
+{{- $_ := set $needed "service.beta.kubernetes.io/load-balancer-source-ranges" (join "," .) -}}
+{{- end -}}
+{{- range $name, $value := $needed -}}
+{{- if not (hasKey (merge dict ($own.annotations | default dict) ($.Values.commonAnnotations | default dict)) $name) -}}
+{{- printf "service.annotations: add `%s: %q`. Otherwise the load balancer could become public." $name $value | fail -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- with lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-snapshotter" $full) -}}
+{{- if ne (dig "metadata" "annotations" "helm.sh/resource-policy" "" .) "keep" -}}
+{{- printf "fromBitnami: Helm would delete your snapshots. First run `kubectl annotate pvc %s helm.sh/resource-policy=keep`." .metadata.name | fail -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The key for JWT that Bitnami's chart has made, in base64. Empty if there is none. */}}
+{{- define "etched.bitnamiKey" -}}
+{{- if .Values.fromBitnami -}}
+{{- lookup "v1" "Secret" .Release.Namespace (printf "%s-jwt-token" (include "etched.fullname" .)) | dig "data" "jwt-token.pem" "" -}}
 {{- end -}}
 {{- end -}}
 
@@ -61,7 +108,7 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- end -}}
 {{- $old := dict "ETCD_AUTO_COMPACTION_RETENTION" "0" -}}
 {{- range $container.env -}}
-{{- $_ := set $old .name (.value | default "" | replace "$(MY_POD_NAME)" "$(ETCD_NAME)" | replace "/bitnami/etcd" "/var/lib/etcd") -}}
+{{- $_ := set $old .name (regexReplaceAll "^/bitnami/etcd" (.value | default "") "/var/lib/etcd" | replace "$(MY_POD_NAME)" "$(ETCD_NAME)") -}}
 {{- end -}}
 {{- $members := get $old "ETCD_INITIAL_CLUSTER" | splitList "," | compact | len | max 1 -}}
 {{- if ne (int $members) (int $values.replicaCount) -}}
@@ -72,6 +119,10 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- if and (hasKey $old $name) (ne (get $old $name) (get $new $name)) -}}
 {{- printf "%s: %s needs %s=%s, and would get %s." $value $pod $name (get $old $name) (get $new $name) | fail -}}
 {{- end -}}
+{{- end -}}
+{{- $token := get $old "ETCD_AUTH_TOKEN" -}}
+{{- if and (hasPrefix "jwt" $token) (ne $token (get $new "ETCD_AUTH_TOKEN")) -}}
+{{- printf "extraEnvVars: %s needs ETCD_AUTH_TOKEN=%s, or members would refuse each other's tokens. A key in your own secret also needs extraVolumes and extraVolumeMounts." $pod $token | fail -}}
 {{- end -}}
 {{- /* Only Bitnami's scripts read these variables, or the store works without them. */ -}}
 {{- $needless := "^ETCD_(ON_K8S|START_FROM_SNAPSHOT|INIT_SNAPSHOT.*|DISASTER_RECOVERY|DISABLE_.*|CLUSTER_DOMAIN|LOG_LEVEL|AUTH_TOKEN|AUTO_TLS|ROOT_PASSWORD.*)$" -}}

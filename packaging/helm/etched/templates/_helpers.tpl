@@ -227,6 +227,10 @@ resources:
 - name: ETCD_PEER_TRUSTED_CA_FILE
   value: /etc/etcd/peer/ca.crt
 {{- end }}
+{{- if include "etched.bitnamiKey" . }}
+- name: ETCD_AUTH_TOKEN
+  value: jwt,priv-key=/opt/bitnami/etcd/certs/token/jwt-token.pem,sign-method=RS256,ttl=10m
+{{- end }}
 {{- if .Values.auth.rbac.create }}
 - name: ETCD_ROOT_PASSWORD
   valueFrom:

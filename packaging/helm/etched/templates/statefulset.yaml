@@ -61,10 +61,17 @@ spec:
             {{- range $sides }}
             - {name: {{ . }}-tls, mountPath: /etc/etcd/{{ . }}, readOnly: true}
             {{- end }}
+            {{- if include "etched.bitnamiKey" . }}
+            - {name: jwt-token, mountPath: /opt/bitnami/etcd/certs/token, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
         {{- with .Values.sidecars }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
         {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- if include "etched.bitnamiKey" . }}
+        - name: jwt-token
+          secret: {secretName: {{ include "etched.fullname" . }}-jwt-token, defaultMode: 0440}
+        {{- end }}
         {{- if not .Values.persistence.enabled }}
         - name: data
           emptyDir: {}

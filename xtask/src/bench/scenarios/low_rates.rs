@@ -1,8 +1,10 @@
 //! Puts at fixed low rates, which most clusters have. Few requests share a sync or a wake-up then.
 
+use std::time::Duration;
+
 use super::super::target::Target;
 use super::super::target::Want::RatioAtMost;
-use super::{Group, Run, scenario, target};
+use super::{Group, Run, Scenario, scenario, target};
 
 pub(super) const GROUP: Group = Group {
     name: "low-rates",
@@ -13,6 +15,16 @@ pub(super) const GROUP: Group = Group {
             puts(run, 1)
         }),
         scenario("cluster-rates", "3 members: the same", &at_most(1.0 / 3.0), |run| puts(run, 3)),
+        Scenario {
+            name: "rest",
+            what: "3 members without requests, and with ten Puts a second",
+            rounds: 1,
+            targets: &[
+                target("CPU when idle", RatioAtMost(0.15)),
+                target("written at 10/s", RatioAtMost(0.2)),
+            ],
+            run: rest,
+        },
     ],
 };
 
@@ -44,5 +56,35 @@ fn puts(run: &mut Run, members: usize) -> Result<(), String> {
         let part = report.last()?;
         run.add(figure, "us", part.each(part.server_cpu_seconds));
     }
+    Ok(())
+}
+
+/// The Puts of a full run last longer than the five minutes between two checkpoints.
+fn rest(run: &mut Run) -> Result<(), String> {
+    let (idle, writing) = if run.scale.is_full() { (60, 330) } else { (5, 5) };
+    run.store.start_anew(&[], 3)?;
+    cost(run, "at 10/s", writing, |run| {
+        run.load(&format!("put -clients=3 -conns=3 -keys=1000 -rate=10 -seconds={writing}"))
+            .map(drop)
+    })?;
+    cost(run, "when idle", idle, |_| {
+        std::thread::sleep(Duration::from_secs(idle));
+        Ok(())
+    })
+}
+
+/// Adds what the members need in each second of a load.
+fn cost(
+    run: &mut Run,
+    name: &str,
+    seconds: u64,
+    load: impl FnOnce(&Run) -> Result<(), String>,
+) -> Result<(), String> {
+    let server = run.store.server()?;
+    let (cpu, written) = (server.cpu_seconds()?, server.written_bytes()?);
+    load(run)?;
+    let (cpu, written) = (server.cpu_seconds()? - cpu, server.written_bytes()? - written);
+    run.add(format!("CPU {name}"), "ms/s", cpu * 1e3 / seconds as f64);
+    run.add(format!("written {name}"), "KB/s", written / 1e3 / seconds as f64);
     Ok(())
 }

@@ -49,8 +49,14 @@ pub(super) const GROUP: Group = Group {
                 target("until done", AtMost(2.0)),
                 target("p99 during / before", AtMost(2.0)),
             ],
-            run: expire,
+            run: |run| expire(run, run.scale.leases, 1),
         },
+        scenario(
+            "expire-keys",
+            "the same for 50 leases with 1,000 keys each, under a prev_kv watch",
+            &[target("p99 during", RatioAtMost(0.5))],
+            |run| expire(run, 50, 1000),
+        ),
     ],
 };
 
@@ -156,12 +162,13 @@ fn watch(run: &mut Run, flags: &str) -> Result<(), String> {
     run.load_once(&format!("watch {flags} -seconds={}", run.scale.seconds)).map(drop)
 }
 
-fn expire(run: &mut Run) -> Result<(), String> {
-    let (leases, seconds) = (run.scale.leases, run.scale.seconds);
+fn expire(run: &mut Run, leases: u64, keys: u64) -> Result<(), String> {
+    let seconds = run.scale.seconds;
     // room to grant them at a rate that both servers reach, then for the puts without
     let at = leases / GRANTS_A_SECOND + seconds + 5;
-    let report =
-        run.load(&format!("expire -keys={leases} -at={at} -rate=1000 -seconds={seconds}"))?;
+    let report = run.load(&format!(
+        "expire -keys={leases} -batch={keys} -at={at} -rate=1000 -seconds={seconds}"
+    ))?;
     run.add_before_and_during(&report)?;
     run.add("until done", "s", report.value("seconds from the last end until all gone")?);
     Ok(())

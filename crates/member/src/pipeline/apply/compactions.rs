@@ -10,8 +10,7 @@ use super::Apply;
 use crate::state::clock;
 use crate::state::raft::event::{Event, Waiter};
 
-/// Pause of a compaction while a reader reads below the compact revision, or while the flusher has enough records to
-/// remove.
+/// Pause of a compaction while a reader reads below the compact revision, or while it waits for the flusher.
 const BLOCKED_SWEEP_PAUSE: Duration = Duration::from_millis(50);
 
 /// Compactions whose old records are not all removed yet.
@@ -103,16 +102,17 @@ impl Apply {
         Ok(())
     }
 
-    /// Returns false while a reader still reads below the compact revision.
+    /// Returns false while a reader still reads below the compact revision, or the file lacks the compaction.
     fn sweep_slice(&mut self) -> bool {
         let started = clock::now();
-        let Some(swept) = self.applier.sweep(self.shared.config.compaction_batch) else {
+        let limit = self.shared.store.flush.begin_sweep(self.shared.reader.compact_revision());
+        let Some(swept) = self.applier.sweep_to(limit, self.shared.config.compaction_batch) else {
             return false;
         };
         let metrics = &self.shared.metrics;
         metrics.compaction_pause.observe(millis(started));
         metrics.compaction_keys.inc_by(swept.records as u64);
-        if let Some(finished) = swept.finished {
+        if let Some(finished) = swept.finished.filter(|_| !self.applier.is_sweeping()) {
             let compactions = &mut self.compactions;
             compactions.swept_waiters.append(&mut compactions.waiters);
             if let Some(began) = compactions.began.take() {

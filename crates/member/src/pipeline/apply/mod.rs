@@ -114,18 +114,22 @@ impl Apply {
     ) -> Result<(), Fatal> {
         self.shared.timings.committed(by_others);
         let mut batch_ends = clock::now() + BATCH_TIME;
+        let bytes_max = BATCH_BYTES_MAX.min(self.shared.store.flush.fitting_step_bytes());
         for (at, entry) in entries.iter().enumerate() {
+            let mut compacts = false;
             assert_eq!(entry.kind, EntryKind::Normal, "raft must see a membership change");
             hit(Failpoint::BeforeApplyOneEntryNormal);
             let ended = with_decoded(entry, |decoded| {
                 let request = decoded.as_ref().and_then(|decoded| decoded.request.as_ref());
+                compacts = matches!(request, Some(Request::Compaction(_)));
                 if self.batch_bytes > 0 && request.is_some_and(|request| self.is_long(request)) {
                     self.finish_batch()?;
                 }
                 self.quietly_in_replay(entry, |apply| apply.apply_request(entry, decoded))
             })?;
             let is_last = at + 1 == entries.len();
-            if ended >= batch_ends || self.batch_bytes >= BATCH_BYTES_MAX || is_last {
+            // The changes after a compaction may need the space that it frees, so they must not share its commit.
+            if ended >= batch_ends || self.batch_bytes >= bytes_max || compacts || is_last {
                 self.finish_batch()?;
                 if is_last || ends() {
                     break;

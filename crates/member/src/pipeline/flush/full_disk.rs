@@ -83,6 +83,7 @@ impl Flusher {
     /// Removes records that earlier steps made unnecessary, and makes checkpoints until they free nothing more. Returns
     /// whether anything was freed.
     fn free_space(&mut self) -> Result<bool, StorageError> {
+        self.shared.store.flush.take_dropped(&mut self.removals);
         let mut gave = false;
         while self.removals.has_next() || self.idle_checkpoints < USEFUL_CHECKPOINTS {
             let mut step = Step::default();

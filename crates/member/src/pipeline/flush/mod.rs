@@ -15,6 +15,8 @@
 //!
 //! When the disk is full, see `full_disk`.
 
+#[cfg(test)]
+mod catch_up_tests;
 pub mod defragment;
 pub mod deletions;
 mod failpoints;
@@ -85,6 +87,7 @@ impl Flusher {
     /// Makes the flusher of a store that is at `applied`.
     pub fn new(shared: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
         shared.raft.status.stored.store(applied.index, Ordering::Release);
+        shared.store.flush.compaction_stored(shared.reader.compact_revision());
         let mut flusher = Self {
             shared,
             applied,
@@ -111,7 +114,7 @@ impl Flusher {
         self.lease_reserve = deletions::lease_reserve(&self.shared.leases.lessor.lock());
         let left = space::available_bytes(&self.shared);
         let for_data = left.saturating_sub(self.lease_reserve);
-        self.shared.store.flush.set_waiting_bytes_max(space::waiting_bytes_max(for_data));
+        self.shared.store.flush.set_fitting_bytes(space::waiting_bytes_max(for_data));
         left
     }
 
@@ -304,6 +307,9 @@ impl Flusher {
         let is_idle = since.is_none() && commit.removed.is_empty() && commit.rows.is_empty();
         self.idle_checkpoints = if is_idle { self.idle_checkpoints + 1 } else { 0 };
         self.removals.add(dropped);
+        if let Some(revision) = removals::compaction_in(&commit.rows) {
+            self.shared.store.flush.compaction_stored(revision);
+        }
         self.applied = commit.applied;
         self.log_bytes = log_bytes;
         self.removed += commit.removed.len();

@@ -140,7 +140,7 @@ fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
     put_many(&mut member, 1);
     let shared = Arc::clone(&member.shared);
     shared.store.disk.commit_refused();
-    shared.store.flush.set_waiting_bytes_max(0);
+    shared.store.flush.set_fitting_bytes(0);
     let delete = pb::request_op::Request::RequestDeleteRange(all());
     let success = vec![pb::RequestOp { request: Some(delete) }];
     let txn = pb::TxnRequest { success, ..Default::default() };

@@ -100,7 +100,7 @@ impl<D: Disk> RaftThread<D> {
         if expired.is_empty() {
             return false;
         }
-        let has_more = expired.len() == etched_lease::EXPIRED_PER_PASS;
+        let has_more = lessor.has_more_expired();
         self.retain_those_that_fit(&mut expired, &lessor);
         drop(lessor);
         let replaced = expiry::replaced(self.unapplied().filter(|data| !self.is_forbidden(data)));

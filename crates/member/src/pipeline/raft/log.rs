@@ -300,6 +300,7 @@ impl<D: Disk> CheckpointLog for SharedLog<D> {
 
     fn free_space(&self) {
         self.for_flusher(|locked| {
+            locked.writer().release_kept()?;
             locked.writer().finish_removal()?;
             locked.next_reserve = clock::now();
             locked.reserve(&self.shared, locked.next_reserve);

@@ -39,7 +39,7 @@ impl<D: Disk> RaftThread<D> {
             kind if kind != MessageType::MsgSnap
                 && self.shared.repair.forks.is_apart(message.from()) => {}
             MessageType::MsgProp => self.on_forwarded(message),
-            MessageType::MsgApp if !message.entries.is_empty() && self.store_is_behind() => {
+            MessageType::MsgApp if !self.takes_entries(&message) => {
                 // The leader sends them again.
                 self.dropped.count(Reason::StoreIsBehind);
             }

@@ -154,8 +154,26 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Whether so much waits for apply and the flusher that this member takes no entries of other members.
-    pub(super) fn store_is_behind(&self) -> bool {
+    fn store_is_behind(&self) -> bool {
         self.unstored_bytes() >= FOREIGN_MEMORY_TIMES * self.shared.unstored_bytes_max()
+    }
+
+    /// Whether this member takes the entries of a leader's message now.
+    ///
+    /// A leader sends up to 64 MiB at once. They would become one file of the log, which stays until the store has them
+    /// all. So on a disk with little space, the committed entries count from the moment of their arrival. Others never
+    /// count, because their commit may need a further entry.
+    pub(super) fn takes_entries(&self, message: &raftpb::Message) -> bool {
+        let Some(last) = message.entries.last() else { return true };
+        let flush = &self.shared.store.flush;
+        let fits = || {
+            let committed = self.node.commit().saturating_sub(self.applied) as usize;
+            let bytes: usize = self.node.unapplied().take(committed).map(|data| data.len()).sum();
+            // No quorum waits for entries that are committed already.
+            let times = if last.index() <= message.commit() { 1 } else { FOREIGN_MEMORY_TIMES };
+            bytes + self.shared.reader.memory_bytes() < flush.fitting_bytes().saturating_mul(times)
+        };
+        !self.store_is_behind() && (!flush.has_little_space() || fits())
     }
 
     /// Called while the disk is full. Proposals without new data go on. Clients of the others get the error of

@@ -11,7 +11,7 @@ use etched_datadir::paths::Paths;
 use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::takeover::{self, LockedDatabase, two_logs};
 use etched_mvcc::IndexLoader;
-use etched_storage::{OpenedState, Storage};
+use etched_storage::{FORMAT_VERSION, OpenedState, Storage};
 use etched_wal::disk::Disk;
 
 use crate::pipeline::peers::receive_snapshot;
@@ -77,6 +77,14 @@ pub fn open_storage<D: Disk>(
     };
     let (mut opened, mut indexing) = open_with(converted.flatten())?;
     two_logs::refuse(disk, &paths, opened.1.applied.index)?;
+    if opened.1.format < FORMAT_VERSION {
+        tracing::warn!(
+            path = %paths.store.display(),
+            "old-format" = opened.1.format,
+            "new-format" = FORMAT_VERSION,
+            "the store gets a newer format, which an older etched refuses; to go back, restore a snapshot with the older etchedutl"
+        );
+    }
     if let Some(index) = receive_snapshot::install(disk, &paths, opened.1.applied)? {
         (opened, indexing) = open_with(received.take_prepared(index))?;
     }

@@ -1,0 +1,46 @@
+//! What the operator is told when the file cannot be used.
+
+use std::cell::RefCell;
+use std::io::ErrorKind;
+use std::panic;
+
+use super::disk::filled;
+use crate::guard::Guard;
+use crate::{Error, panic_line};
+
+#[test]
+fn the_panic_hook_gets_a_line_only_for_a_panic_inside_the_file() {
+    thread_local! {
+        static LINES: RefCell<Vec<Option<String>>> = const { RefCell::new(Vec::new()) };
+    }
+    // The hook belongs to the process, so it passes on the panics of other tests.
+    let before = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        LINES.with_borrow_mut(|lines| lines.push(panic_line(panic)));
+        before(panic);
+    }));
+    Guard::new("db").run::<()>(|| panic!("inside")).unwrap_err();
+    panic::catch_unwind(|| panic!("outside")).unwrap_err();
+    let line = "database file db is damaged: redb gave up: inside".to_owned();
+    assert_eq!(LINES.take(), [Some(line), None]);
+}
+
+#[test]
+fn a_file_that_is_no_store_is_named_for_what_it_is() {
+    let bbolt = [&[0; 16][..], &[0xED, 0xDA, 0x0C, 0xED]].concat();
+    let disk = filled(1, 1).0;
+    for (bytes, what) in [(vec![], "it is empty"), (bbolt, "bbolt"), (vec![1; 20], "unknown")] {
+        disk.file().get().bytes = bytes;
+        let error = disk.open().unwrap_err().to_string();
+        assert!(error.contains(what), "{error}");
+    }
+}
+
+#[test]
+fn a_failure_that_shows_no_wrong_bytes_is_no_damage() {
+    let guard = Guard::new("db");
+    assert!(matches!(guard.redb("open", redb::Error::UpgradeRequired(2)), Error::Foreign { .. }));
+    assert!(matches!(guard.redb("read", redb::Error::PreviousIo), Error::Stopped { .. }));
+    assert!(guard.damage.get().is_none());
+    assert!(guard.io("read", ErrorKind::UnexpectedEof.into()).is_damage());
+}

@@ -1,0 +1,111 @@
+//! Which rows a removal packs into full pages, and which pages it leaves alone.
+
+use super::disk::{Disk, PAGE, adding, at, checkpoint, filled, mains, record, removing};
+use super::pages::pages_of;
+use crate::{Commit, Durability, Storage};
+
+/// The value of a row that takes so many bytes of its leaf.
+const fn row(bytes: usize) -> usize {
+    bytes - 25
+}
+
+/// The pages that a removal frees.
+fn freed(storage: &Storage, removed: &[i64]) -> u64 {
+    let (before, mut kept) = (storage.count_pages().unwrap(), mains(&storage.view()).unwrap());
+    checkpoint(storage, removing(removed.iter().copied()));
+    kept.retain(|main| !removed.contains(main));
+    assert_eq!(mains(&storage.view()).unwrap(), kept);
+    (before.unwrap() - storage.count_pages().unwrap().unwrap()) / PAGE
+}
+
+/// A store with groups of rows. Each has the bytes of a row, and their number.
+fn with_rows(rows: &[(usize, usize)]) -> (Disk, Storage) {
+    let (disk, storage) = filled(0, 0);
+    let records = rows.iter().flat_map(|&(bytes, count)| vec![record(row(bytes)); count]);
+    let records = (0..).map(at).zip(records).collect();
+    checkpoint(&storage, Commit { records, ..Commit::default() });
+    (disk, storage)
+}
+
+/// The pages that a removal writes to other places.
+fn moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Item = i64>) -> usize {
+    let before = pages_of(&disk.file(), false);
+    checkpoint(storage, removing(removed));
+    pages_of(&disk.file(), false).keys().filter(|block| !before.contains_key(block)).count()
+}
+
+#[test]
+fn the_limit_of_a_page_for_each_removal_counts_the_leaves_exactly() {
+    // Four rows of 1023 bytes fill a leaf to its last byte. With a byte more, only three fit.
+    assert_eq!(freed(&filled(40, row(1023)).1, &[4, 8, 12, 16, 19]), 1);
+    assert_eq!(freed(&filled(40, row(1024)).1, &[3, 6, 9, 12, 17]), 0);
+}
+
+#[test]
+fn a_run_ends_before_more_than_four_pages_without_a_removal() {
+    let written = |last| {
+        let store = with_rows(&[(341, 24), (4092, 1), (2046, 5), (last, 1), (341, 120)]);
+        moved(&store, (0..24).step_by(2).chain([23]).chain(31..40))
+    };
+    let exact = 4 * 4096 - 4092 - 5 * 2046;
+    assert!(written(exact) >= written(exact + 1) + 3);
+}
+
+#[test]
+fn rows_that_each_need_a_page_are_not_written_again() {
+    let one = moved(&filled(40, 3000), [4]);
+    assert!(moved(&filled(40, 3000), (4..34).filter(|main| main % 3 != 2)) <= one + 1);
+}
+
+#[test]
+fn the_leaves_between_far_removals_are_not_read() {
+    let reads = |removed: [i64; 2]| {
+        let (disk, storage) = filled(60, 990);
+        disk.file().get().reads = 0;
+        storage.commit(&removing(removed), Durability::Buffered).unwrap();
+        disk.file().get().reads
+    };
+    // In descending order, each record is looked up. Sixteen rows fill four pages.
+    assert_eq!(reads([5, 22]), reads([22, 5]));
+    assert!(reads([5, 21]) > reads([5, 22]));
+}
+
+#[test]
+fn a_missing_record_costs_no_walk() {
+    let (disk, storage) = filled(8, 990);
+    checkpoint(&storage, adding(9..60, 990));
+    let reads = [8, 100].map(|missing| {
+        let disk = disk.killed();
+        disk.open().unwrap().remove_records(&[at(missing)]).unwrap();
+        disk.file().get().reads
+    });
+    assert!(reads[0] <= reads[1] + 1, "{reads:?}");
+}
+
+/// The first formats have rows of several pages. A sample needs 128 leaves.
+#[test]
+fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
+    for (leaves, bytes, saved) in [(128, 3000, 0), (127, 4200, 0), (128, 4200, 1920)] {
+        let (disk, storage) = filled(0, 0);
+        let written = storage.writer().file.write(Durability::Checkpoint, |writing| {
+            let mut table = writing.open_table(crate::file::RECORDS)?;
+            for main in 0..leaves {
+                table.insert(at(main), &record(bytes).bytes[..])?;
+            }
+            Ok(())
+        });
+        written.unwrap();
+        assert_eq!(crate::trees::count(&disk.file()).unwrap().loose, 127 * saved, "{leaves}");
+    }
+}
+
+#[test]
+fn the_space_for_a_record_grows_with_the_byte_at_which_fewer_share_a_page() {
+    let share = |rows| PAGE.div_ceil(rows) + PAGE.div_ceil(rows).div_ceil(32);
+    // A part has 4070 bytes of the record, and gets a quarter more than its page.
+    let part = PAGE + PAGE / 4;
+    assert_eq!(
+        [4067, 4070 + 990, 4070 + 991].map(crate::record_bytes),
+        [share(1), part + share(4), part + share(3)]
+    );
+}

@@ -1,0 +1,100 @@
+//! Pages that change while they are checked. That is no damage, and it hides none.
+
+use std::io;
+use std::sync::{Arc, Mutex, mpsc};
+
+use redb::StorageBackend;
+
+use super::disk::{File, PAGE, filled};
+use super::pages::{checked_through, pages_of};
+use crate::pages::CheckedPages;
+use crate::trees::BLOCK;
+
+type Action = Box<dyn FnOnce() + Send>;
+
+/// A file that runs the next action after each read.
+#[derive(Debug)]
+struct Racing(File, Mutex<mpsc::Receiver<Action>>);
+
+impl StorageBackend for Racing {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)?;
+        if let Ok(action) = self.1.lock().unwrap().try_recv() {
+            action();
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        self.0.set_len(length)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write(offset, data)
+    }
+}
+
+/// Pages in which `block` changes after each read: `w` writes it, `p` writes a part, `f` flips a bit, `-` does nothing.
+fn racing(file: &File, block: u64, changes: &str) -> Arc<CheckedPages> {
+    let (actions, waiting) = mpsc::channel::<Action>();
+    let pages = Arc::new(checked_through(file, Box::new(Racing(file.clone(), waiting.into()))));
+    for (byte, change) in (1..).zip(changes.chars()) {
+        let (pages, file) = (Arc::clone(&pages), file.clone());
+        let action = move || match change {
+            'w' => pages.write(block * PAGE, &[byte; BLOCK]).unwrap(),
+            'p' => pages.write(block * PAGE, &[byte]).unwrap(),
+            'f' => file.flip(block),
+            _ => {}
+        };
+        actions.send(Box::new(action)).unwrap();
+    }
+    pages
+}
+
+#[test]
+fn the_check_reads_a_block_again_until_its_checksum_stays_the_same() {
+    for (is_flipped, changes, is_sound, reads) in [
+        (false, "w", true, 2),
+        (false, "www", true, 4),
+        (false, "wp", true, 2),
+        (true, "f", true, 2),
+        (true, "", false, 2),
+    ] {
+        let file = File::of(vec![0; 8 * BLOCK]);
+        let pages = racing(&file, 3, changes);
+        pages.write(3 * PAGE, &[9; BLOCK]).unwrap();
+        if is_flipped {
+            file.flip(3);
+        }
+        file.get().reads = 0;
+        let checked = pages.checker().check(0, BLOCK).map_err(|error| error.to_string());
+        let damage = "the page at offset 12288 is not what was written there".to_owned();
+        let expected = if is_sound { Ok(4 * PAGE) } else { Err(damage) };
+        assert_eq!(checked.map(|part| part.length), expected, "{changes}");
+        assert_eq!(file.get().reads, reads, "{changes}");
+    }
+}
+
+#[test]
+fn an_old_page_that_is_written_during_its_check_is_not_damaged() {
+    let file = filled(1, 1).0.file();
+    let block = *pages_of(&file, false).keys().next().unwrap();
+    let pages = racing(&file, block, "-w");
+    file.flip(block);
+    pages.checker().check(block * PAGE, BLOCK).unwrap();
+}
+
+#[test]
+fn a_read_that_a_write_overtakes_returns_the_new_block() {
+    let mut read = [0; BLOCK];
+    racing(&File::of(vec![0; 8 * BLOCK]), 3, "w").read(3 * PAGE, &mut read).unwrap();
+    assert_eq!(read, [1; BLOCK]);
+}

@@ -1,0 +1,72 @@
+"""A disk of the guest with a file system, and the server that has its data there."""
+
+from pathlib import Path
+
+from client import Client, Ledger
+from common import RUN, expect, until
+from guest import GUEST, Guest
+
+KINDS = ("ext4", "xfs", "btrfs")
+DISK_MIB = 1024
+SECTOR = 512
+# The file systems write nothing by themselves during a check, so only the server's syncs keep its data.
+OPTIONS = {"ext4": "commit=3600", "xfs": "defaults", "btrfs": "commit=3600"}
+SETUP = """modprobe -a xfs btrfs dm-mod
+    echo 0 >/proc/sys/vm/dirty_writeback_centisecs
+    echo 360000 >/proc/sys/fs/xfs/xfssyncd_centisecs
+    mkdir /run/freeze /run/{ext4,xfs,btrfs}
+    cat /opt/etched >/dev/null"""
+DMSETUP = "DM_DISABLE_UDEV=1 dmsetup"
+
+
+def empty_disk(kind: str) -> Path:
+    """Makes the file of a disk anew."""
+    image = RUN / f"{kind}.img"
+    with image.open("wb") as file:
+        file.truncate(DISK_MIB << 20)
+    return image
+
+
+class Volume:
+    """It is mounted through the device mapper, which gives it its size."""
+
+    def __init__(self, guest: Guest, kind: str, mib: int) -> None:
+        self.guest, self.kind, self.ledger = guest, kind, Ledger()
+        self.port = 3000 + KINDS.index(kind)
+        self.peer_url = f"http://{GUEST}:{self.port + 100}"
+        self._device = f"/dev/vd{'cde'[KINDS.index(kind)]}"
+        self._sectors = (mib << 20) // SECTOR
+        empty_disk(kind)
+        self._is_formatted = False
+        self._process = ""
+
+    def client(self) -> Client:
+        """A new connection to the server."""
+        return Client(self.port)
+
+    def mount(self) -> None:
+        """Mounts the file system, which is made at the first time."""
+        kind = self.kind
+        self.guest.sh(f"""{DMSETUP} create {kind} --table '0 {self._sectors} linear {self._device} 0'
+            {'' if self._is_formatted else f'mkfs.{kind} -q /dev/mapper/{kind}'}
+            mount -t {kind} -o {OPTIONS[kind]} /dev/mapper/{kind} /run/{kind}""")
+        self._is_formatted = True
+
+    def start(self, *flags: str) -> None:
+        """Starts the server, and waits until it serves."""
+        url = f"http://{GUEST}:{self.port}"
+        self._process = self.guest.sh(
+            f"LD_PRELOAD=/opt/freeze.so /opt/etched --name=guest --data-dir=/run/{self.kind}/data --listen-client-urls={url} "
+            f"--advertise-client-urls={url} --listen-peer-urls={self.peer_url} --initial-advertise-peer-urls={self.peer_url} "
+            f"{' '.join(flags)} >/run/{self.kind}.log 2>&1 & echo $!")
+        until(f"the server on {self.kind}", lambda: self.client().serves() or self._state() in "ZX", 0.5)
+        expect(self.client().serves(), f"the server on {self.kind} has exited")
+
+    def is_frozen(self) -> bool:
+        """Whether inside/freeze.c has stopped the server."""
+        return self._state() == "T"
+
+    def _state(self) -> str:
+        """The kernel's letter for the state of the process."""
+        exists, line = self.guest.attempt(f"read -r line </proc/{self._process}/stat; echo $line")
+        return line.split()[2] if exists else "X"
