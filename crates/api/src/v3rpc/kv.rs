@@ -10,7 +10,7 @@ use etched_apply::quota;
 use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
-use etched_member::jobs::compaction;
+use etched_member::requests::compaction;
 use etched_member::state::spans;
 use etched_metrics::TimedRequest;
 use etched_mvcc::{RangeAnswer, check};

@@ -10,9 +10,9 @@ use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::integrity::corruption::hash_in_turn;
-use etched_member::jobs::version_monitor;
 use etched_member::pipeline::flush::defragment;
 use etched_member::pipeline::peers;
+use etched_member::requests::downgrade;
 use etched_proto::etcdserverpb as pb;
 use tonic::Status;
 
@@ -158,24 +158,20 @@ pub(super) async fn downgrade(
 ) -> Result<Framed, Status> {
     let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
     let version = match action {
-        DowngradeAction::Validate => {
-            version_monitor::validate(&shared, &request.version).await?.short()
-        }
+        DowngradeAction::Validate => downgrade::validate(&shared, &request.version).await?.short(),
         DowngradeAction::Enable => {
-            if let Err(error) =
-                version_monitor::enable(&shared, &credentials, &request.version).await
-            {
+            if let Err(error) = downgrade::enable(&shared, &credentials, &request.version).await {
                 tracing::warn!(error = error.status().1, "reject downgrade request");
                 return Err(error.into());
             }
-            version_monitor::short_cluster_version(&shared)
+            downgrade::short_cluster_version(&shared)
         }
         DowngradeAction::Cancel => {
             // As in etcd, it is no error to cancel a downgrade that does not exist.
-            if let Err(error) = version_monitor::cancel(&shared, &credentials).await {
+            if let Err(error) = downgrade::cancel(&shared, &credentials).await {
                 tracing::warn!(error = error.status().1, "failed to cancel downgrade");
             }
-            version_monitor::short_cluster_version(&shared)
+            downgrade::short_cluster_version(&shared)
         }
     };
     let header = Some(shared.header(shared.reader.current_revision()));

@@ -8,8 +8,10 @@ use tokio::task::LocalSet;
 
 use crate::integrity::corruption;
 use crate::integrity::repair::{compare, monitor, promote};
-use crate::jobs::{compaction, upkeep, version_monitor};
+use crate::jobs::{auto_compaction, upkeep, version_monitor};
+use crate::pipeline::flush::defragment;
 use crate::pipeline::publish;
+use crate::requests::proposer::Proposer;
 use crate::state::member::MemberState;
 use crate::state::repair::files::RepairFiles;
 
@@ -27,11 +29,39 @@ pub fn spawn<D: Disk>(
     local.spawn_local(monitor::run(member(), RepairFiles::new(disk, &shared.config), stop.clone()));
     local.spawn_local(compare::run(member(), stop.clone()));
     local.spawn_local(promote::run(member(), stop.clone()));
-    local.spawn_local(compaction::auto::run(member(), stop.clone()));
-    local.spawn_local(upkeep::run(member(), stop.clone()));
     local.spawn_local(corruption::watch_store(member(), stop.clone()));
     local.spawn_local(corruption::watch_compactions(member(), stop.clone()));
     local.spawn_local(corruption::watch_disputes(member(), stop.clone()));
-    local.spawn_local(version_monitor::watch_version(member(), stop.clone()));
-    local.spawn_local(version_monitor::watch_downgrade(member(), stop.clone()));
+    let (member, mut stop) = (member(), stop.clone());
+    local.spawn_local(async move {
+        tokio::select! {
+            () = run_jobs(&member) => {}
+            _ = stop.wait_for(|stop| *stop) => {}
+        }
+    });
+}
+
+/// Gives each job its handles.
+async fn run_jobs(member: &Arc<MemberState>) {
+    let MemberState { config, store, reader, raft, metrics, peers, lifecycle, .. } = &**member;
+    let (proposer, threads) = (Proposer::of(member), &lifecycle.threads);
+    let rank = || member.cluster().members.range(..member.member_id).count();
+    let defragment = async || defragment::run_unasked(Arc::clone(member)).await;
+    let upkeep = async {
+        // The member has applied its log by then.
+        let _ = member.published().wait_for(|published| *published).await;
+        tokio::join!(
+            upkeep::alarm::run(config, store, threads, proposer),
+            upkeep::shrink::run(config, store, reader, threads, rank, defragment),
+            upkeep::history::run(config, store, reader, proposer),
+            upkeep::index::run(store, reader, raft, threads),
+            upkeep::check::run(store, raft, metrics, threads)
+        );
+    };
+    tokio::join!(
+        upkeep,
+        auto_compaction::run(config.auto_compaction, reader, proposer),
+        version_monitor::watch_version(config, &peers.client, proposer),
+        version_monitor::watch_downgrade(config, &peers.client, proposer)
+    );
 }

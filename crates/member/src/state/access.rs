@@ -35,7 +35,7 @@ pub struct LogPosition {
 
 impl MemberState {
     /// The memory that this member has for each use.
-    pub const fn budgets(&self) -> &etched_budgets::Budgets {
+    pub fn budgets(&self) -> &etched_budgets::Budgets {
         &self.raft.budgets
     }
 

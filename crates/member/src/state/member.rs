@@ -65,12 +65,12 @@ pub struct MemberState {
     pub auth: Auth,
     pub(crate) cluster: Arc<RwLock<Cluster>>,
     pub(crate) leases: Leases,
-    pub(crate) store: Store,
-    pub(crate) raft: RaftHandle,
+    pub(crate) store: Arc<Store>,
+    pub(crate) raft: Arc<RaftHandle>,
     pub(crate) peers: PeerHandles,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) repair: RepairState,
-    pub metrics: Metrics,
+    pub metrics: Arc<Metrics>,
     /// None unless there is an audit log.
     pub(crate) audit: Option<etched_audit::Audit>,
     /// None unless requests are traced.
@@ -457,25 +457,12 @@ impl MemberState {
                 || self.store.flush.is_removing()
                 || self.store.flush.is_behind()
         };
-        self.is_near_quota(cost) && (self.is_leader() || !catches_up())
+        self.store.is_near_quota(cost) && (self.is_leader() || !catches_up())
     }
 
-    /// Whether the data of this member leaves at most `bytes` of its quota.
-    pub(crate) fn is_near_quota(&self, bytes: u64) -> bool {
-        self.config.quota_bytes.is_some_and(|quota| self.live_bytes() + bytes >= quota)
-    }
-
-    /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
-    pub(crate) fn live_bytes(&self) -> u64 {
-        self.store.file_sizes.for_quota()
-    }
-
-    /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
-    /// etcd's file has new data after a tenth of a second, and dashboards expect that.
+    /// Size of the store in bytes, and how much of it is in use.
     pub fn sizes(&self) -> (u64, u64) {
-        let file = self.store.storage.sizes().unwrap_or_default().file_bytes;
-        let in_use = self.store.file_sizes.in_use();
-        (file.max(in_use), in_use)
+        self.store.sizes()
     }
 
     /// Raises an alarm for this member, unless the alarm is active already.

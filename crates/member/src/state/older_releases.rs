@@ -14,26 +14,53 @@ pub struct Situation {
     pub max_learners: usize,
 }
 
+/// Another member runs a release whose data could diverge from those of this one.
+#[derive(Debug, thiserror::Error)]
+#[error("member {name} runs etcd {release}, which {reason}, and then start etched on each")]
+pub struct UnsafeRelease {
+    name: String,
+    release: String,
+    reason: Reason,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Reason {
+    #[error("would crash on the log entries of etched. Stop all members")]
+    TooOld,
+    #[error(
+        "can send snapshots in which voters are still learners. Upgrade it to 3.5.33 or later. Or stop all members"
+    )]
+    StaleLearners,
+    #[error(
+        "applies transactions without permission that etched refuses. Upgrade it to 3.5.33 or later. Or stop all members"
+    )]
+    MissingPermissions,
+    #[error("checks no permissions during an alarm. Disarm the alarm. Or stop all members")]
+    Alarm,
+    #[error("always allows exactly one learner. Remove --max-learners. Or stop all members")]
+    Learners,
+}
+
 /// Checks the `release` of the member `name`, and warns if a later patch release has fewer differences.
 ///
 /// # Errors
 /// Why the data of both members could diverge, and what to do.
-pub fn check(name: &str, release: &str, own: Situation) -> Result<(), String> {
+pub fn check(name: &str, release: &str, own: Situation) -> Result<(), UnsafeRelease> {
     // A member of etched that holds the cluster version adds this suffix.
     let version = Version::parse(release).filter(|_| !release.ends_with("+held"));
     let Some(version) = version else { return Ok(()) };
     let is_below = |other| Some(version) < Version::parse(other);
     let is_3_5 = is_below("3.6.0");
     let reason = if version < OLDEST_MEMBER {
-        "would crash on the log entries of etched. Stop all members"
+        Reason::TooOld
     } else if is_below("3.5.20") {
-        "can send snapshots in which voters are still learners. Upgrade it to 3.5.33 or later. Or stop all members"
+        Reason::StaleLearners
     } else if is_below("3.5.30") && own.has_users {
-        "applies transactions without permission that etched refuses. Upgrade it to 3.5.33 or later. Or stop all members"
+        Reason::MissingPermissions
     } else if is_3_5 && own.has_alarm && own.has_users {
-        "checks no permissions during an alarm. Disarm the alarm. Or stop all members"
+        Reason::Alarm
     } else if is_3_5 && own.max_learners != 1 {
-        "always allows exactly one learner. Remove --max-learners. Or stop all members"
+        Reason::Learners
     } else {
         let advised = if is_3_5 { "3.5.33" } else { "3.6.14" };
         if is_below(advised) {
@@ -44,5 +71,5 @@ pub fn check(name: &str, release: &str, own: Situation) -> Result<(), String> {
         }
         return Ok(());
     };
-    Err(format!("member {name} runs etcd {release}, which {reason}, and then start etched on each"))
+    Err(UnsafeRelease { name: name.to_owned(), release: release.to_owned(), reason })
 }

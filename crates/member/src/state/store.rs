@@ -1,10 +1,12 @@
 //! The store's file, the way of changes into it, and its space.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use etched_storage::Storage;
 
 use crate::state::checkpoint_log::CheckpointLog;
+use crate::state::config::Config;
 use crate::state::disk_state::DiskState;
 use crate::state::file_sizes::FileSizes;
 use crate::state::flush_queue::FlushQueue;
@@ -16,6 +18,8 @@ pub(crate) struct Store {
     pub(crate) disk: DiskState,
     pub(crate) file_sizes: FileSizes,
     pub(crate) own_alarm: OwnAlarm,
+    pub(crate) quota_bytes: Option<u64>,
+    lease_reserve: AtomicU64,
     /// The raft thread owns the log.
     log: Weak<dyn CheckpointLog>,
 }
@@ -24,18 +28,47 @@ impl Store {
     pub(crate) fn new(
         storage: Arc<Storage>,
         file_sizes: FileSizes,
-        commit_bytes: usize,
+        config: &Config,
         log: Weak<dyn CheckpointLog>,
     ) -> Self {
-        let flush = FlushQueue::new(commit_bytes);
+        let flush = FlushQueue::new(config.commit_bytes);
         Self {
             storage,
             flush,
             disk: DiskState::default(),
             file_sizes,
             own_alarm: OwnAlarm::default(),
+            quota_bytes: config.quota_bytes,
+            lease_reserve: AtomicU64::new(0),
             log,
         }
+    }
+
+    /// Whether the data of this member leaves at most `bytes` of its quota.
+    pub(crate) fn is_near_quota(&self, bytes: u64) -> bool {
+        self.quota_bytes.is_some_and(|quota| self.live_bytes() + bytes >= quota)
+    }
+
+    /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.file_sizes.for_quota()
+    }
+
+    /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
+    /// etcd's file has new data after a tenth of a second, and dashboards expect that.
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        let file = self.storage.sizes().unwrap_or_default().file_bytes;
+        let in_use = self.file_sizes.in_use();
+        (file.max(in_use), in_use)
+    }
+
+    /// Bytes that stay free for the tombstones of all keys with a lease, as the flusher has last measured them.
+    pub(crate) fn lease_reserve(&self) -> u64 {
+        self.lease_reserve.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_lease_reserve(&self, bytes: u64) {
+        self.lease_reserve.store(bytes, Ordering::Relaxed);
     }
 
     /// The log, for a checkpoint. None when the raft thread has ended.

@@ -7,15 +7,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etched_datadir::paths::Paths;
 use etched_proto::etcdserverpb::AlarmType;
-use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_storage::Margin;
 
 use super::{TICK, on_thread};
+use crate::requests::proposer::Proposer;
+use crate::state::background::Threads;
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
-use crate::state::member::MemberState;
+use crate::state::store::Store;
 
 const GATE: Gate = Gate::AutoDisarm;
 const NOSPACE: i32 = AlarmType::Nospace as i32;
@@ -60,31 +62,37 @@ impl Countdown {
     }
 }
 
-pub(super) async fn run(shared: &Arc<MemberState>) {
-    let was_own = on_thread(shared, |shared| shared.config.paths().own_alarm().exists()).await;
+pub(crate) async fn run(
+    config: &Config,
+    store: &Arc<Store>,
+    threads: &Threads,
+    proposer: Proposer<'_>,
+) {
+    let paths = config.paths();
+    let was_own = on_thread(threads, &paths, |paths| paths.own_alarm().exists()).await;
     let mut is_noted = was_own.unwrap_or_default();
     if is_noted {
-        shared.store.own_alarm.resume();
+        store.own_alarm.resume();
     }
     // Without the gate the file is still kept up to date, for a later start with the gate.
-    let is_on = shared.config.has(GATE);
+    let is_on = config.has(GATE);
     let (mut countdown, mut was_own) = (Countdown::new(), false);
     loop {
-        let raised = shared.raft.alarm_raised.notified();
-        let is_active = shared.cluster.read().alarms.contains(&(shared.member_id, NOSPACE));
-        let is_own = shared.store.own_alarm.is_own(is_active, clock::now());
+        let raised = proposer.alarm_raised();
+        let is_active = proposer.cluster().alarms.contains(&(proposer.member_id(), NOSPACE));
+        let is_own = store.own_alarm.is_own(is_active, clock::now());
         if is_own != is_noted {
             // After an error, the next tick tries again.
-            let noted = on_thread(shared, move |shared| note(&shared.config, is_own)).await;
+            let noted = on_thread(threads, &paths, move |paths| note(paths, is_own)).await;
             is_noted ^= matches!(noted, Some(Ok(())));
         }
         if !std::mem::replace(&mut was_own, is_own) && is_own {
-            countdown.raised(shared.live_bytes());
+            countdown.raised(store.live_bytes());
         }
-        if is_on && shared.leader() != 0 {
-            disarm_removed(shared);
+        if is_on && proposer.has_leader() {
+            disarm_removed(proposer);
             if is_own {
-                disarm_own(shared, &mut countdown).await;
+                disarm_own(config, store, threads, proposer, &mut countdown).await;
             }
         }
         let _ = tokio::time::timeout(TICK, raised).await;
@@ -92,9 +100,8 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
 }
 
 /// Creates or removes the file that says that the alarm is the member's own.
-fn note(config: &Config, is_own: bool) -> io::Result<()> {
+fn note(paths: &Paths, is_own: bool) -> io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt as _;
-    let paths = config.paths();
     let changed = match is_own {
         true => {
             let mut options = std::fs::OpenOptions::new();
@@ -108,39 +115,44 @@ fn note(config: &Config, is_own: bool) -> io::Result<()> {
     }
 }
 
-fn disarm_removed(shared: &MemberState) {
-    let cluster = shared.cluster.read();
+fn disarm_removed(proposer: Proposer<'_>) {
+    let cluster = proposer.cluster();
     let is_left = |(id, kind): &&(u64, i32)| *kind == NOSPACE && cluster.removed.contains(id);
     let left = cluster.alarms.iter().find(is_left).copied();
     drop(cluster);
     if let Some((id, _)) = left {
-        shared.propose_alarm(AlarmAction::Deactivate, id, NOSPACE);
+        proposer.disarm_nospace(id);
     }
 }
 
-async fn disarm_own(shared: &Arc<MemberState>, countdown: &mut Countdown) {
-    let largest = shared.config.max_request_bytes as u64;
+async fn disarm_own(
+    config: &Config,
+    store: &Arc<Store>,
+    threads: &Threads,
+    proposer: Proposer<'_>,
+    countdown: &mut Countdown,
+) {
+    let largest = config.max_request_bytes as u64;
     let margin = |quota: u64| (quota / QUOTA_PART).max(largest.min(quota / 2));
-    let is_near_quota = shared.is_near_quota(shared.config.quota_bytes.map_or(0, margin));
-    if !countdown.is_over(clock::now(), !is_near_quota && !shared.store.disk.lacks_space()) {
+    let is_near_quota = store.is_near_quota(config.quota_bytes.map_or(0, margin));
+    if !countdown.is_over(clock::now(), !is_near_quota && !store.disk.lacks_space()) {
         return;
     }
     // The measurement may take long, and a person may have changed the alarm in that time.
-    if on_thread(shared, disk_has_space).await == Some(true)
-        && shared.store.own_alarm.is_own(true, clock::now())
+    if on_thread(threads, store, |store| disk_has_space(store)).await == Some(true)
+        && store.own_alarm.is_own(true, clock::now())
     {
         tracing::info!("quota and disk have space again; disarming NOSPACE");
-        countdown.disarmed_at_bytes = Some(shared.live_bytes());
-        shared.propose_alarm(AlarmAction::Deactivate, shared.member_id, NOSPACE);
+        countdown.disarmed_at_bytes = Some(store.live_bytes());
+        proposer.disarm_nospace(proposer.member_id());
     }
 }
 
 /// This may wait for the disk.
-fn disk_has_space(shared: &MemberState) -> bool {
-    let usable = shared.sizes().0.saturating_add(shared.store.storage.available_bytes());
-    let reserve = crate::pipeline::flush::deletions::lease_reserve(&shared.leases.lessor.lock());
-    let bytes = DISK_BYTES.min(usable / DISK_PART) + reserve;
-    shared.store.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
+fn disk_has_space(store: &Store) -> bool {
+    let usable = store.sizes().0.saturating_add(store.storage.available_bytes());
+    let bytes = DISK_BYTES.min(usable / DISK_PART) + store.lease_reserve();
+    store.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -2,13 +2,13 @@
 //!
 //! The check pauses between its slices. If it finds damage, the member ends as after any failed read.
 
-use etched_metrics::Metrics;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use etched_metrics::Metrics;
+
 use super::on_thread;
-use crate::state::background::Pace;
-use crate::state::member::MemberState;
+use crate::state::background::{Pace, Threads};
 use crate::state::raft::event::Event;
 use crate::state::raft::handle::RaftHandle;
 use crate::state::store::Store;
@@ -20,12 +20,18 @@ const SLICE_BYTES: usize = 1 << 20;
 /// The shortest pause after a slice. So the check reads at most 50 MiB a second.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
-pub(super) async fn run(shared: &Arc<MemberState>) {
+pub(crate) async fn run(
+    store: &Arc<Store>,
+    raft: &Arc<RaftHandle>,
+    metrics: &Arc<Metrics>,
+    threads: &Threads,
+) {
+    let handles = (Arc::clone(metrics), Arc::clone(raft), Arc::clone(store));
     loop {
-        if let Some(Err(error)) =
-            on_thread(shared, |shared| check(&shared.metrics, &shared.raft, &shared.store)).await
-        {
-            return shared.raft.inbox.push(Event::unreadable(error.to_string()));
+        let checking =
+            on_thread(threads, &handles, |(metrics, raft, store)| check(metrics, raft, store));
+        if let Some(Err(error)) = checking.await {
+            return raft.inbox.push(Event::unreadable(error.to_string()));
         }
         tokio::time::sleep(INTERVAL).await;
     }

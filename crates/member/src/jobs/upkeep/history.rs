@@ -3,18 +3,17 @@
 //! Watchers and backups need old revisions, so by default the member only warns. With a gate, the leader compacts the
 //! oldest ones when the store is nearly full.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etched_authentication::NoCredentials;
+use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
 
 use super::TICK;
-use crate::jobs::compaction;
+use crate::requests::proposer::Proposer;
 use crate::state::clock;
-use crate::state::config::AutoCompaction;
+use crate::state::config::{AutoCompaction, Config};
 use crate::state::gate::Gate;
-use crate::state::member::MemberState;
+use crate::state::store::Store;
 
 const GATE: Gate = Gate::CompactNearQuota;
 /// The leader compacts while less than this part of the quota is free.
@@ -62,18 +61,17 @@ impl Growth {
     }
 }
 
-pub(super) async fn run(shared: &Arc<MemberState>) {
-    let Some(quota) = shared.config.quota_bytes else { return };
-    let compacts = shared.config.has(GATE);
-    let warns = !compacts && shared.config.auto_compaction == AutoCompaction::Off;
-    let mut growth =
-        Growth::new(clock::now(), shared.live_bytes(), shared.reader.compact_revision());
+pub(crate) async fn run(config: &Config, store: &Store, reader: &Reader, proposer: Proposer<'_>) {
+    let Some(quota) = config.quota_bytes else { return };
+    let compacts = config.has(GATE);
+    let warns = !compacts && config.auto_compaction == AutoCompaction::Off;
+    let mut growth = Growth::new(clock::now(), store.live_bytes(), reader.compact_revision());
     if !warns && !compacts {
         return;
     }
     loop {
         tokio::time::sleep(TICK).await;
-        let (in_use, compacted) = (shared.live_bytes(), shared.reader.compact_revision());
+        let (in_use, compacted) = (store.live_bytes(), reader.compact_revision());
         if warns && let Some(left) = growth.warning(clock::now(), in_use, quota, compacted) {
             tracing::warn!(
                 "size-in-use-bytes" = in_use,
@@ -83,23 +81,22 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
                 "nobody compacts the store, and it grows towards its quota"
             );
         }
-        if compacts && shared.is_leader() && shared.is_near_quota(quota / FREE_PART) {
-            compact_oldest(shared).await;
+        if compacts && proposer.is_leader() && store.is_near_quota(quota / FREE_PART) {
+            compact_oldest(reader, proposer).await;
         }
     }
 }
 
 /// Returns when the records are removed, so that the next look sees the new size.
-async fn compact_oldest(shared: &Arc<MemberState>) {
-    let compacted = shared.reader.compact_revision().max(1);
-    let revision = compacted + (shared.reader.current_revision() - compacted) / REVISIONS_PART;
+async fn compact_oldest(reader: &Reader, proposer: Proposer<'_>) {
+    let compacted = reader.compact_revision().max(1);
+    let revision = compacted + (reader.current_revision() - compacted) / REVISIONS_PART;
     if revision == compacted {
         return;
     }
     tracing::warn!(revision, "the store is near its quota; compacting the oldest revisions");
     let request = CompactionRequest { revision, physical: true };
-    let outcome = compaction::propose(shared, NoCredentials, request).await;
-    if let Err(error) = outcome.and_then(|outcome| outcome.result) {
+    if let Err(error) = proposer.compact(request).await {
         tracing::warn!(revision, error = error.status().1, "failed auto compaction");
     }
 }

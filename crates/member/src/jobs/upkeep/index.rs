@@ -5,12 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_mvcc::Reader;
 use etched_storage::{IndexStatus, IndexWriter};
 
 use super::{TICK, on_thread};
-use crate::state::background::Pace;
+use crate::state::background::{Pace, Threads};
 use crate::state::clock;
-use crate::state::member::MemberState;
+use crate::state::raft::handle::RaftHandle;
 use crate::state::store::Store;
 
 /// A smaller store is read whole at a start, which is fast enough. An index stays down to half of this size.
@@ -55,24 +56,29 @@ fn due(
     }
 }
 
-pub(super) async fn run(shared: &Arc<MemberState>) {
+pub(crate) async fn run(
+    store: &Arc<Store>,
+    reader: &Reader,
+    raft: &Arc<RaftHandle>,
+    threads: &Threads,
+) {
     let mut has_given_up = false;
     loop {
         tokio::time::sleep(TICK).await;
         // A compaction would make a new index stale at once.
-        if shared.store.flush.is_removing() || must_yield(&shared.store) {
+        if store.flush.is_removing() || must_yield(store) {
             continue;
         }
-        let (index, store_bytes) =
-            (shared.store.storage.index_status(), store_bytes(&shared.store));
-        let records = shared.store.storage.view().counts().records;
-        let fits = |bytes| has_space_for(shared, bytes);
+        let (index, store_bytes) = (store.storage.index_status(), store_bytes(store));
+        let records = store.storage.view().counts().records;
+        let fits = |bytes| has_space_for(store, bytes);
         let Some(job) = due(index, store_bytes, records, fits) else { continue };
-        let paced = move |shared: &MemberState| {
-            let mut pace = Pace::new(&shared.raft.status);
-            work(shared, job, BLOCK_BYTES, &mut || pace.pause(&shared.raft.status))
+        let (reader, raft) = (reader.clone(), Arc::clone(raft));
+        let paced = move |store: &Arc<Store>| {
+            let mut pace = Pace::new(&raft.status);
+            work(store, &reader, job, BLOCK_BYTES, &mut || pace.pause(&raft.status))
         };
-        match on_thread(shared, paced).await {
+        match on_thread(threads, store, paced).await {
             Some(Ok(true)) => {
                 has_given_up = false;
                 tokio::time::sleep(REST).await;
@@ -87,14 +93,11 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
             }
             _ => {}
         }
-        let (stored, available) =
-            (shared.store.storage.applied(), shared.store.storage.available_bytes());
+        let (stored, available) = (store.storage.applied(), store.storage.available_bytes());
         let enough = available.saturating_add(store_bytes / CHANGED_PART);
         loop {
             tokio::time::sleep(RETRY).await;
-            if shared.store.storage.applied() != stored
-                || shared.store.storage.available_bytes() > enough
-            {
+            if store.storage.applied() != stored || store.storage.available_bytes() > enough {
                 break;
             }
         }
@@ -106,9 +109,9 @@ fn store_bytes(store: &Store) -> u64 {
 }
 
 /// Whether `bytes` fit with a reserve, so that an index does not bring the member to alarm NOSPACE.
-fn has_space_for(shared: &MemberState, bytes: u64) -> bool {
-    let reserve = shared.config.quota_bytes.unwrap_or_default() / QUOTA_PART;
-    !shared.is_near_quota(bytes + reserve) && !shared.store.disk.lacks_space()
+fn has_space_for(store: &Store, bytes: u64) -> bool {
+    let reserve = store.quota_bytes.unwrap_or_default() / QUOTA_PART;
+    !store.is_near_quota(bytes + reserve) && !store.disk.lacks_space()
 }
 
 fn must_yield(store: &Store) -> bool {
@@ -133,23 +136,24 @@ enum Outcome {
 
 /// Returns false if the index has found no space. Calls `pause` between two commits.
 pub(crate) fn work(
-    shared: &MemberState,
+    store: &Store,
+    reader: &Reader,
     job: Job,
     block_bytes: usize,
     pause: &mut dyn FnMut(),
 ) -> Result<bool, Error> {
-    let (mut writer, started) = (shared.store.storage.index_writer(), clock::now());
-    if must_yield(&shared.store) {
+    let (mut writer, started) = (store.storage.index_writer(), clock::now());
+    if must_yield(store) {
         return Ok(true);
     }
     // An interrupted save has left its blocks.
-    remove_stale(&shared.store, &mut writer, pause)?;
+    remove_stale(store, &mut writer, pause)?;
     let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
     // The size of a first index is not known, so it is measured before anything is written.
-    let is_first = shared.store.storage.index_status().changed_bytes.is_none();
+    let is_first = store.storage.index_status().changed_bytes.is_none();
     for writes in [false, true] {
         if outcome == Some(Outcome::Saved) && (writes || is_first) {
-            outcome = Some(save(shared, &mut writer, block_bytes, writes, pause)?);
+            outcome = Some(save(store, reader, &mut writer, block_bytes, writes, pause)?);
         }
     }
     match outcome {
@@ -157,11 +161,11 @@ pub(crate) fn work(
         Some(Outcome::Yielded) => return Ok(true),
         Some(Outcome::TooLarge) | None => writer.discard()?,
     }
-    remove_stale(&shared.store, &mut writer, pause)?;
-    writer.checkpoint(|| shared.store.sync_commit(shared.store.storage.applied().index))?;
-    shared.store.measure_file();
+    remove_stale(store, &mut writer, pause)?;
+    writer.checkpoint(|| store.sync_commit(store.storage.applied().index))?;
+    store.measure_file();
     if outcome == Some(Outcome::Saved) {
-        let bytes = shared.store.storage.index_status().bytes;
+        let bytes = store.storage.index_status().bytes;
         tracing::info!(bytes, took = ?clock::since(started), "saved the key index");
     }
     Ok(outcome != Some(Outcome::TooLarge))
@@ -180,15 +184,16 @@ fn remove_stale(
 
 /// Unless it `writes`, this only finds out how a save would turn out.
 fn save(
-    shared: &MemberState,
+    store: &Store,
+    reader: &Reader,
     writer: &mut IndexWriter<'_>,
     block_bytes: usize,
     writes: bool,
     pause: &mut dyn FnMut(),
 ) -> Result<Outcome, Error> {
-    let mut encoder = shared.reader.encode_index(writer.begin());
-    let (bytes_max, mut bytes) = (store_bytes(&shared.store) / INDEX_PART, 0);
-    while !must_yield(&shared.store) {
+    let mut encoder = reader.encode_index(writer.begin());
+    let (bytes_max, mut bytes) = (store_bytes(store) / INDEX_PART, 0);
+    while !must_yield(store) {
         let blocks = std::iter::from_fn(|| encoder.next_block(block_bytes).transpose());
         let blocks = blocks.take(STEP_BLOCKS).collect::<Result<Vec<_>, _>>()?;
         if blocks.is_empty() {
@@ -197,16 +202,14 @@ fn save(
         let step: u64 = blocks.iter().map(|block| block.len() as u64).sum();
         bytes += step;
         let unwritten = if writes { step } else { bytes };
-        let needed = step
-            + unwritten
-            + crate::pipeline::flush::deletions::lease_reserve(&shared.leases.lessor.lock());
-        let fits = shared.store.storage.has_space_for(needed, etched_storage::Margin::Data)?;
-        if bytes > bytes_max || !fits || !has_space_for(shared, unwritten) {
+        let needed = step + unwritten + store.lease_reserve();
+        let fits = store.storage.has_space_for(needed, etched_storage::Margin::Data)?;
+        if bytes > bytes_max || !fits || !has_space_for(store, unwritten) {
             return Ok(Outcome::TooLarge);
         }
         if writes {
             writer.add(&blocks)?;
-            shared.store.measure_file();
+            store.measure_file();
         }
         pause();
     }

@@ -10,47 +10,26 @@
 //!
 //! Each job decides from times and sizes that it is given. It changes replicated state only by etcd's ordinary entries.
 
-mod alarm;
-mod check;
-mod history;
+pub(crate) mod alarm;
+pub(crate) mod check;
+pub(crate) mod history;
 pub(crate) mod index;
-mod shrink;
+pub(crate) mod shrink;
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-
-use crate::state::member::MemberState;
+use crate::state::background::Threads;
 
 /// Time between two looks of a job at the member.
 const TICK: Duration = Duration::from_millis(500);
 
-/// Runs all jobs, from the time at which the member serves until the server stops.
-pub async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let jobs = async {
-        // The member has applied its log by then.
-        let _ = shared.lifecycle.published.subscribe().wait_for(|published| *published).await;
-        tokio::join!(
-            alarm::run(&shared),
-            shrink::run(&shared),
-            history::run(&shared),
-            index::run(&shared),
-            check::run(&shared)
-        );
-    };
-    tokio::select! {
-        () = jobs => {}
-        _ = stop.wait_for(|stop| *stop) => {}
-    }
-}
-
-/// Runs `work`, which may wait for the disk, on another thread. None if there is no thread for it.
-async fn on_thread<T: Send + 'static>(
-    shared: &Arc<MemberState>,
-    work: impl FnOnce(&MemberState) -> T + Send + 'static,
+/// Runs `work`, which may wait for the disk, on another thread with a copy of `handle`. None if there is no thread for it.
+async fn on_thread<H: Clone + Send + 'static, T: Send + 'static>(
+    threads: &Threads,
+    handle: &H,
+    work: impl FnOnce(&H) -> T + Send + 'static,
 ) -> Option<T> {
-    let (member, (sender, result)) = (Arc::clone(shared), tokio::sync::oneshot::channel());
-    shared.lifecycle.threads.spawn("upkeep", move || drop(sender.send(work(&member)))).ok()?;
+    let (handle, (sender, result)) = (handle.clone(), tokio::sync::oneshot::channel());
+    threads.spawn("upkeep", move || drop(sender.send(work(&handle)))).ok()?;
     result.await.ok()
 }

@@ -6,11 +6,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use etched_mvcc::Reader;
+
 use super::{TICK, on_thread};
-use crate::pipeline::flush::defragment::{self, Error};
+use crate::pipeline::flush::defragment::Error;
+use crate::state::background::Threads;
 use crate::state::clock;
+use crate::state::config::Config;
 use crate::state::gate::Gate;
-use crate::state::member::MemberState;
+use crate::state::store::Store;
 
 const GATE: Gate = Gate::AutoDefrag;
 /// Less unused space is not worth a copy.
@@ -72,30 +76,41 @@ impl Schedule {
     }
 }
 
-pub(super) async fn run(shared: &Arc<MemberState>) {
+/// `rank` counts the members whose turn comes earlier.
+pub(crate) async fn run(
+    config: &Config,
+    store: &Arc<Store>,
+    reader: &Reader,
+    threads: &Threads,
+    rank: impl Fn() -> usize,
+    defragment: impl AsyncFn() -> Result<(), Error>,
+) {
     let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), RETRY, false);
-    while shared.config.has(GATE) {
+    while config.has(GATE) {
         tokio::time::sleep(TICK).await;
         // A copy would also get the records that a compaction is about to remove.
-        let before = sample(shared);
-        let is_due = !shared.store.flush.is_removing() && schedule.is_due(clock::now(), before);
-        if !is_due || shared.store.flush.defragmenting().try_lock().is_err() {
+        let before = sample(store, reader, rank());
+        let is_due = !store.flush.is_removing() && schedule.is_due(clock::now(), before);
+        if !is_due || store.flush.defragmenting().try_lock().is_err() {
             continue;
         }
-        let check = |shared: &MemberState| {
-            let checked = shared.store.storage.check_space_for_copy();
-            shared.store.measure_file();
+        let check = |store: &Arc<Store>| {
+            let checked = store.storage.check_space_for_copy();
+            store.measure_file();
             checked
         };
-        if let Some(Err(error)) = on_thread(shared, check).await {
+        if let Some(Err(error)) = on_thread(threads, store, check).await {
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(error = %error, "the store's file cannot shrink by a copy");
             }
             continue;
         }
         has_warned = false;
-        match defragment::run_unasked(Arc::clone(shared)).await {
-            Ok(()) if sample(shared).file_bytes + UNUSED_BYTES_MIN / 2 < before.file_bytes => {
+        match defragment().await {
+            Ok(())
+                if sample(store, reader, rank()).file_bytes + UNUSED_BYTES_MIN / 2
+                    < before.file_bytes =>
+            {
                 retry = RETRY;
                 continue;
             }
@@ -109,13 +124,12 @@ pub(super) async fn run(shared: &Arc<MemberState>) {
     }
 }
 
-fn sample(shared: &MemberState) -> Sample {
-    let sizes = shared.store.file_sizes.measured();
-    let rank = shared.cluster.read().members.range(..shared.member_id).count();
+fn sample(store: &Store, reader: &Reader, rank: usize) -> Sample {
+    let sizes = store.file_sizes.measured();
     Sample {
         file_bytes: sizes.file_bytes,
-        live_bytes: sizes.copy_bytes + shared.reader.memory_bytes() as u64,
-        quota_bytes: shared.config.quota_bytes,
+        live_bytes: sizes.copy_bytes + reader.memory_bytes() as u64,
+        quota_bytes: store.quota_bytes,
         rank: rank as u32,
     }
 }

@@ -121,7 +121,11 @@ impl Flusher {
 
     /// Tells the raft thread how many tombstones fit into the file.
     pub(crate) fn measure_deletion_space(&self) -> Result<(), StorageError> {
-        let space = self.shared.store.storage.spare_bytes(self.lease_reserve, Margin::Deletions)?;
+        let space = self
+            .shared
+            .store
+            .storage
+            .spare_bytes(self.shared.store.lease_reserve(), Margin::Deletions)?;
         let space = space.saturating_sub(etched_storage::COMMIT_BYTES);
         self.shared.raft.status.deletion_space.store(space, Relaxed);
         Ok(())
@@ -144,7 +148,7 @@ impl Flusher {
             return Ok(());
         }
         let (storage, disk) = (&self.shared.store.storage, &self.shared.store.disk);
-        let needed = space::NEW_RECORDS_BYTES + self.lease_reserve;
+        let needed = space::NEW_RECORDS_BYTES + self.shared.store.lease_reserve();
         disk.records_measured(storage.has_space_for(needed, Margin::Data)?);
         if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
             disk.tombstones_fit();

@@ -79,8 +79,6 @@ pub struct Flusher {
     paused_until: Option<Instant>,
     /// The last commit has left writes in memory, because they found no space.
     has_backlog: bool,
-    /// Bytes that new data leaves free for the tombstones of all keys with leases, see [`deletions`].
-    lease_reserve: u64,
 }
 
 impl Flusher {
@@ -88,7 +86,7 @@ impl Flusher {
     pub fn new(shared: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
         shared.raft.status.stored.store(applied.index, Ordering::Release);
         shared.store.flush.compaction_stored(shared.reader.compact_revision());
-        let mut flusher = Self {
+        let flusher = Self {
             shared,
             applied,
             conf_state,
@@ -103,17 +101,17 @@ impl Flusher {
             next_look: clock::now(),
             paused_until: None,
             has_backlog: false,
-            lease_reserve: 0,
         };
         flusher.limit_waiting_bytes();
         flusher
     }
 
     /// Limits the records that wait for the file to those that will fit. Returns the free bytes of the disk.
-    fn limit_waiting_bytes(&mut self) -> u64 {
-        self.lease_reserve = deletions::lease_reserve(&self.shared.leases.lessor.lock());
+    fn limit_waiting_bytes(&self) -> u64 {
+        let reserve = deletions::lease_reserve(&self.shared.leases.lessor.lock());
+        self.shared.store.set_lease_reserve(reserve);
         let left = space::available_bytes(&self.shared);
-        let for_data = left.saturating_sub(self.lease_reserve);
+        let for_data = left.saturating_sub(reserve);
         self.shared.store.flush.set_fitting_bytes(space::waiting_bytes_max(for_data));
         left
     }
@@ -155,7 +153,8 @@ impl Flusher {
     /// The time at which there is work even without new changes.
     fn next_deadline(&self) -> Option<Instant> {
         let removal_at = self.removals.is_due().then_some(self.next_removal);
-        let watches_space = self.was_full() || self.lease_reserve > deletions::FEW_TOMBSTONES_BYTES;
+        let watches_space =
+            self.was_full() || self.shared.store.lease_reserve() > deletions::FEW_TOMBSTONES_BYTES;
         let look_at = (watches_space && !self.removals.has_next()).then_some(self.next_look);
         [self.checkpoint_at(), removal_at, look_at].into_iter().flatten().min()
     }
@@ -282,7 +281,7 @@ impl Flusher {
         }
         assert!(step.commit.applied.index >= self.applied.index, "steps are written in order");
         step.commit.margin = self.margin(&step);
-        step.commit.reserved_bytes = self.lease_reserve;
+        step.commit.reserved_bytes = self.shared.store.lease_reserve();
         let (started, mut pace) = (clock::now(), Pace::new(&self.shared.raft.status));
         failpoints::before(&step.commit);
         if let Err(error) = self.shared.store.storage.commit(&step.commit, durability) {

@@ -212,7 +212,7 @@ fn records_that_are_in_the_file_and_still_in_memory_count_once() {
     member.propose(Field::Put, &put).expect("a working disk");
     let shared = Arc::clone(&member.shared);
     let check = |when| {
-        for bytes in [shared.live_bytes(), shared.sizes().1] {
+        for bytes in [shared.store.live_bytes(), shared.sizes().1] {
             assert!((1_000_000..1_100_000).contains(&bytes), "{bytes} bytes {when}");
         }
     };
@@ -251,5 +251,8 @@ fn an_index_that_would_be_too_large_is_not_written() {
     put_noise(&mut member, 1, 8000, 8000);
     let shared = &member.shared;
     let mut between_steps = || assert_eq!(shared.store.storage.index_status().bytes, 0);
-    assert!(!work(shared, Job::Save, 1000, &mut between_steps).expect("a working disk"));
+    assert!(
+        !work(&shared.store, &shared.reader, Job::Save, 1000, &mut between_steps)
+            .expect("a working disk")
+    );
 }

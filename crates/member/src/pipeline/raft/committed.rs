@@ -102,7 +102,7 @@ impl<D: Disk> RaftThread<D> {
         (self.stored, self.applied) = (stored, applied);
         self.node.set_stored(stored);
         if is_stored {
-            let worth = usize::try_from(2 * self.shared.live_bytes())
+            let worth = usize::try_from(2 * self.shared.store.live_bytes())
                 .unwrap_or(usize::MAX)
                 .max(LACKED_BYTES_MIN);
             self.node.keep_lacked_entries(self.shared.config.lacked_bytes_max().min(worth));

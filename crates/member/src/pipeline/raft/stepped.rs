@@ -213,11 +213,12 @@ impl<D: Disk> SteppedMember<D> {
     pub fn save_index(&mut self) -> Result<(), Error> {
         const BLOCK_BYTES: usize = 40;
         let (shared, mut others) = (Arc::clone(&self.shared), Ok(()));
-        let saved = index::work(&shared, index::Job::Save, BLOCK_BYTES, &mut || {
-            if others.is_ok() {
-                others = self.sweep().and_then(|()| self.flush());
-            }
-        });
+        let saved =
+            index::work(&shared.store, &shared.reader, index::Job::Save, BLOCK_BYTES, &mut || {
+                if others.is_ok() {
+                    others = self.sweep().and_then(|()| self.flush());
+                }
+            });
         others.and(saved.map(drop).map_err(Error::from))
     }
 

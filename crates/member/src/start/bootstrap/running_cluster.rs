@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::jobs::peer_versions::{downgrade_enabled, versions_of};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
 use crate::state::config::Config;
-use crate::state::older_releases::{self, Situation};
+use crate::state::older_releases::{self, Situation, UnsafeRelease};
 use crate::state::peers::ask::{PeerClient, PeerRequest, PeerResponse};
 
 /// Timeout for a member's answer with the members of its cluster, as in etcd.
@@ -100,7 +100,10 @@ pub async fn join(config: &Config, peer_client: &PeerClient) -> Result<InitialCl
         .await
         .map_err(|reason| refused(format!("cannot fetch cluster info from peer urls: {reason}")))?;
     let begins = InitialCluster::of_existing(config, there)?;
-    if !is_compatible(config, peer_client, &begins).await.map_err(refused)? {
+    if !is_compatible(config, peer_client, &begins)
+        .await
+        .map_err(|error| refused(error.to_string()))?
+    {
         return Err(refused("incompatible with current running cluster".to_owned()));
     }
     refuse_bootstrapped(begins.member_id, &begins.remotes)?;
@@ -158,7 +161,7 @@ async fn is_compatible(
     config: &Config,
     peer_client: &PeerClient,
     begins: &InitialCluster,
-) -> Result<bool, String> {
+) -> Result<bool, UnsafeRelease> {
     // The peer port shows neither users nor alarms.
     let has_users = config.root_password.is_some();
     let own = Situation { has_users, has_alarm: false, max_learners: config.max_learners };

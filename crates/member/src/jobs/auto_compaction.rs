@@ -3,17 +3,15 @@
 //! [`Schedule`] decides from times and revisions, without a clock of its own. The task around it waits and proposes.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
-use etched_authentication::NoCredentials;
+use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
-use tokio::sync::watch;
 
-use crate::jobs::compaction;
+use crate::requests::proposer::Proposer;
+use crate::state::clock;
 use crate::state::config::AutoCompaction;
-use crate::state::member::MemberState;
 
 /// Longest time between two compactions of periodic mode.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -99,31 +97,24 @@ impl Schedule {
     }
 }
 
-/// Compacts when that is due, until the server stops.
-pub async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let Some(mut schedule) = Schedule::new(shared.config.auto_compaction, Instant::now()) else {
+/// Compacts when that is due.
+pub(crate) async fn run(mode: AutoCompaction, reader: &Reader, proposer: Proposer<'_>) {
+    let Some(mut schedule) = Schedule::new(mode, clock::now()) else {
         return;
     };
     loop {
-        schedule.note(shared.reader.current_revision());
-        tokio::select! {
-            () = tokio::time::sleep(schedule.interval()) => {}
-            _ = stop.wait_for(|stop| *stop) => return,
-        }
-        if !shared.is_leader() {
+        schedule.note(reader.current_revision());
+        tokio::time::sleep(schedule.interval()).await;
+        if !proposer.is_leader() {
             continue;
         }
-        let now = Instant::now();
-        let Some(revision) = schedule.due(now, shared.reader.current_revision()) else {
+        let now = clock::now();
+        let Some(revision) = schedule.due(now, reader.current_revision()) else {
             continue;
         };
         tracing::info!(revision, "starting auto compaction");
         let request = CompactionRequest { revision, physical: false };
-        let result = match compaction::propose(&shared, NoCredentials, request).await {
-            Ok(outcome) => outcome.result.map(|_| ()),
-            Err(error) => Err(error),
-        };
-        match result {
+        match proposer.compact(request).await {
             Ok(()) | Err(Error::Compacted) => {
                 schedule.done(now, revision);
                 tracing::info!(revision, "completed auto compaction");

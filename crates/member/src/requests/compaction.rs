@@ -5,10 +5,6 @@
 //! other members may run etcd. So in a cluster with other members, etched proposes such a compaction at a lower
 //! revision (see [`Reader::safe_compact_revision`](etched_mvcc::Reader::safe_compact_revision)).
 
-pub mod auto;
-
-use std::sync::Arc;
-
 use etched_apply::answer::{Answer, Outcome};
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
@@ -23,7 +19,7 @@ use crate::state::member::MemberState;
 /// # Errors
 /// The errors of any proposal. An error of apply is inside the outcome.
 pub async fn propose(
-    shared: &Arc<MemberState>,
+    shared: &MemberState,
     credentials: impl HasCredentials,
     asked: CompactionRequest,
 ) -> Result<Outcome, Error> {
@@ -37,7 +33,7 @@ pub async fn propose(
     Ok(outcome)
 }
 
-async fn safe(shared: &Arc<MemberState>, revision: i64) -> Result<i64, Error> {
+async fn safe(shared: &MemberState, revision: i64) -> Result<i64, Error> {
     let alone = shared.cluster.read().members.len() < 2;
     if alone || revision <= shared.reader.compact_revision() {
         return Ok(revision);
