@@ -4,6 +4,7 @@ package clusters
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -20,6 +21,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -246,6 +248,34 @@ func TestDeletionsWorkAfterARestartWhileAnotherProgramTakesAllSpaceThatGetsFree(
 		u.remove(string(group))
 		u.check()
 	}
+}
+
+func TestWritesThatAnAlarmRefusesTakeNoSpaceInTheLog(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	alarm := func(action pb.AlarmRequest_AlarmAction) {
+		request := &pb.AlarmRequest{Action: action, MemberID: id(t, members[0]), Alarm: pb.AlarmType_NOSPACE}
+		untilAccepted(t, func(ctx context.Context) (*pb.AlarmResponse, error) {
+			return pb.NewMaintenanceClient(members[0].Dial(t)).Alarm(ctx, request)
+		})
+	}
+	u := newTenant(t, members[1:], 1)
+	lastIndex := func() uint64 {
+		awaitCatchUp(t, members[1])
+		status, err := u.client.Status(soon(t), members[1].Client)
+		require.NoError(t, err)
+		return status.RaftIndex
+	}
+	alarm(pb.AlarmRequest_ACTIVATE)
+	before := lastIndex()
+	for range 30 {
+		require.ErrorIs(t, u.write("a", 0, 100, 1), rpctypes.ErrNoSpace)
+	}
+	// The cluster version and an election can add entries.
+	require.Less(t, lastIndex(), before+10)
+	alarm(pb.AlarmRequest_DEACTIVATE)
+	require.NoError(t, u.write("a", 0, 100, 1))
 }
 
 func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {

@@ -44,7 +44,7 @@ use crate::state::repair::repair_state::RepairState;
 use crate::state::spans;
 use crate::state::store::Store;
 
-/// What becomes of a request in a cluster that may have members of an older etcd.
+/// What becomes of a request that is checked before its proposal.
 pub(super) enum Prepared {
     /// With `has_guard`, the outcome needs [`MemberState::remove_guard`].
     Entry {
@@ -243,8 +243,8 @@ impl MemberState {
         spans::proposing(field, body);
         let mut is_guarded = false;
         let data = match self.auth.is_enabled() {
-            _ if self.allows_older_members() => {
-                match Box::pin(self.prepare_for_older(id, credentials.credentials(), field, body))
+            _ if self.checks_before_proposal() => {
+                match Box::pin(self.prepare_checked(id, credentials.credentials(), field, body))
                     .await
                 {
                     Ok(Prepared::Entry { data, has_guard }) => {

@@ -5,7 +5,8 @@
 //!                       └──> does it read at a revision? ──> the entry repeats that read where all releases check it
 //! entry of an older member ──> refused here, but perhaps not there ──> the members compare their hashes
 //! ```
-//! This happens only at the cluster versions 3.5 and 3.6. Apply itself never changes, and clients get the same answers.
+//! This happens only at the cluster versions 3.5 and 3.6, and the first step also during alarm NOSPACE.
+//! Apply itself never changes, and clients get the same answers.
 //! `docs/decisions/0150-entries-that-older-members-apply.md` has the reasons.
 
 use etched_apply::answer::{Answer, Outcome};
@@ -27,15 +28,21 @@ impl MemberState {
     }
 
     /// Whether the cluster version lets etcd 3.5 or 3.6 be a member.
-    pub(super) fn allows_older_members(&self) -> bool {
+    fn allows_older_members(&self) -> bool {
         matches!(self.cluster().version.as_bytes(), [b'3', b'.', b'5' | b'6', b'.', ..])
     }
 
-    /// Makes an entry that has the same effect in all releases.
+    /// Whether requests are checked before their proposal. During an alarm, refused requests would fill the logs, also
+    /// that of a member whose disk is full.
+    pub(super) fn checks_before_proposal(&self) -> bool {
+        self.allows_older_members() || self.has_nospace_alarm()
+    }
+
+    /// Refuses what apply would refuse, or makes an entry that has the same effect in all releases.
     ///
     /// A change of the permissions after this check does not matter: the entry has the revision of the auth store, so all
     /// members then refuse it.
-    pub(super) async fn prepare_for_older(
+    pub(super) async fn prepare_checked(
         &self,
         id: u64,
         credentials: &Credentials,
@@ -46,6 +53,9 @@ impl MemberState {
         loop {
             let caller = self.caller(credentials)?;
             let data = raft_request::encode_for(id, &caller, field, body);
+            if data.len() > self.config.max_request_bytes {
+                return Err(Error::RequestTooLarge);
+            }
             let decoded = raft_request::decode(data.clone()).ok();
             let Some(request) = decoded.and_then(|decoded| decoded.request) else {
                 return Ok(Prepared::Entry { data, has_guard: false });
@@ -61,7 +71,7 @@ impl MemberState {
                 is_current = true;
                 continue;
             }
-            return Ok(match (refusal, guard(&request)) {
+            return Ok(match (refusal, guard(&request).filter(|_| self.allows_older_members())) {
                 (Some(error), _) => Prepared::Refused(error),
                 (None, None) => Prepared::Entry { data, has_guard: false },
                 (None, Some(guard)) => {
