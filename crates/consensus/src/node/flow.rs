@@ -4,6 +4,8 @@
 //! disk hangs still answers heartbeats. So this module counts the bytes too. At the limit it sends no further entries
 //! until answers to appends come. After each answer to a heartbeat it sends an empty append instead: the answer to that
 //! one shows whether entries were lost.
+//!
+//! A follower drops entries that it has no space for. Lost bytes therefore narrow its window, and answers widen it again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,6 +13,11 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, ProgressTracker};
 
 use super::Node;
+
+/// Losses leave a window of so many of the largest messages.
+const MESSAGES_AFTER_LOSS: usize = 2;
+/// An answer widens a narrowed window by this part of the bytes that it acknowledges.
+const REGAINED_PART: usize = 4;
 
 /// Limits for unanswered messages to one follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +63,8 @@ struct InFlight {
     /// Last index and bytes of each message, in order of the indexes.
     messages: VecDeque<(u64, usize)>,
     bytes: usize,
+    /// Lost bytes that still count against the window.
+    lost_bytes: usize,
     is_closed: bool,
 }
 
@@ -89,12 +98,12 @@ impl Flow {
                 in_flight.answered(follower.matched);
                 // A probe may have found that the follower lacks entries. These are sent again.
                 in_flight.is_lost_from(follower.next_idx);
-                let is_full =
-                    in_flight.bytes >= limits.bytes || in_flight.messages.len() >= limits.messages;
+                let bytes = in_flight.counted_bytes(limits);
+                let is_full = bytes >= limits.bytes || in_flight.messages.len() >= limits.messages;
                 follower.ins.set_cap(if is_full {
                     0
                 } else {
-                    limits.window(in_flight.messages.len(), in_flight.bytes)
+                    limits.window(in_flight.messages.len(), bytes)
                 });
                 if is_full != in_flight.is_closed {
                     in_flight.is_closed = is_full;
@@ -104,8 +113,11 @@ impl Flow {
             }
             // During a probe there is only one message, and the window is empty after it.
             Some(follower) => {
-                follower.ins.set_cap(limits.window(0, 0));
-                false
+                in_flight.answered(follower.matched);
+                in_flight.is_lost_from(0);
+                in_flight.is_closed = false;
+                follower.ins.set_cap(limits.window(0, in_flight.counted_bytes(limits)));
+                true
             }
             None => false,
         });
@@ -128,9 +140,17 @@ impl Flow {
 }
 
 impl InFlight {
+    /// The bytes that take up the window.
+    fn counted_bytes(&mut self, limits: FlowLimits) -> usize {
+        let least = MESSAGES_AFTER_LOSS.saturating_mul(limits.message_bytes.max(1) as usize);
+        self.lost_bytes = self.lost_bytes.min(limits.bytes.saturating_sub(least));
+        self.bytes + self.lost_bytes
+    }
+
     fn answered(&mut self, matched: u64) {
         while let Some((_, bytes)) = self.messages.front().filter(|(last, _)| *last <= matched) {
             self.bytes -= bytes;
+            self.lost_bytes = self.lost_bytes.saturating_sub(bytes / REGAINED_PART);
             self.messages.pop_front();
         }
     }
@@ -139,6 +159,7 @@ impl InFlight {
     fn is_lost_from(&mut self, first: u64) {
         while let Some((_, bytes)) = self.messages.back().filter(|(last, _)| *last >= first) {
             self.bytes -= bytes;
+            self.lost_bytes += bytes;
             self.messages.pop_back();
         }
     }
@@ -190,5 +211,27 @@ impl Node {
             // The log does not have this entry any more. A probe of raft-rs finds out what the follower needs.
             progress.become_probe();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_narrows_the_window_to_two_messages_and_answers_widen_it_again() {
+        let limits = FlowLimits { messages: 512, message_bytes: 100, bytes: 1000 };
+        let mut in_flight = InFlight::default();
+        let mut window_after = |bytes, is_lost| {
+            (in_flight.messages, in_flight.bytes) = ([(1, bytes)].into(), bytes);
+            if is_lost {
+                in_flight.is_lost_from(1)
+            } else {
+                in_flight.answered(1)
+            }
+            limits.window(0, in_flight.counted_bytes(limits))
+        };
+        assert_eq!([100, 900, 200].map(|bytes| window_after(bytes, true)), [9, 2, 2]);
+        assert_eq!([400, 800, 4000].map(|bytes| window_after(bytes, false)), [3, 5, 10]);
     }
 }
