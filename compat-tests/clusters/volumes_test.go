@@ -278,6 +278,56 @@ func TestWritesThatAnAlarmRefusesTakeNoSpaceInTheLog(t *testing.T) {
 	require.NoError(t, u.write("a", 0, 100, 1))
 }
 
+// withOneFullVolume starts a cluster whose last member has a small volume, which another program then fills.
+func withOneFullVolume(t *testing.T, others Kind, leads bool, flags ...string) (u *tenant, full *Server, giveBack func()) {
+	NeedsEtched(t)
+	Needs(t, "namespaces")
+	t.Parallel()
+	cluster := PrepareCluster(t, []Kind{others, others, Etched}, flags...)
+	members := cluster.Members
+	full = members[2]
+	full.DataDir = filepath.Join(newVolume(t, 2*volumeBytes), "data")
+	cluster.Begin(t)
+	lead(t, members, map[bool]*Server{false: members[0], true: full}[leads])
+	return newTenant(t, members, 1), full, takeSpace(t, full, 0)
+}
+
+func isOutForSpace(s *Server) bool { return strings.Contains(s.Log(), "a full disk, with") }
+
+func TestAClusterGoesOnWithoutAMemberWhoseDiskIsFull(t *testing.T) {
+	t.Parallel()
+	for name, others := range map[string]Kind{"follower": Etched, "leader": Etched, "mixed": Etcd} {
+		t.Run(name, func(t *testing.T) {
+			// A member that does not answer within two of these timeouts does not count.
+			u, full, giveBack := withOneFullVolume(t, others, name == "leader", "--election-timeout=2500")
+			for range 40 {
+				require.NotErrorIs(t, u.write("a", 0, 100_000, 1), rpctypes.ErrNoSpace)
+			}
+			Within(t, time.Minute, "the standby", func() bool { return isOutForSpace(full) })
+			u.awaitWrites()
+			require.Empty(t, alarms(t, u.members[0]))
+			giveBack()
+			awaitCatchUp(t, full)
+			u.check()
+			sameHash(t, u.members)
+		})
+	}
+}
+
+func TestAFullMemberKeepsItsAlarmOnlyWhileTheQuorumNeedsIt(t *testing.T) {
+	u, full, _ := withOneFullVolume(t, Etched, false)
+	other := u.members[1]
+	other.Kill()
+	require.ErrorIs(t, u.write("a", 0, 100_000, volumeBytes), rpctypes.ErrNoSpace)
+	require.False(t, isOutForSpace(full))
+	other.Launch(t)
+	Within(t, time.Minute, "the standby", func() bool { return isOutForSpace(full) })
+	u.awaitWrites()
+	other.Kill()
+	Within(t, time.Minute, "the return of the full member", func() bool { return page(full, "/livez") == "ok\n" })
+	awaitCatchUp(t, u.members[0])
+}
+
 func TestMembersOnSmallVolumesOutlastARandomLife(t *testing.T) {
 	t.Parallel()
 	steps, err := strconv.Atoi(cmp.Or(os.Getenv("ETCHED_VOLUME_STEPS"), "6"))

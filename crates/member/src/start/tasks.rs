@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::task::LocalSet;
 
 use crate::integrity::corruption;
-use crate::integrity::repair::{compare, monitor, promote};
+use crate::integrity::repair::{compare, full_member, monitor, promote};
 use crate::jobs::{auto_compaction, upkeep, version_monitor};
 use crate::pipeline::flush::defragment;
 use crate::pipeline::publish;
@@ -26,7 +26,8 @@ pub fn spawn<D: Disk>(
     if !*shared.published().borrow() {
         local.spawn_local(publish::run(member(), stop.clone()));
     }
-    local.spawn_local(monitor::run(member(), RepairFiles::new(disk, &shared.config), stop.clone()));
+    let files = RepairFiles::new(disk, &shared.config);
+    local.spawn_local(monitor::run(member(), files.clone(), stop.clone()));
     local.spawn_local(compare::run(member(), stop.clone()));
     local.spawn_local(promote::run(member(), stop.clone()));
     local.spawn_local(corruption::watch_store(member(), stop.clone()));
@@ -35,7 +36,7 @@ pub fn spawn<D: Disk>(
     let (member, mut stop) = (member(), stop.clone());
     local.spawn_local(async move {
         tokio::select! {
-            () = run_jobs(&member) => {}
+            _ = async { tokio::join!(run_jobs(&member), full_member::run(&member, &files)) } => {}
             _ = stop.wait_for(|stop| *stop) => {}
         }
     });

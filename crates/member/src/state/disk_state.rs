@@ -15,6 +15,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8};
 
+use tokio::sync::Notify;
+
 /// The state of the store's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileState {
@@ -39,6 +41,10 @@ pub(crate) struct DiskState {
     log_is_full: AtomicBool,
     /// A write or a sync of the log has failed on a full volume.
     pub(crate) log_lacked_space: AtomicBool,
+    /// The other members may be able to go on without this one, so a full disk raises no alarm yet.
+    pub(crate) holds_alarm: AtomicBool,
+    /// Woken when something has found no space.
+    pub(crate) found_full: Notify,
 }
 
 impl DiskState {

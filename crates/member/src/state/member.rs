@@ -409,7 +409,9 @@ impl MemberState {
             // Deletions and reads must work when the quota is used up.
             return Ok(());
         }
-        if self.store.disk.lacks_space() || self.exceeds_quota(cost) {
+        if self.store.disk.lacks_space() {
+            self.report_full_disk();
+        } else if self.exceeds_quota(cost) {
             self.raise(AlarmType::Nospace);
         } else if !self.disk_is_full() {
             return Ok(());
@@ -463,6 +465,15 @@ impl MemberState {
     /// Size of the store in bytes, and how much of it is in use.
     pub fn sizes(&self) -> (u64, u64) {
         self.store.sizes()
+    }
+
+    /// Raises alarm NOSPACE, unless `integrity::repair::full_member` first asks the other members.
+    pub(crate) fn report_full_disk(&self) {
+        let disk = &self.store.disk;
+        disk.found_full.notify_one();
+        if !disk.holds_alarm.load(Ordering::Acquire) || self.cluster().members.len() == 1 {
+            self.raise(AlarmType::Nospace);
+        }
     }
 
     /// Raises an alarm for this member, unless the alarm is active already.

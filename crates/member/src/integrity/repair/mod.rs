@@ -10,6 +10,7 @@
 
 pub(crate) mod compare;
 pub mod donor;
+pub(crate) mod full_member;
 pub(crate) mod join;
 pub(crate) mod monitor;
 pub mod promote;

@@ -100,6 +100,7 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         history: config.has(Gate::SelfRepair).then_some(history),
         last_index: shared.raft.replayed.max(shared.log_position().commit),
         removals,
+        has_little_space: shared.store.flush.has_little_space() || shared.store.disk.lacks_space(),
         applied: repair.applied.lock().clone(),
     })
 }

@@ -14,7 +14,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::{Durability, Error as StorageError, Margin};
 
 use super::{Flusher, space};
@@ -67,7 +66,7 @@ impl Flusher {
             FileState::Writable | FileState::Recovered => tracing::warn!(
                 error = %error,
                 "what-to-do" = "make room on the disk of the data directory",
-                "the disk is full; raising alarm NOSPACE"
+                "the disk is full; raising alarm NOSPACE, unless the other members can go on"
             ),
             FileState::Full => {
                 tracing::warn!(
@@ -76,7 +75,7 @@ impl Flusher {
             }
             FileState::UsedUp => self.paused_until = Some(clock::now() + PAUSE),
         }
-        self.shared.raise(AlarmType::Nospace);
+        self.shared.report_full_disk();
         Ok(())
     }
 
@@ -154,7 +153,7 @@ impl Flusher {
             disk.tombstones_fit();
         }
         if self.lacks_space() {
-            self.shared.raise(AlarmType::Nospace);
+            self.shared.report_full_disk();
         } else if !self.shared.has_nospace_alarm() {
             disk.alarm_ended();
         }

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 
 use etched_consensus::{Append, Error, Node, Output, Writer};
 use etched_metrics::Metrics;
-use etched_proto::etcdserverpb::AlarmType;
 use etched_wal::disk::Disk;
 use etched_wal::{IoTimes, SnapshotMark};
 use parking_lot::Mutex;
@@ -344,10 +343,10 @@ impl<D: Disk> LockedWriter<D> {
                 tracing::warn!(
                     error = %error,
                     "what-to-do" = "make room on the disk of the log",
-                    "no room for the log; raising alarm NOSPACE"
+                    "no room for the log; raising alarm NOSPACE, unless the other members can go on"
                 );
             }
-            shared.raise(AlarmType::Nospace);
+            shared.report_full_disk();
         }
     }
 }

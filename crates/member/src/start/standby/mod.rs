@@ -10,6 +10,7 @@
 //! ports and the threads are behind [`Machine`], which the server and the simulation implement.
 
 mod first_start;
+mod full_disk;
 mod join;
 mod round;
 mod sound;
@@ -183,7 +184,8 @@ impl<'s, D: Disk> Start<'s, D> {
 /// Whether a member with this finding goes to standby. Otherwise it exits.
 pub fn can_wait<D: Disk>(config: &Config, files: &RepairFiles<D>, finding: &Finding) -> bool {
     finding.is_handled(config)
-        && (matches!(finding, Finding::OtherHistory { .. }) || has_others(config, files))
+        && (matches!(finding, Finding::OtherHistory { .. } | Finding::FullDisk(_))
+            || has_others(config, files))
 }
 
 /// Whether a member that has just heard of its removal was replaced while its volume was missing. It then joins again.
@@ -231,6 +233,7 @@ async fn step<D: Disk>(
             join::step(round, survey, Some(&damage)).await
         }
         Some(Finding::Damage(damage)) => store::step(round, survey, &damage).await,
+        Some(Finding::FullDisk(found)) => Ok(full_disk::step(round, survey, &found)),
         None if round.joins() => join::step(round, survey, None).await,
         None if !round.has_log => {
             first_start::refuse_beside_restored(round.config, survey).map(|()| Step::Start)

@@ -175,6 +175,11 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
                 }
                 Some(format!("it has damage of the kind {}", damage.kind.name()))
             }
+            Some(Finding::FullDisk(found)) => {
+                let urls = found.members.iter().map(|member| member.peer_urls.clone());
+                others = urls.filter(|urls| *urls != config.advertise_peer_urls).collect();
+                Some("its disk is full".to_owned())
+            }
             _ => has_log.then(|| "its data do not fit those of the others".to_owned()),
         };
         if let Some(Finding::OtherHistory { others: asked, .. }) = &finding

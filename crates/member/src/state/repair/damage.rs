@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_datadir::paths::Paths;
 use etched_datadir::takeover::error::TakeOverError;
@@ -63,6 +64,16 @@ pub enum Finding {
     /// A quorum has other data, and nothing shows which are right.
     #[error("{0}")]
     Outvoted(String),
+    #[error("the disk is full, and the other members have the space to go on without this one")]
+    FullDisk(FullDisk),
+}
+
+/// What a member knew when it stopped for a full disk. The file `peers` may be out of date on such a disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FullDisk {
+    pub(crate) cluster_id: u64,
+    pub(crate) members: Vec<Member>,
+    pub(crate) free_bytes: u64,
 }
 
 impl Finding {

@@ -74,6 +74,12 @@ impl<D: Disk> RepairFiles<D> {
         Self { disk, paths: config.paths() }
     }
 
+    /// Free bytes on the volume of the store or on that of the log, whichever has less.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        let free_in = |dir| self.disk.free_bytes(dir).unwrap_or(u64::MAX);
+        free_in(&self.paths.member).min(free_in(&self.paths.wal))
+    }
+
     pub fn peers(&self) -> Option<Peers> {
         self.read(PEERS)
     }

@@ -95,6 +95,8 @@ pub struct ClusterView {
     /// Its log has no committed entry after this index that an older copy could lack.
     pub last_index: u64,
     pub removals: Removals,
+    /// Its disk is full, or nearly so.
+    pub has_little_space: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

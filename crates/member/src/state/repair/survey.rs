@@ -98,6 +98,16 @@ impl Survey {
         })
     }
 
+    /// Whether those that run and have enough space are a quorum of `members`. etcd does not tell its space, and counts.
+    pub(crate) fn is_quorum_with_space(&self, cluster_id: u64, members: &[Member]) -> bool {
+        let counts = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
+            matches!(status, Ok(Status::Running(view)) if view.cluster_id == cluster_id && !view.has_little_space)
+                && at(members, urls).is_some_and(|member| !member.is_learner)
+        };
+        let voters = members.iter().filter(|member| !member.is_learner).count();
+        self.0.iter().filter(counts).count() > voters / 2
+    }
+
     /// Whether all others run, and none of them `can` help.
     pub(crate) fn is_hopeless(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
         self.views().filter(|view| !can(view)).count() == self.0.len()
