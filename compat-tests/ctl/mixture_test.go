@@ -52,7 +52,7 @@ var deleteAll = &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 
 func TestWhatEtchedRefusesIsNotAppliedByAnOlderMember(t *testing.T) {
 	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
-		members, own, _ := mixture(t, kind)
+		members, own, old := mixture(t, kind)
 		never := []*pb.Compare{{Key: []byte("hers"), Result: pb.Compare_LESS}}
 		for _, row := range []struct {
 			key      string
@@ -77,11 +77,16 @@ func TestWhatEtchedRefusesIsNotAppliedByAnOlderMember(t *testing.T) {
 			}
 			allHold(t, members, holdings(t, own.Server))
 		}
+		require.NotContains(t, own.Server.Log(), "comparing hashes")
+		// All members refuse this one, but etched cannot know that.
+		_, err := old.KV.Txn(old.as("alice"), &pb.TxnRequest{Success: []*pb.RequestOp{
+			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: deleteAll}}}})
+		require.ErrorContains(t, err, "permission denied")
 		harness.Within(t, 2*time.Minute, "a comparison", func() bool { return strings.Contains(own.Server.Log(), "finished peer corruption check") })
 		require.Empty(t, own.Must(asRoot, "alarm", "list"))
 
 		own.raiseNoSpace()
-		_, err := own.KV.DeleteRange(own.as("alice"), deleteAll)
+		_, err = own.KV.DeleteRange(own.as("alice"), deleteAll)
 		require.ErrorContains(t, err, "permission denied")
 		_, err = own.Lease.LeaseRevoke(own.as("alice"), &pb.LeaseRevokeRequest{ID: 0x4d2})
 		require.ErrorContains(t, err, "permission denied")
@@ -101,6 +106,19 @@ func TestEtchedRaisesTheAlarmWhenEtcd35AppliesARequestWithoutPermission(t *testi
 		_, err := old.KV.DeleteRange(old.as("alice"), deleteAll)
 		require.NoError(t, err, "etcd 3.5 checks no permissions during an alarm")
 		harness.Within(t, 2*time.Minute, "the alarm", func() bool { return strings.Contains(own.Server.Log(), "CORRUPT") })
+	})
+}
+
+func TestEtchedLogsAnErrorWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+		_, own, old := mixture(t, kind)
+		old.raiseNoSpace()
+		require.NotContains(t, own.Server.Log(), "refused a change of users")
+		_, err := pb.NewAuthClient(old.Conn).UserDelete(old.Context(), &pb.AuthUserDeleteRequest{Name: "alice"})
+		require.NoError(t, err)
+		harness.Within(t, time.Minute, "an error in the log", func() bool {
+			return strings.Contains(own.Server.Log(), "refused a change of users")
+		})
 	})
 }
 

@@ -4,6 +4,7 @@
 //! request at this member ──> would apply refuse it, for a permission or an alarm? ──> refused without an entry
 //!                       └──> does it read at a revision? ──> the entry repeats that read where all releases check it
 //! entry of an older member ──> refused here, but perhaps not there ──> the members compare their hashes
+//!                          └──> the same for a change of users, which no hash covers ──> an error in the log
 //! ```
 //! This happens only at the cluster versions 3.5 and 3.6, and the first step also during alarm NOSPACE.
 //! Apply itself never changes, and clients get the same answers.
@@ -12,9 +13,11 @@
 use etched_apply::answer::{Answer, Outcome};
 use etched_apply::applier::alarm_against;
 use etched_apply::error::Error;
-use etched_apply::raft_request::{self, Field, Request};
+use etched_apply::raft_request::{self, AuthRequest, Field, Request};
 use etched_apply::users::permission_for;
+use etched_auth_store::{Action, Caller};
 use etched_authentication::Credentials;
+use etched_consensus::Entry;
 use etched_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use prost::Message as _;
@@ -95,18 +98,61 @@ impl MemberState {
         self.allows_etcd_3_5() && !self.cluster().alarms.is_empty()
     }
 
-    /// Called when apply has refused an entry. Asks for a comparison if an older member may have applied it.
-    pub(crate) fn note_refused_entry(&self, is_txn: bool, error: Error) {
-        let is_disputed = match error {
-            Error::Compacted | Error::FutureRevision | Error::NoSpace => is_txn,
-            Error::PermissionDenied => is_txn || self.has_alarm_in_3_5(),
-            Error::UserEmpty | Error::AuthOldRevision => self.has_alarm_in_3_5(),
+    /// Called when apply has refused an entry. Notices if an older member may have applied it.
+    pub(crate) fn note_refusal(&self, entry: &Entry, caller: &Caller, error: Error) {
+        if !self.allows_older_members() {
+            return;
+        }
+        let decoded = raft_request::decode(entry.data.clone()).ok();
+        let request = decoded.and_then(|decoded| decoded.request);
+        let as_root = self.auth.authorize(caller, Action::Admin, self);
+        // etcd 3.5 also accepts a deleted user for a moment.
+        let is_unchecked = self.has_alarm_in_3_5()
+            || (as_root == Err(Error::UserNotFound) && self.allows_etcd_3_5());
+        let is_disputed = match (&request, error) {
+            (Some(Request::Auth(request)), _) => {
+                if is_unchecked && as_root.is_err() && changes_users(request) {
+                    tracing::error!(
+                        index = entry.index,
+                        request = request.name(),
+                        "refused a change of users or roles that etcd 3.5 may have applied without permission; compare \
+                         `etcdctl auth status` of all members"
+                    );
+                }
+                false
+            }
+            (Some(request), Error::Compacted | Error::FutureRevision) => lacks_guard(request),
+            // Only unusual requests, such as deeply nested transactions, are not decoded here.
+            (None, _) | (Some(Request::Txn(_)), Error::NoSpace | Error::PermissionDenied) => true,
+            (_, Error::NoSpace | Error::Corrupt) => self.allows_etcd_3_5(),
+            (_, Error::PermissionDenied | Error::UserEmpty | Error::AuthOldRevision) => {
+                is_unchecked
+            }
             _ => false,
         };
-        if is_disputed && self.allows_older_members() {
+        if is_disputed {
             self.repair.disputed.notify_one();
         }
     }
+}
+
+const fn changes_users(request: &AuthRequest) -> bool {
+    !matches!(
+        request,
+        AuthRequest::Authenticate(_)
+            | AuthRequest::AuthEnable(_)
+            | AuthRequest::AuthStatus(_)
+            | AuthRequest::AuthUserGet(_)
+            | AuthRequest::AuthUserList(_)
+            | AuthRequest::AuthRoleGet(_)
+            | AuthRequest::AuthRoleList(_)
+    )
+}
+
+/// Whether the request needs a [`guard`], and does not end with it.
+fn lacks_guard(request: &Request) -> bool {
+    let (Request::Txn(txn), Some(guard)) = (request, guard(request)) else { return false };
+    !(txn.success.ends_with(&guard.success) && txn.failure.ends_with(&guard.failure))
 }
 
 /// One more operation for each branch of a transaction that reads at a revision.
@@ -131,4 +177,27 @@ fn guard(request: &Request) -> Option<pb::TxnRequest> {
         |success| vec![op(Op::RequestTxn(pb::TxnRequest { success, ..Default::default() }))];
     let [success, failure] = reads.map(nested);
     Some(pb::TxnRequest { compare: Vec::new(), success, failure })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_read_at_a_revision_that_is_not_repeated_lacks_a_guard() {
+        let reading = |revision| {
+            let read = Op::RequestRange(pb::RangeRequest { revision, ..Default::default() });
+            let failure = vec![pb::RequestOp { request: Some(read) }];
+            pb::TxnRequest { failure, ..Default::default() }.encode_to_vec()
+        };
+        let request = |body: &[u8]| {
+            let data = raft_request::encode_for(1, &Caller::default(), Field::Txn, body);
+            raft_request::decode(data).unwrap().request.unwrap()
+        };
+        let guard_of = |revision| guard(&request(&reading(revision))).unwrap().encode_to_vec();
+        assert!(!lacks_guard(&request(&reading(0))));
+        assert!(lacks_guard(&request(&reading(5))));
+        assert!(!lacks_guard(&request(&[reading(5), guard_of(5)].concat())));
+        assert!(lacks_guard(&request(&[reading(5), guard_of(6)].concat())));
+    }
 }

@@ -260,7 +260,6 @@ impl Apply {
         let is_replayed = entry.index <= self.shared.raft.replayed;
         let is_logged = waiter.is_some()
             || (revoked != 0 && !is_replayed && is_proposer(self.shared.member_id, id));
-        let is_txn = matches!(request, Request::Txn(_));
         let before = self.applier.revision();
         let ApplyResult { answer, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
@@ -281,7 +280,7 @@ impl Apply {
             self.follow_notice(&notice, now);
         }
         if let Err(error) = answer {
-            self.shared.note_refused_entry(is_txn, error);
+            self.shared.note_refusal(entry, &caller, error);
         }
         self.count(operation, put_bytes, &answer, took);
         self.hasher.answered(&self.shared, &answer, revoked);
