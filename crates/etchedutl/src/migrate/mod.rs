@@ -212,7 +212,7 @@ fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
         );
     }
     if release.is_below("3.6.0") {
-        text += "etcd 3.5 has no --feature-gates, and needs the prefix experimental- for the flags that 3.6 has renamed\n";
+        text += "remove the whole flag --feature-gates, which etcd 3.5 does not have. It also needs the prefix experimental- for the flags that 3.6 has renamed\n";
     }
     if needs_all {
         text += &format!(
