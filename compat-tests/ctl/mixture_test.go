@@ -122,6 +122,25 @@ func TestEtchedLogsAnErrorWhenEtcd35ChangesUsersWithoutPermission(t *testing.T) 
 	})
 }
 
+// Some protobuf libraries send fields that are empty. etcd never has those in its log.
+func TestAnEmptyRangeEndThatIsSentDeletesOneKeyAtAnOlderMemberToo(t *testing.T) {
+	eachRelease(t, older, func(t *testing.T, kind harness.Kind) {
+		members, own, _ := mixture(t, kind)
+		deletion := &pb.DeleteRangeRequest{Key: []byte("hers")}
+		// Field 2, with no bytes.
+		deletion.ProtoReflect().SetUnknown([]byte{0x12, 0})
+		own.Must(asRoot, "put", "his", "stays")
+		_, err := own.KV.DeleteRange(own.as("alice"), deletion)
+		require.NoError(t, err)
+		_, err = own.KV.Txn(own.as("alice"), &pb.TxnRequest{Success: []*pb.RequestOp{
+			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: deletion}}}})
+		require.NoError(t, err)
+		for _, s := range members {
+			require.Contains(t, caseOn(t, s).Must(asRoot, "get", "his"), "stays", s.Kind)
+		}
+	})
+}
+
 func TestAWriteOfTheV2APIStopsNeitherEtchedNorItsWayBack(t *testing.T) {
 	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
 		cluster := harness.PrepareCluster(t, []harness.Kind{kind, harness.Etched}, "--election-timeout=4000")

@@ -201,16 +201,26 @@ pub(super) fn put<W: HasCredentials>(
 pub(super) async fn delete_range(
     shared: Arc<Api>,
     request: pb::DeleteRangeRequest,
-    body: Bytes,
+    mut body: Bytes,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
     check::delete_range(&request).map_err(status)?;
+    normalise(&shared, &request, &mut body);
     let estimate = Estimator::quick(&shared.reader).delete(&request);
     let _turn = match shared.admit_deletion(&request)? {
         true => Some(Box::pin(shared.measure_deletions(vec![request])).await?),
         false => None,
     };
     Write { field: Field::DeleteRange, body, estimate }.run(shared, credentials).await
+}
+
+/// Gives a request the encoding that it would have in etcd's log. etcd 3.5 and 3.6 read other encodings differently: they
+/// take a range end that is present but empty for the end of all keys. They can also get this log on the way back.
+fn normalise(shared: &Api, request: &impl prost::Message, body: &mut Bytes) {
+    let may_differ = request.encoded_len() != body.len() || shared.allows_older_members();
+    if may_differ && body.len() <= shared.config.max_request_bytes {
+        *body = request.encode_to_vec().into();
+    }
 }
 
 /// Decodes a transaction. One that is nested too deeply is refused as in etcd, because each level needs at least one
@@ -262,6 +272,7 @@ fn check_txn(shared: &Api, body: &mut Bytes) -> Result<Checked, Status> {
     if check::is_read_only(&request) {
         return Ok(Checked::Reads(Box::new(request)));
     }
+    normalise(shared, &request, body);
     shared.admit(quota::txn_cost(&request))?;
     let mut many = Vec::new();
     quota::visit_deletions(&request, &mut |deletion| {

@@ -31,7 +31,7 @@ impl MemberState {
     }
 
     /// Whether the cluster version lets etcd 3.5 or 3.6 be a member.
-    fn allows_older_members(&self) -> bool {
+    pub fn allows_older_members(&self) -> bool {
         matches!(self.cluster().version.as_bytes(), [b'3', b'.', b'5' | b'6', b'.', ..])
     }
 
