@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub type Row = (Table, Bytes, Option<Bytes>);
 
 /// A member as etcd writes it in JSON.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     #[serde(default)]
     pub id: u64,
