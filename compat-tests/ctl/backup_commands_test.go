@@ -261,6 +261,10 @@ func TestABackupIsEncryptedWithPublicKeysAndCheckedWithoutAKey(t *testing.T) {
 		for path := range files(b.place) {
 			content, err := os.ReadFile(path)
 			require.NoError(t, err)
+			if strings.Contains(path, "/notes/") {
+				require.Equal(t, []byte{0, 0, 0, 0}, content[16:20], "the length of the contents of %s", path)
+				continue
+			}
 			require.Equal(t, !strings.Contains(path, "/bases/"), bytes.HasPrefix(content, []byte("age-encryption.org/v1\n")), path)
 			require.NotContains(t, string(content), "secret-name", path)
 		}

@@ -71,8 +71,7 @@ func TestABackupFailsVerifyAllForLostRevisionsButNotForPrunedOrSkippedOnes(t *te
 	stop(t, running)
 	require.NotContains(t, b.must(t, "verify", "--all"), "missing")
 	for pattern, lost := range map[string]string{"changes": "2 to 2", "bases/0000000000000000001-*": "1 to 2"} {
-		harmed := inFolder(t)
-		require.NoError(t, os.CopyFS(harmed.place, os.DirFS(b.place)))
+		harmed := b.copied(t)
 		harmed.remove(t, pattern)
 		harmed.failsVerifyAll(t, "revisions "+lost+" are missing")
 	}
@@ -130,6 +129,55 @@ func TestABackupFailsVerifyAllWithoutATimelineBetweenTwoOthers(t *testing.T) {
 	b.must(t, "verify", "--all")
 }
 
+func (b backups) copied(t *testing.T) backups {
+	t.Helper()
+	other := inFolder(t)
+	require.NoError(t, os.CopyFS(other.place, os.DirFS(b.place)))
+	return other
+}
+
+func TestABackupNoticesTheLossOfItsLastPiecesItsTimesAndItsOldestTimeline(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, b := sourceOf(t, harness.Etched), inFolder(t)
+	running := b.started(t, from.Server.URL())
+	b.reaches(t, from)
+	require.Contains(t, b.must(t, "verify", "--all"), "has revisions 1 to 2, and times from ")
+	stop(t, running)
+	harmed := b.copied(t)
+	harmed.remove(t, "changes")
+	for _, words := range [][]string{{"status"}, {"verify"}, {"restore", "--data-dir", filepath.Join(t.TempDir(), "data")}} {
+		harmed.refuses(t, "revisions 2 to 2 are missing", words[0], words[1:]...)
+	}
+
+	// The next writer notes the pieces of one that was killed.
+	running = b.started(t, from.Server.URL())
+	b.reaches(t, from)
+	running.signal(syscall.SIGKILL)
+	running.wait()
+	require.Contains(t, b.must(t, "verify", "--all"), "it cannot show whether the cluster changed later")
+	running = b.started(t, from.Server.URL())
+	harness.Within(t, 2*patience, "a note", func() bool { return len(b.objects(t, "notes/stored-3-3.zst")) > 0 })
+	// It also notes the last pieces of a cluster that is lost.
+	b.reaches(t, from)
+	from.Server.Kill()
+	harness.Within(t, patience, "a note", func() bool { return len(b.objects(t, "notes/stored-3-4.zst")) > 0 })
+	stop(t, running)
+	harmed = b.copied(t)
+	harmed.remove(t, "changes/*02.0-*")
+	harmed.failsVerifyAll(t, "are missing from the pieces, which were lost")
+
+	stop(t, b.started(t, sourceOf(t, harness.Etched).Server.URL()))
+	b.must(t, "verify", "--all")
+	harmed = b.copied(t)
+	require.NoError(t, os.RemoveAll(filepath.Join(harmed.place, b.timelines(t)[0].Timeline)))
+	harmed.failsVerifyAll(t, "-0001 is missing")
+	for _, place := range []backups{b, harmed} {
+		place.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+		require.Contains(t, place.must(t, "verify", "--all"), "-0002 were not checked")
+	}
+}
+
 func TestABackupStoresTheLastUsersAtItsExitAndSaysWhenItLacksThem(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
@@ -147,6 +195,12 @@ func TestABackupStoresTheLastUsersAtItsExitAndSaysWhenItLacksThem(t *testing.T) 
 	require.Len(t, b.objects(t, "bases/*"), 2)
 	require.NotContains(t, b.must(t, "verify", "--endpoints", from.Server.URL())+b.must(t, "status"), "warning")
 	require.Contains(t, b.must(t, "diff", moment), "users or roles were changed in the half minute before")
+	require.NotContains(t, b.must(t, "verify", "--all"), "warning")
+	for _, pattern := range []string{"states", "bases/" + filepath.Base(b.objects(t, "bases/*")[0])} {
+		harmed := b.copied(t)
+		harmed.remove(t, pattern)
+		require.Contains(t, harmed.must(t, "verify", "--all"), "a restore of that time may have other ones", pattern)
+	}
 	addRole("late")
 	from.Put("late", "1")
 	said := b.must(t, "verify", "--endpoints", from.Server.URL())
@@ -179,6 +233,15 @@ func TestABackupHasThePasswordsOfATimeBeforeARebuildWithEqualKeys(t *testing.T) 
 	}
 	require.NotEqual(t, hashes[0], hashes[1])
 	require.Equal(t, hashes[0], restoredHash(moments[0]))
+}
+
+func TestABackupThatIsEncryptedSaysWhatStatusCannotCheckWithoutTheKey(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b, key := backups{place: filepath.Join("testdata", "backup-age")}, ageKeyFile(t, secretAgeKey)
+	require.Contains(t, b.must(t, "status", "--max-behind", "1000000h"), "changes of users were not checked")
+	require.NotContains(t, b.must(t, "status", "--max-behind", "1000000h", "--identity", key), "not checked")
+	require.NotContains(t, b.must(t, "verify", "--all", "--identity", key), "missing")
 }
 
 // The sample was pruned, has skipped a revision, and has lost its second timeline.

@@ -1,6 +1,7 @@
 //! Opens a backup, and finds the revision of a time.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use etched_mvcc::Revision;
 
@@ -25,6 +26,8 @@ pub struct Backup {
     pub timelines: Vec<Timeline>,
     /// Timelines whose successor is missing, each with the name of that successor.
     orphans: Vec<(TimelineName, TimelineName)>,
+    /// Timelines that are gone or have no base any more, although `prune` has not removed them; each with its last time.
+    pub lost: BTreeMap<TimelineName, Millis>,
 }
 
 /// The revision that a cluster had at a time.
@@ -57,7 +60,7 @@ impl Backup {
         let (mut timelines, mut orphans) = (Vec::new(), Vec::new());
         for &name in &names {
             let timeline = Timeline::list(&repository, name).await?;
-            for note in Note::list(&repository, name).await? {
+            for &note in &timeline.notes {
                 // `prune` removes a timeline only if its cluster has a later one.
                 if let Note::Next { time, timeline: next } = note
                     && !names.iter().any(|other| other.cluster == next.cluster && *other >= next)
@@ -68,7 +71,43 @@ impl Backup {
             }
             timelines.push(timeline);
         }
-        Ok(Self { repository, timelines, orphans })
+        let mut lost = BTreeMap::new();
+        for note in timelines.iter().flat_map(|timeline| &timeline.notes) {
+            if let Note::Previous { time, timeline: name } = *note
+                && timelines.iter().all(|other| other.name != name || other.bases.is_empty())
+            {
+                let until = lost.entry(name).or_insert(time);
+                *until = time.max(*until);
+            }
+        }
+        Ok(Self { repository, timelines, orphans, lost })
+    }
+
+    /// Notes that a timeline begins at this time, so that a reader notices its loss, and that of the ones before it.
+    pub(crate) async fn note_begin(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
+        let ends = || self.timelines.iter().filter_map(|old| Some((old.times()?.1, old.name)));
+        if let Some((until, old)) = ends().max() {
+            Note::Next { time: until.max(time), timeline: name }
+                .store(&self.repository, old)
+                .await?;
+        }
+        // No `prune` is removing these now: each is the last one of its cluster.
+        let last: BTreeMap<_, _> = ends().map(|end| (end.1.cluster, end)).collect();
+        for (time, timeline) in last.into_values() {
+            Note::Previous { time, timeline }.store(&self.repository, name).await?;
+        }
+        Ok(())
+    }
+
+    /// The paths of the notes which say that a timeline must be there.
+    pub fn notes_about(&self, name: TimelineName) -> Vec<String> {
+        let is_about =
+            |note: &&Note| matches!(note, Note::Previous { timeline, .. } if *timeline == name);
+        let mut paths = Vec::new();
+        for later in &self.timelines {
+            paths.extend(later.notes.iter().filter(is_about).map(|note| note.path(later.name)));
+        }
+        paths
     }
 
     /// # Errors
@@ -91,6 +130,7 @@ impl Backup {
     pub fn only(mut self, name: &str) -> Result<Self, Error> {
         self.timelines.retain(|timeline| timeline.name.to_string() == name);
         self.orphans.clear();
+        self.lost.clear();
         if self.timelines.is_empty() {
             return Err(Error::NoTimeline(name.to_owned()));
         }

@@ -13,6 +13,7 @@ use crate::clock::Order;
 use crate::error::Error;
 use crate::format::{BaseContent, State};
 use crate::names::{Base, Millis, TimelineName, now};
+use crate::notes::Note;
 use crate::repository::{Object, Repository};
 use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_folder};
 use crate::timeline::Timeline;
@@ -40,6 +41,8 @@ pub struct Health {
     pub damaged_bases: Vec<String>,
     /// Whether users or roles have changed after that base. Then `until` is the time at which the change was seen.
     pub has_old_users: bool,
+    /// Whether such a change would not be seen, because the secret key is missing.
+    pub has_hidden_users: bool,
     /// The base that a restore will use.
     base: Base,
 }
@@ -111,6 +114,7 @@ pub(crate) struct Written {
     pub(crate) base: i64,
     /// The repository after its last stored change.
     pub(crate) end: Revision,
+    pub(crate) note: Option<Note>,
 }
 
 /// Lists a timeline, and checks its last revision.
@@ -183,6 +187,10 @@ impl Check<'_> {
                 until,
                 damaged_bases,
                 has_old_users: false,
+                has_hidden_users: timeline
+                    .states
+                    .last()
+                    .is_some_and(|state| !self.repository.can_read(&state.to_string())),
                 base,
             });
         }

@@ -1,8 +1,11 @@
-//! Finds the revisions that a timeline lacks, and why it lacks them.
+//! Finds the revisions, times and users that a timeline lacks, and why it lacks them.
+
+use etched_mvcc::Revision;
 
 use crate::backup::Backup;
 use crate::error::Error;
-use crate::format::BaseContent;
+use crate::format::{Auth, BaseContent, State};
+use crate::names::{Millis, Piece};
 use crate::notes::Note;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
@@ -24,8 +27,10 @@ pub enum GapKind {
     Skipped,
     /// They were written by a version without notes, so they may have been pruned.
     Unknown,
-    /// A later base has them, but not their times.
+    /// A later base has them, but not their times. Their pieces may never have been stored.
     WithoutTimes,
+    /// A later base has them, but the pieces with their times were lost.
+    LostTimes,
 }
 
 /// The gaps of a timeline, in ascending order.
@@ -45,43 +50,125 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
             _ => {}
         }
     }
-    let (notes, spans) = (Note::list(repository, timeline.name).await?, timeline.spans());
-    let mut gaps = Vec::new();
-    // A loss can border on revisions that a note explains.
-    let mut add = |mut first: i64, last: i64, otherwise| {
-        while first <= last {
-            let (kind, end) = reason(&notes, first).unwrap_or((otherwise, last));
-            gaps.push(Gap { first, last: end.min(last), kind });
-            first = end.min(last) + 1;
-        }
-    };
-    add(oldest, spans.first().map_or(0, |span| span.first - 1), GapKind::Lost);
+    // `prune` stores its note before it acts, and a writer afterwards. So each kind is taken from the list that is safe.
+    let Timeline { mut notes, mut pieces, .. } = Timeline::list(repository, timeline.name).await?;
+    notes.retain(|note| !note.is_stored());
+    notes.extend(timeline.notes.iter().filter(|note| note.is_stored()));
+    // A list that is made during a merge can lack pieces.
+    pieces.extend(&timeline.pieces);
+    pieces.sort_unstable();
+
+    let spans = timeline.spans();
+    let before = spans.first().map_or(0, |span| span.first - 1);
+    let mut gaps = explained(&notes, oldest, before, GapKind::Lost);
     for two in spans.windows(2) {
         let kind = if two[0].last >= noted { GapKind::Lost } else { GapKind::Unknown };
-        add(two[0].last + 1, two[1].first - 1, kind);
+        gaps.extend(explained(&notes, two[0].last + 1, two[1].first - 1, kind));
     }
     if let Some((first, last)) = timeline.missing() {
-        add(first, last, GapKind::Lost);
+        gaps.extend(explained(&notes, first, last, GapKind::Lost));
     }
-    for (span, next) in timeline.spans_of_bases().iter().zip(timeline.bases.iter().skip(1)) {
-        let first = span.last + 1;
-        if next.floor <= first && reason(&notes, first).is_none() {
-            let later = timeline.pieces.iter().find(|piece| piece.start.main > first);
-            let last = later.map_or(next.revision, |piece| next.revision.min(piece.start.main - 1));
-            add(first, last, GapKind::WithoutTimes);
+    let begin = timeline.bases.first().map_or(0, |base| base.revision + 1);
+    for (first, last) in spans.iter().flat_map(|span| holes(&pieces, span.first, span.last)) {
+        for gap in explained(&notes, first, last, GapKind::WithoutTimes) {
+            match gap.kind {
+                GapKind::Lost => gaps.push(Gap { kind: GapKind::LostTimes, ..gap }),
+                GapKind::WithoutTimes if gap.last >= begin => {
+                    gaps.push(Gap { first: gap.first.max(begin), ..gap });
+                }
+                _ => {}
+            }
         }
     }
     gaps.sort_by_key(|gap| gap.first);
     Ok(gaps)
 }
 
-/// What the notes say about a gap that begins with this revision, and the last revision for which they say so.
-fn reason(notes: &[Note], revision: i64) -> Option<(GapKind, i64)> {
-    notes.iter().find_map(|note| match *note {
-        Note::Pruned(last) if revision <= last => Some((GapKind::Pruned, last)),
-        Note::Skipped { first, last } if (first..=last).contains(&revision) => {
-            Some((GapKind::Skipped, last))
+/// The ranges within these revisions that the pieces lack. The pieces are in ascending order.
+fn holes(pieces: &[Piece], first: i64, last: i64) -> Vec<(i64, i64)> {
+    let (mut holes, mut end) = (Vec::new(), Revision::start_of(first));
+    for piece in pieces.iter().filter(|piece| piece.start < piece.end) {
+        if piece.start > end {
+            holes.push((end.main, last.min(piece.start.main - i64::from(piece.start.sub == 0))));
         }
-        _ => None,
-    })
+        end = end.max(piece.end);
+    }
+    holes.push((end.main, last));
+    holes.retain(|(first, last)| first <= last);
+    holes
+}
+
+/// Splits absent revisions by what the notes say about them.
+fn explained(notes: &[Note], mut first: i64, last: i64, otherwise: GapKind) -> Vec<Gap> {
+    let mut gaps: Vec<Gap> = Vec::new();
+    while first <= last {
+        let ranges = notes.iter().filter_map(|note| note.revisions());
+        let borders = ranges.flat_map(|(from, to)| [from - 1, to]);
+        let end = borders.filter(|border| *border >= first).fold(last, i64::min);
+        let kind = reason(notes, first).unwrap_or(otherwise);
+        match gaps.last_mut().filter(|gap| gap.kind == kind) {
+            Some(gap) => gap.last = end,
+            None => gaps.push(Gap { first, last: end, kind }),
+        }
+        first = end + 1;
+    }
+    gaps
+}
+
+/// What the notes say about an absent revision.
+fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
+    let is_about = |note: &&Note| {
+        note.revisions().is_some_and(|(first, last)| (first..=last).contains(&revision))
+    };
+    let about = || notes.iter().filter(is_about);
+    if about().any(|note| matches!(note, Note::Pruned(_))) {
+        Some(GapKind::Pruned)
+    } else if about().any(|note| note.is_stored()) {
+        // The next writer skips lost revisions that the cluster has compacted. They are still a loss.
+        Some(GapKind::Lost)
+    } else {
+        about().next().map(|_| GapKind::Skipped)
+    }
+}
+
+/// The ranges of time for which a restore may have other users or roles than the cluster had.
+///
+/// A change of them needs a state for its time, and a base for its passwords. One of the two can be lost, but a killed
+/// writer or two quick changes leave the same objects.
+///
+/// # Errors
+/// Those of reading an object, except for damage.
+pub async fn doubtful_users(
+    backup: &Backup,
+    timeline: &Timeline,
+) -> Result<Vec<(Millis, Millis)>, Error> {
+    let repository = backup.repository();
+    let known = |time, read: Result<Option<Auth>, Error>| match read {
+        Err(error) if error.is_damage() => Ok(None),
+        read => read.map(|auth| auth.map(|auth| (time, auth))),
+    };
+    let (mut bases, mut states) = (Vec::new(), Vec::new());
+    for base in &timeline.bases {
+        let read = repository.read::<BaseContent>(&base_name(timeline.name, *base)).await;
+        bases.extend(known(base.time, read.map(|content| content.auth))?);
+    }
+    for state in &timeline.states {
+        let read = repository.read::<State>(&format!("{}/states/{state}", timeline.name)).await;
+        states.extend(known(state.time, read.map(|state| state.auth))?);
+    }
+    let Some((_, end)) = timeline.times() else { return Ok(Vec::new()) };
+    let lacks = |all: &[(Millis, Auth)], auth| all.iter().all(|(_, other)| *other != auth);
+    let mut ranges = Vec::new();
+    for two in bases.windows(2) {
+        if two[0].1 != two[1].1 && lacks(&states, two[1].1) {
+            ranges.push((two[0].0, two[1].0));
+        }
+    }
+    for (at, &(time, auth)) in states.iter().enumerate() {
+        if lacks(&bases, auth) {
+            ranges.push((time, states.get(at + 1).map_or(end, |next| next.0).max(time)));
+        }
+    }
+    ranges.sort_unstable();
+    Ok(ranges)
 }

@@ -14,7 +14,7 @@
 //! | `bases/REVISION-FLOOR-TIME-ID.zst` | a base: the length of a snapshot |
 //! | `snapshots/ID/NUMBER.zst` | a part of the snapshot of this base |
 //! | `states/REVISION-TIME.zst` | what a watch does not report: members, alarms, users and roles |
-//! | `notes/KIND-...zst` | why revisions are absent, or which timeline follows |
+//! | `notes/KIND-...zst` | which revisions and timelines must be there, and why others are absent |
 //!
 //! Invariants:
 //! - An object is created whole and never changed. Its name says what it covers, so a list of names shows all gaps.
@@ -71,7 +71,7 @@ pub use encryption::Encryption;
 pub use error::Error;
 pub use etched_proto::mvccpb::KeyValue;
 pub use format::{Auth, State};
-pub use gaps::{Gap, GapKind, gaps};
+pub use gaps::{Gap, GapKind, doubtful_users, gaps};
 pub use names::{Base, Millis, Piece, StateName, TimelineName};
 pub use prune::{Keep, Pruned, prune};
 pub use repository::Repository;

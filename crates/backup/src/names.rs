@@ -119,7 +119,7 @@ fn parts<const N: usize>(name: &str) -> Option<[&str; N]> {
     parts.try_into().ok()
 }
 
-fn main_revision(text: &str) -> Option<i64> {
+pub(crate) fn main_revision(text: &str) -> Option<i64> {
     text.parse().ok().filter(|main| Revision::start_of(*main).is_possible())
 }
 

@@ -5,8 +5,9 @@
 use std::fmt;
 
 use crate::error::Error;
-use crate::names::{Millis, TimelineName};
+use crate::names::{Millis, TimelineName, main_revision};
 use crate::repository::Repository;
+use crate::timeline::Timeline;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Note {
@@ -16,6 +17,10 @@ pub(crate) enum Note {
     Skipped { first: i64, last: i64 },
     /// Another timeline began at this time.
     Next { time: Millis, timeline: TimelineName },
+    /// When this timeline began, another one had a base and ended at this time. `prune` removes the note before it.
+    Previous { time: Millis, timeline: TimelineName },
+    /// Pieces with all these revisions were stored before the note.
+    Stored { first: i64, last: i64 },
 }
 
 impl fmt::Display for Note {
@@ -24,6 +29,8 @@ impl fmt::Display for Note {
             Self::Pruned(last) => write!(f, "pruned-{last}.zst"),
             Self::Skipped { first, last } => write!(f, "skipped-{first}-{last}.zst"),
             Self::Next { time, timeline } => write!(f, "next-{time}-{timeline}.zst"),
+            Self::Previous { time, timeline } => write!(f, "previous-{time}-{timeline}.zst"),
+            Self::Stored { first, last } => write!(f, "stored-{first}-{last}.zst"),
         }
     }
 }
@@ -32,15 +39,52 @@ impl Note {
     fn read(name: &str) -> Option<Self> {
         let (kind, rest) = name.strip_suffix(".zst")?.split_once('-')?;
         Some(match (kind, rest.split_once('-')) {
-            ("pruned", None) => Self::Pruned(rest.parse().ok()?),
+            ("pruned", None) => Self::Pruned(main_revision(rest)?),
             ("skipped", Some((first, last))) => {
-                Self::Skipped { first: first.parse().ok()?, last: last.parse().ok()? }
+                Self::Skipped { first: first.parse().ok()?, last: main_revision(last)? }
             }
             ("next", Some((time, timeline))) => {
                 Self::Next { time: time.parse().ok()?, timeline: timeline.parse().ok()? }
             }
+            ("previous", Some((time, timeline))) => {
+                Self::Previous { time: time.parse().ok()?, timeline: timeline.parse().ok()? }
+            }
+            ("stored", Some((first, last))) => {
+                Self::Stored { first: first.parse().ok()?, last: main_revision(last)? }
+            }
             _ => return None,
         })
+    }
+
+    /// The first and the last revision that the note is about.
+    pub(crate) fn revisions(self) -> Option<(i64, i64)> {
+        match self {
+            Self::Pruned(last) => Some((0, last)),
+            Self::Skipped { first, last } | Self::Stored { first, last } => Some((first, last)),
+            Self::Next { .. } | Self::Previous { .. } => None,
+        }
+    }
+
+    pub(crate) fn is_stored(self) -> bool {
+        matches!(self, Self::Stored { .. })
+    }
+
+    /// Stores this note of stored revisions, and then removes those that it includes.
+    pub(crate) async fn renew(
+        self,
+        repository: &Repository,
+        timeline: &Timeline,
+    ) -> Result<(), Error> {
+        if !timeline.notes.contains(&self) {
+            self.store(repository, timeline.name).await?;
+        }
+        for old in timeline.notes.iter().filter(|old| old.is_stored() && **old != self) {
+            let both = self.revisions().zip(old.revisions());
+            if both.is_some_and(|(new, old)| new.0 <= old.0 && old.1 <= new.1) {
+                repository.delete(&old.path(timeline.name)).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn path(self, timeline: TimelineName) -> String {
@@ -79,6 +123,8 @@ mod tests {
             ("pruned-7.zst", Note::Pruned(7)),
             ("skipped-3-9.zst", Note::Skipped { first: 3, last: 9 }),
             ("next-5-0000000000000abc-0002.zst", Note::Next { time: 5, timeline }),
+            ("previous-5-0000000000000abc-0002.zst", Note::Previous { time: 5, timeline }),
+            ("stored-3-9.zst", Note::Stored { first: 3, last: 9 }),
         ] {
             assert_eq!((Note::read(name), &*note.to_string()), (Some(note), name));
         }

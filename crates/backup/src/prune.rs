@@ -16,7 +16,7 @@ use etched_mvcc::Revision;
 use crate::backup::Backup;
 use crate::check::{Depth, check_base, too_old};
 use crate::error::Error;
-use crate::names::{Base, Millis, Piece, StateName, now};
+use crate::names::{Base, Millis, Piece, StateName, TimelineName, now};
 use crate::notes::Note;
 use crate::repository::{Object, Repository};
 use crate::timeline::{Span, Timeline};
@@ -58,8 +58,8 @@ impl Old {
     /// The highest revision that may need the old bases and pieces. A piece that stays can begin below its base.
     fn last_revision(&self) -> Option<i64> {
         let of_pieces = self.pieces.iter().map(|piece| piece.end.main - 1);
-        let compacted = self.replaced_by.map(|base| base.floor - 1);
-        self.bases.iter().map(|base| base.revision).chain(of_pieces).chain(compacted).max()
+        let replaced = self.replaced_by.map(|base| base.revision);
+        self.bases.iter().map(|base| base.revision).chain(of_pieces).chain(replaced).max()
     }
 
     fn has_all_bases(&self, timeline: &Timeline) -> bool {
@@ -98,6 +98,9 @@ pub(crate) async fn prune_at(
                 }
             }
         }
+        if !old.bases.is_empty() && old.has_all_bases(timeline) {
+            pruned.objects.extend(forget(backup, timeline.name, is_dry_run).await?);
+        }
         let Pruned { bases, objects, bytes } = old_objects(repository, timeline, &old, now).await?;
         if !is_dry_run {
             remove(repository, timeline, &old, &objects).await?;
@@ -105,7 +108,27 @@ pub(crate) async fn prune_at(
         (pruned.bases, pruned.bytes) = (pruned.bases + bases, pruned.bytes + bytes);
         pruned.objects.extend(objects);
     }
+    let kept = (Millis::from(keep.hours) * HOUR).max(Millis::from(keep.days) * DAY);
+    for (name, _) in backup.lost.iter().filter(|(_, until)| **until < now - kept) {
+        pruned.objects.extend(forget(backup, *name, is_dry_run).await?);
+    }
+    // A note can be both in an old timeline and about one.
+    let mut named = BTreeSet::new();
+    pruned.objects.retain(|name| named.insert(name.clone()));
     damage.map_or(Ok(pruned), Err)
+}
+
+/// Removes the notes by which the absence of a timeline is a loss. Returns their names.
+async fn forget(
+    backup: &Backup,
+    name: TimelineName,
+    is_dry_run: bool,
+) -> Result<Vec<String>, Error> {
+    let notes = backup.notes_about(name);
+    for note in notes.iter().filter(|_| !is_dry_run) {
+        backup.repository().delete(note).await?;
+    }
+    Ok(notes)
 }
 
 /// Removes these objects, and notes that their revisions are not lost.
@@ -229,10 +252,8 @@ async fn old_objects(
     let states = old.states.iter().map(|state| format!("{name}/states/{state}"));
     let mut names: Vec<String> = bases.chain(pieces).chain(states).collect();
     if let Some(revision) = old.last_revision() {
-        let is_old = |note: &Note| match *note {
-            _ if old.has_all_bases(timeline) => true,
-            Note::Pruned(last) | Note::Skipped { last, .. } => last < revision,
-            Note::Next { .. } => false,
+        let is_old = |note: &Note| {
+            old.has_all_bases(timeline) || note.revisions().is_some_and(|(_, last)| last < revision)
         };
         let notes = Note::list(repository, name).await?;
         names.extend(notes.into_iter().filter(is_old).map(|note| note.path(name)));
@@ -259,7 +280,6 @@ async fn old_objects(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::names::TimelineName;
 
     #[test]
     fn each_moment_of_the_last_hours_and_one_moment_of_each_day_before_stay() {
@@ -279,6 +299,7 @@ mod tests {
             bases: hours.clone().step_by(12).map(base).collect(),
             pieces: hours.map(piece).collect(),
             states: Vec::new(),
+            notes: Vec::new(),
             users_at: None,
         };
         let keep = Keep { hours: 48, days: 30 };
@@ -312,6 +333,7 @@ mod tests {
             bases: vec![base(2, DAY + 1), base(3, DAY + 3), base(7, DAY + 5)],
             pieces: vec![Piece { start, end, since: DAY + 1, until: DAY + 2, checksum: None }],
             states: Vec::new(),
+            notes: Vec::new(),
             users_at: None,
         };
         for _ in 0..2 {

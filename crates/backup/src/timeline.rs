@@ -5,6 +5,7 @@ use etched_mvcc::Revision;
 use crate::clock::Order;
 use crate::error::Error;
 use crate::names::{Base, Millis, Piece, StateName, TimelineName};
+use crate::notes::Note;
 use crate::repository::{Object, Repository};
 
 /// The names of all objects of a timeline, in ascending order.
@@ -14,6 +15,8 @@ pub struct Timeline {
     pub bases: Vec<Base>,
     pub pieces: Vec<Piece>,
     pub states: Vec<StateName>,
+    /// In no order.
+    pub(crate) notes: Vec<Note>,
     /// A restore has the users of this time, and prefers the bases from before it. None stands for the newest ones.
     pub users_at: Option<Millis>,
 }
@@ -39,11 +42,13 @@ impl Timeline {
         repository: &Repository,
         name: TimelineName,
     ) -> Result<(Self, Vec<Object>), Error> {
-        // Bases first: then the list of pieces has everything that follows the last base.
+        // Pieces last: then their list has everything that a note names, or that follows the last base.
+        let notes = Note::list(repository, name).await?;
         let bases = names(&repository.objects(&format!("{name}/bases")).await?);
         let states = names(&repository.objects(&format!("{name}/states")).await?);
         let mut objects = repository.objects(&format!("{name}/changes")).await?;
-        let mut timeline = Self { name, bases, pieces: names(&objects), states, users_at: None };
+        let mut timeline =
+            Self { name, bases, pieces: names(&objects), states, notes, users_at: None };
         if timeline.missing().is_some() {
             // A list that is made during a merge may have neither the small pieces nor the large one.
             objects = repository.objects(&format!("{name}/changes")).await?;
@@ -112,11 +117,21 @@ impl Timeline {
         ranges
     }
 
-    /// The first and the last revision that are missing after the last span, if later changes are stored.
+    /// The first and the last revision that are missing after the last span, if later changes are or were stored.
     pub fn missing(&self) -> Option<(i64, i64)> {
         let end = self.end()?;
-        let next = self.pieces.iter().find(|piece| piece.start > end)?.start;
-        Some((end.main, next.main - i64::from(next.sub == 0)))
+        match self.pieces.iter().find(|piece| piece.start > end) {
+            Some(next) => Some((end.main, next.start.main - i64::from(next.start.sub == 0))),
+            None => self.last_noted().filter(|last| *last >= end.main).map(|last| (end.main, last)),
+        }
+    }
+
+    /// The last revision that a writer has noted as stored, unless it was pruned.
+    pub(crate) fn last_noted(&self) -> Option<i64> {
+        let stored = self.notes.iter().filter(|note| note.is_stored());
+        let last = stored.filter_map(|note| Some(note.revisions()?.1)).max()?;
+        let is_pruned = |note: &Note| matches!(*note, Note::Pruned(pruned) if pruned >= last);
+        (!self.notes.iter().any(is_pruned)).then_some(last)
     }
 
     /// The span with the newest revision.
@@ -252,6 +267,7 @@ mod tests {
             bases: bases.iter().map(base).collect(),
             pieces,
             states: Vec::new(),
+            notes: Vec::new(),
             users_at: None,
         }
     }

@@ -10,7 +10,7 @@ use etched_mvcc::KvHash;
 use crate::backup::Backup;
 use crate::directory::{Server, scratch_plan};
 use crate::error::Error;
-use crate::names::{Base, TimelineName};
+use crate::names::{Base, Millis, TimelineName};
 use crate::restore::{History, RestoreError, Restored, restore};
 use crate::run::cluster::{Cluster, ClusterError};
 use crate::timeline::Timeline;
@@ -25,8 +25,10 @@ pub struct Verified {
     pub is_compared: bool,
     /// Whether the restore lacks a change of users or roles.
     pub has_old_users: bool,
-    /// The revision of the cluster, if the last one of the backup was wanted and is lower.
+    /// A revision that the cluster is known to have reached, if the last one of the backup was wanted and is lower.
     pub later_revision: Option<i64>,
+    /// When the backup ends, if its last revision was wanted.
+    pub until: Option<Millis>,
 }
 
 /// The reason why a backup cannot be verified.
@@ -79,9 +81,11 @@ pub async fn verify(
         Some(_) => backup.newest(is_asked)?.ok_or(Error::NoBase)?,
         None => backup.present(is_asked)?,
     };
-    let revision = match revision {
-        Some(revision) => revision,
-        None => timeline.last_span()?.last,
+    let of_state = timeline.states.last().filter(|_| revision.is_none());
+    let reached = now.map(|now| now.revision).or(of_state.map(|state| state.revision));
+    let (revision, until) = match revision {
+        Some(revision) => (revision, None),
+        None => timeline.last_span().map(|span| (span.last, Some(span.until)))?,
     };
     // A restore needs it to choose the users.
     backup.state(timeline, revision).await?;
@@ -103,7 +107,8 @@ pub async fn verify(
                 is_compared: theirs.is_some(),
                 has_old_users: restored.old_users.is_some()
                     || now.is_some_and(|now| now.auth != restored.auth),
-                later_revision: now.map(|now| now.revision).filter(|later| *later > revision),
+                later_revision: reached.filter(|later| *later > revision),
+                until,
             }),
         },
     }

@@ -17,6 +17,7 @@ use crate::changes::follow;
 use crate::error::Error;
 use crate::format::{EncodedPiece, Fingerprint, LastChange, State, memory};
 use crate::names::{Millis, Piece, StateName, TimelineName};
+use crate::notes::Note;
 use crate::repository::Repository;
 
 /// Memory of events after which a piece must be stored. One answer of a watch may come on top.
@@ -29,6 +30,8 @@ const DELAY_MAX: Millis = 2000;
 pub struct Writer {
     repository: Repository,
     timeline: TimelineName,
+    /// Pieces have all revisions from this one to before `start`.
+    pub(crate) first: i64,
     /// The position of the first change that is not stored.
     start: Revision,
     /// The position after the last collected change.
@@ -69,6 +72,7 @@ impl Writer {
         Self {
             repository,
             timeline,
+            first: start.main,
             start,
             end: start,
             arriving: Revision::start_of(start.main),
@@ -187,6 +191,12 @@ impl Writer {
     /// The position of the first change that is not stored.
     pub(crate) fn start(&self) -> Revision {
         self.start
+    }
+
+    /// The note that names the stored revisions, if there are any.
+    pub(crate) fn note(&self) -> Option<Note> {
+        let (first, last) = (self.first, self.start.main - 1);
+        (first <= last).then_some(Note::Stored { first, last })
     }
 
     /// Whether the piece must be stored before more events are added.

@@ -58,7 +58,7 @@ const STATE_INTERVAL: Duration = Duration::from_secs(30);
 const UNSEEN_MAX: Duration = Duration::from_secs(15);
 /// Failures of TLS at the start after which the command ends. A load balancer without a server looks the same at first.
 const TLS_FAILURES_MAX: u32 = 4;
-/// Time for the last piece after a signal, and then again for the users.
+/// Time for the last piece after a signal, and then again for its note and for the users.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is backed up, and where.
@@ -114,6 +114,7 @@ pub fn run(settings: &Settings, tell: &mut dyn FnMut(&str)) -> Result<(), RunErr
             _ = terminate.recv() => Ok(()),
         };
         ended.and(running.end().await)?;
+        running.note_end().await;
         running.store_users().await;
         Ok(())
     });
@@ -233,6 +234,7 @@ impl<'t> Running<'t> {
                 error => return Err(error),
             }
             self.store_collected().await;
+            self.note_end().await;
             let was_long = began.elapsed() > PAUSE_MAX;
             pause = if was_long { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
             sleep(pause).await;
@@ -246,6 +248,14 @@ impl<'t> Running<'t> {
         match writing.store().await {
             Ok(()) => self.figures.note(writing),
             Err(error) => self.note_refusal(&error),
+        }
+    }
+
+    /// Notes the stored revisions. A failure is only counted, because no restore needs the note.
+    async fn note_end(&mut self) {
+        let Some(writing) = &mut self.writing else { return };
+        if !matches!(timeout(END_TIMEOUT, writing.note_end(&self.repository)).await, Ok(Ok(()))) {
+            self.figures.errors.add(1);
         }
     }
 

@@ -16,7 +16,6 @@ use crate::error::Error;
 use crate::fingerprint::Sample;
 use crate::format::{BaseContent, Fingerprint, LastChange, PieceContent};
 use crate::names::TimelineName;
-use crate::notes::Note;
 use crate::repository::Repository;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
@@ -115,14 +114,8 @@ pub(super) async fn open(
                     "this place has the backup of another cluster; a new timeline begins beside it",
                 );
             }
-            let ends = backup.timelines.iter().filter_map(|old| Some((old.times()?.1, old.name)));
-            if let Some((until, old)) = ends.max() {
-                let next = Note::Next { time: until.max(now.time), timeline: name };
-                if let Err(error) = next.store(repository, old).await {
-                    (report.tell)(&format!(
-                        "{error}; timeline {old} does not name the one that follows"
-                    ));
-                }
+            if let Err(error) = backup.note_begin(name, now.time).await {
+                (report.tell)(&format!("{error}; the loss of a whole timeline may not be noticed"));
             }
         }
     }
@@ -177,9 +170,15 @@ async fn continued(
     }
     let of_piece = piece.as_ref().and_then(|piece| piece.fingerprint.as_ref());
     let of_base = base.as_ref().and_then(|(_, content)| content.fingerprint.as_ref());
+    let noted = timeline.last_noted().map(|last| Revision::start_of(last + 1));
     let end = End {
         // Pieces without a base count too: a later base must not adopt those of another history.
-        revision: timeline.moments().map(|moment| moment.end).max().unwrap_or_default(),
+        revision: timeline
+            .moments()
+            .map(|moment| moment.end)
+            .chain(noted)
+            .max()
+            .unwrap_or_default(),
         raft_term: state.as_ref().map_or(0, |state| state.raft_term),
         last_change: piece.as_ref().and_then(|piece| piece.last_change.as_ref()),
         fingerprint: of_piece
@@ -196,6 +195,8 @@ async fn continued(
     let until = timeline.spans().last().map_or(now.time, |span| span.until);
     let has_stepped = until > now.time + STEP_MIN;
     let mut writer = Writer::new(repository.clone(), timeline.name, start, until);
+    // An earlier writer may have been killed before it noted its last pieces.
+    writer.first = timeline.bases.last().map_or(start.main, |base| base.revision + 1);
     let last_batch = piece.as_ref().and_then(|piece| piece.batches.last());
     writer.stored_time = last_batch.map_or(0, |batch| batch.time.min(until));
     let mut writing = Writing::new(timeline.name, writer, now);

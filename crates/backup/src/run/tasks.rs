@@ -229,7 +229,7 @@ impl Tasks {
     }
 }
 
-/// See [`Done::Checked`]. `state` is the time of the last stored state, or 0.
+/// See [`Done::Checked`]. `state` is the time of the last stored state, or 0. Also notes the stored revisions.
 async fn check_written(
     repository: &Repository,
     name: TimelineName,
@@ -246,7 +246,12 @@ async fn check_written(
     if state != 0 && timeline.states.iter().all(|stored| stored.time != state) {
         return Ok(Err(Error::Missing { name: format!("the last object of {name}/states") }));
     }
-    Ok(check_state(repository, &timeline, i64::MAX).await)
+    let has_state = check_state(repository, &timeline, i64::MAX).await;
+    // A refused note must not hide that a new state is needed.
+    if let (Some(note), Ok(true)) = (written.note, &has_state) {
+        note.renew(repository, &timeline).await?;
+    }
+    Ok(has_state)
 }
 
 /// Removes the states and the pieces without changes that have this revision and a time in the future.

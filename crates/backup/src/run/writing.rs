@@ -45,6 +45,8 @@ pub(super) struct Writing {
     /// How often in a row a compaction has kept the sample from being read.
     overtaken: u32,
     leases: Leases,
+    /// What [`note_end`](Self::note_end) has stored last.
+    noted: Option<Note>,
     /// When the last piece was stored; None if the next one must not wait.
     saved: Option<Instant>,
     /// The last known revision of the cluster, and how often the watch has reported an earlier one since it had an event.
@@ -65,6 +67,7 @@ impl Writing {
             raft_term: at.raft_term,
             overtaken: 0,
             leases: Leases::default(),
+            noted: None,
             saved: None,
             lagging: (0, 0),
         }
@@ -77,7 +80,21 @@ impl Writing {
 
     /// What the repository must have. None while a base is missing anyway.
     pub(super) fn written(&self) -> Option<Written> {
-        Some(Written { base: self.bases.revision()?, end: self.writer.start() })
+        Some(Written {
+            base: self.bases.revision()?,
+            end: self.writer.start(),
+            note: self.writer.note(),
+        })
+    }
+
+    /// Notes the stored revisions when no more may follow. Otherwise the loss of the last pieces would leave no trace.
+    pub(super) async fn note_end(&mut self, repository: &Repository) -> Result<(), Error> {
+        let note = self.written().and_then(|written| written.note);
+        if let Some(note) = note.filter(|_| note != self.noted) {
+            note.store(repository, self.timeline).await?;
+            self.noted = Some(note);
+        }
+        Ok(())
     }
 
     /// Continues after changes that the cluster has compacted.

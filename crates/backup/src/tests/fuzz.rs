@@ -109,6 +109,7 @@ fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
             bases: names(text),
             pieces: names(text),
             states: names(text),
+            notes: Vec::new(),
             users_at: None,
         };
         let spans = timeline.spans();

@@ -5,6 +5,7 @@ mod encryption;
 mod fault;
 mod fuzz;
 mod health;
+mod losses;
 mod moments;
 mod restore;
 

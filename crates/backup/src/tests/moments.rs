@@ -10,7 +10,12 @@ use crate::prune::prune_at;
 use crate::{BaseWriter, Error, Keep, Repository, TimelineName, VerifyError, Writer, verify};
 
 /// A timeline with a base at the revision `first`, and the changes up to `last`.
-async fn write_timeline(repository: &Repository, name: TimelineName, first: i64, last: i64) {
+pub(super) async fn write_timeline(
+    repository: &Repository,
+    name: TimelineName,
+    first: i64,
+    last: i64,
+) {
     let cluster = Cluster::new(last);
     let mut base = BaseWriter::new(repository.clone(), name).unwrap();
     base.write(&cluster.snapshot(first, 1)).await.unwrap();

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::fmt::Write as _;
 
-use etched_backup::{Base, Timeline};
+use etched_backup::{Base, Millis, Timeline};
 use etched_cli::cobra::ParsedArguments;
 use serde_json::{Value, json};
 
@@ -53,6 +53,11 @@ fn gaps(timeline: &Timeline) -> Vec<(i64, i64)> {
     between.chain(timeline.missing()).collect()
 }
 
+/// The pauses of at least a second. Times are shown in whole seconds.
+pub(super) fn shown_pauses(timeline: &Timeline) -> Vec<(Millis, Millis)> {
+    timeline.pauses().into_iter().filter(|(since, until)| until - since >= 1000).collect()
+}
+
 fn as_text(timeline: &Timeline) -> String {
     let mut text = format!("timeline {}\n", timeline.name);
     let mut gaps = gaps(timeline).into_iter();
@@ -70,9 +75,7 @@ fn as_text(timeline: &Timeline) -> String {
     if timeline.bases.is_empty() {
         text += "  nothing can be restored: there is no base yet\n";
     }
-    let mut pauses = timeline.pauses();
-    // Times are shown in whole seconds.
-    pauses.retain(|(since, until)| until - since >= 1000);
+    let pauses = shown_pauses(timeline);
     let hidden = pauses.len().saturating_sub(PAUSES_MAX);
     if hidden > 0 {
         let _ = writeln!(text, "  earlier pauses, which -w json shows: {hidden}");

@@ -35,7 +35,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
     let began = std::time::Instant::now();
     let checked = with_backup(given, usage, async |backup| health(&backup, depth).await)?;
-    let Health { revision, until, damaged_bases, has_old_users, .. } = checked;
+    let Health { revision, until, damaged_bases, has_old_users, has_hidden_users, .. } = checked;
     if has_old_users {
         eprintln!("warning: a change of users, roles or passwords is missing from the backup");
     }
@@ -62,11 +62,19 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     }
     Ok(match is_json {
         true => {
-            let status = json!({ "revision": revision, "until": until, "behindSeconds": seconds });
+            let status = json!({
+                "revision": revision,
+                "until": until,
+                "behindSeconds": seconds,
+                "areUsersChecked": !has_hidden_users,
+            });
             format!("{status}\n")
         }
         false if depth == Depth::Names => format!(
             "revision {revision}, complete until {until}, {seconds} s ago; the contents were not checked\n"
+        ),
+        false if has_hidden_users => format!(
+            "revision {revision}, complete until {until}, {seconds} s ago; without --identity, changes of users were not checked\n"
         ),
         false => format!("revision {revision}, complete until {until}, {seconds} s ago\n"),
     })

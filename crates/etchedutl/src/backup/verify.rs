@@ -1,10 +1,17 @@
 //! `etchedutl backup verify`.
 
-use etched_backup::{Backup, Error, Gap, GapKind, Timeline, Verified, gaps, verify, verify_base};
+use std::fmt::Write as _;
+
+use etched_backup::{
+    Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, doubtful_users, gaps, verify,
+    verify_base,
+};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use serde_json::json;
 
-use super::{FROM, IDENTITY, TIMELINE, flag, is_json, show, time, with_backup};
+use super::list::shown_pauses;
+use super::moment::doubtful;
+use super::{FROM, IDENTITY, TIMELINE, first_second, flag, is_json, show, time, with_backup};
 use crate::Failure;
 use crate::access::{self, named_access};
 use crate::usage::joined;
@@ -15,7 +22,7 @@ const ALL: Flag = flag(
     "all",
     Kind::Switch,
     "",
-    "First restore each base, with the changes up to the next one, and fail if revisions were lost",
+    "First restore each base, with the changes up to the next one, and fail if revisions, their times or timelines were lost",
 );
 pub(super) const FLAGS: [Flag; 19] =
     joined(&[&[FROM, IDENTITY, TIMELINE, REVISION, ALL], &access::FLAGS]);
@@ -31,12 +38,12 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         }
         verify(&backup, revision, access.as_ref()).await.map_err(|error| error.to_string())
     })?;
-    let Verified { timeline, hash, is_compared, has_old_users, later_revision } = verified;
+    let Verified { timeline, hash, is_compared, has_old_users, later_revision, until } = verified;
     if has_old_users {
         eprintln!("warning: a change of users, roles or passwords is missing from the backup");
     }
     if let Some(later) = later_revision {
-        eprintln!("warning: the backup is behind the cluster, which has revision {later}");
+        eprintln!("warning: the backup is behind the cluster, which has reached revision {later}");
     }
     if is_json {
         let verified = json!({
@@ -47,6 +54,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             "isCompared": is_compared,
             "hasOldUsers": has_old_users,
             "laterRevision": later_revision,
+            "until": until.map(time),
         });
         return Ok(format!("{verified}\n"));
     }
@@ -54,8 +62,11 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
         true => "the cluster has the same hash",
         false => "it was not compared with a cluster, because there is no --endpoints",
     };
+    let end = until.filter(|_| !is_compared).map(time).map_or_else(String::new, |until| {
+        format!("the backup ends at {until}; it cannot show whether the cluster changed later\n")
+    });
     Ok(format!(
-        "revision {} can be restored; its hash is {}\n{compared}\n",
+        "revision {} can be restored; its hash is {}\n{compared}\n{end}",
         hash.revision, hash.hash
     ))
 }
@@ -92,8 +103,18 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
             eprintln!("warning: timeline {} has no base, so it cannot be restored", timeline.name);
         }
         for gap in gaps(backup, timeline).await.map_err(|error| error.to_string())? {
-            has_losses |= gap.kind == GapKind::Lost;
+            has_losses |= matches!(gap.kind, GapKind::Lost | GapKind::LostTimes);
             eprintln!("{}", gap_text(timeline, gap));
+        }
+        // A base that cannot be read has its own line, and must not end the report.
+        match doubtful_users(backup, timeline).await {
+            Ok(ranges) => report_users(timeline, &ranges),
+            Err(error) => {
+                eprintln!("warning: the users of {} were not checked: {error}", timeline.name)
+            }
+        }
+        if !is_json {
+            let _ = show::print(&extent_text(timeline));
         }
     }
     match failed {
@@ -103,10 +124,57 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
     }
 }
 
-/// Returns whether a timeline is missing between two others of its cluster. `prune` removes the older ones first, unless
-/// they have no base.
+fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
+    for &(since, until) in ranges {
+        let (name, since, until) = (timeline.name, time(since), first_second(until));
+        eprintln!(
+            "warning: timeline {name}: a change of users or roles between {since} and {until} is missing, so a restore of that time may have other ones"
+        );
+    }
+}
+
+/// Says which revisions and times the result holds for.
+fn extent_text(timeline: &Timeline) -> String {
+    let (name, mut text) = (timeline.name, String::new());
+    for Span { first, last, since, until } in timeline.spans() {
+        let (since, until) = (time(since), time(until));
+        let _ = writeln!(
+            text,
+            "timeline {name} has revisions {first} to {last}, and times from {since} to {until}"
+        );
+    }
+    let pauses = shown_pauses(timeline).into_iter();
+    if let Some((since, until)) = pauses.max_by_key(|(since, until)| until - since) {
+        let (since, until) = (time(since), first_second(until));
+        let _ = writeln!(
+            text,
+            "timeline {name} has no moments between {since} and {until}, so --at gives the state before; \"backup list\" shows shorter pauses"
+        );
+    }
+    for range in timeline.doubtful_times() {
+        let _ = writeln!(text, "timeline {name}: {}", doubtful(range));
+    }
+    text
+}
+
+/// Returns whether a timeline is missing that a note names, or that lies between two others of its cluster. `prune`
+/// removes the older ones first, unless they have no base.
 fn report_lost_timelines(backup: &Backup) -> bool {
-    let mut is_lost = false;
+    for (name, until) in &backup.lost {
+        let (until, notes) = (time(*until), backup.notes_about(*name).join(" and "));
+        eprintln!(
+            "timeline {name} is missing, with its data until {until}; if it was removed on purpose, remove {notes} too"
+        );
+    }
+    for cluster in backup.timelines.chunk_by(|one, two| one.name.cluster == two.name.cluster) {
+        let first = cluster[0].name;
+        if first.serial > 1 && backup.lost.is_empty() {
+            eprintln!(
+                "the timelines before {first} were not checked: they are pruned, missing or not chosen"
+            );
+        }
+    }
+    let mut is_lost = !backup.lost.is_empty();
     for two in backup.timelines.windows(2).filter(|two| !two[0].bases.is_empty()) {
         let (older, newer) = (two[0].name, two[1].name);
         if older.cluster == newer.cluster && newer.serial - older.serial > 1 {
@@ -120,9 +188,12 @@ fn report_lost_timelines(backup: &Backup) -> bool {
 fn gap_text(timeline: &Timeline, Gap { first, last, kind }: Gap) -> String {
     let what = match kind {
         GapKind::Lost => "are missing, and cannot be restored",
-        GapKind::Pruned => "were pruned",
+        GapKind::Pruned => "were pruned; a loss among them would look the same",
         GapKind::Skipped => "are missing: the cluster compacted them before they were backed up",
         GapKind::Unknown => "are missing: they were pruned, lost or never stored",
+        GapKind::LostTimes => {
+            "are missing from the pieces, which were lost: --revision finds them, but --at does not"
+        }
         GapKind::WithoutTimes => {
             "are missing from the pieces: --revision finds them, but --at does not"
         }

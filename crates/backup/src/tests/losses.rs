@@ -1,0 +1,177 @@
+//! Lost objects are noticed, and objects that were pruned or never stored are not called lost.
+
+use std::fs::{remove_dir_all, remove_file};
+
+use etched_mvcc::Revision;
+
+use super::cluster::Cluster;
+use super::moments::write_timeline;
+use super::{NAME, folder, objects, open, run, time, write_base, write_changes};
+use crate::GapKind::{Lost, LostTimes, Pruned, Skipped, WithoutTimes};
+use crate::merge::merge;
+use crate::notes::Note;
+use crate::prune::prune_at;
+use crate::{
+    Depth, Error, GapKind, Keep, Repository, State, TimelineName, Writer, gaps, health, verify,
+};
+
+const NOTHING: Keep = Keep { hours: 0, days: 0 };
+
+/// A base at revision 20, a piece for each revision from 21 to 25, and their note.
+async fn write_noted(repository: &Repository, cluster: &Cluster) -> Writer {
+    write_base(repository, cluster, 20, 10).await.unwrap();
+    let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
+    for revision in 21..=25 {
+        write_changes(&mut writer, cluster, revision, 1000).await.unwrap();
+        note(repository, &writer).await;
+    }
+    writer
+}
+
+async fn note(repository: &Repository, writer: &Writer) {
+    writer.note().unwrap().renew(repository, &open(repository).await.1).await.unwrap();
+}
+
+async fn found(repository: &Repository) -> Vec<(i64, i64, GapKind)> {
+    let (backup, timeline) = open(repository).await;
+    let gaps = gaps(&backup, &timeline).await.unwrap();
+    gaps.iter().map(|gap| (gap.first, gap.last, gap.kind)).collect()
+}
+
+async fn prune(repository: &Repository, keep: Keep) {
+    prune_at(&open(repository).await.0, keep, false, time(100)).await.unwrap();
+}
+
+#[test]
+fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
+    let ((folder, repository), cluster) = (folder(), Cluster::new(50));
+    run(async {
+        write_noted(&repository, &cluster).await;
+        assert_eq!(found(&repository).await, []);
+        for piece in &objects(folder.path(), "changes")[3..] {
+            remove_file(piece).unwrap();
+        }
+        assert_eq!(found(&repository).await, [(24, 25, Lost)]);
+        let (backup, _) = open(&repository).await;
+        let status = health(&backup, Depth::Names).await;
+        assert!(matches!(status, Err(Error::MissingRevisions { first: 24, last: 25 })));
+        assert_eq!(verify(&backup, Some(23), None).await.unwrap().hash.revision, 23);
+        Note::Skipped { first: 24, last: 40 }.store(&repository, NAME).await.unwrap();
+        write_base(&repository, &cluster, 40, 30).await.unwrap();
+        assert_eq!(found(&repository).await, [(24, 25, Lost), (26, 29, Skipped)]);
+        prune(&repository, NOTHING).await;
+        assert_eq!(found(&repository).await, [(10, 29, Pruned)]);
+        assert_eq!(open(&repository).await.1.notes.iter().find(|note| note.is_stored()), None);
+    });
+}
+
+#[test]
+fn lost_times_are_a_loss_until_prune_has_passed_them() {
+    let ((folder, repository), cluster) = (folder(), Cluster::new(50));
+    run(async {
+        write_noted(&repository, &cluster).await;
+        write_base(&repository, &cluster, 25, 10).await.unwrap();
+        let pieces = objects(folder.path(), "changes");
+        for at in [0, 3, 4] {
+            remove_file(&pieces[at]).unwrap();
+        }
+        let lost = [(21, 21, LostTimes), (24, 25, LostTimes)];
+        assert_eq!(found(&repository).await, lost);
+        remove_file(&objects(folder.path(), "bases")[0]).unwrap();
+        assert_eq!(found(&repository).await, lost, "without the first base");
+        prune(&repository, NOTHING).await;
+        assert_eq!(found(&repository).await, []);
+    });
+}
+
+#[test]
+fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
+    let ((_folder, repository), cluster) = (folder(), Cluster::new(50));
+    run(async {
+        let mut killed = write_noted(&repository, &cluster).await;
+        killed.add(cluster.events(26), true, time(26)).unwrap();
+        note(&repository, &killed).await;
+        write_base(&repository, &cluster, 30, 10).await.unwrap();
+        let mut next = Writer::new(repository.clone(), NAME, Revision::start_of(31), time(30));
+        assert_eq!(next.note(), None);
+        write_changes(&mut next, &cluster, 40, 2).await.unwrap();
+        note(&repository, &next).await;
+        assert_eq!(found(&repository).await, [(26, 30, WithoutTimes)]);
+        assert_eq!(open(&repository).await.1.notes.len(), 2, "one for each writer");
+    });
+}
+
+#[test]
+fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
+    let ((_folder, repository), cluster) = (folder(), Cluster::new(50));
+    run(async {
+        let mut writer = write_noted(&repository, &cluster).await;
+        write_base(&repository, &cluster, 30, 10).await.unwrap();
+        let (backup, mut listed) = open(&repository).await;
+        merge(&repository, NAME, &listed.pieces).await.unwrap();
+        // The list has missed both this piece and the merged one.
+        listed.pieces.remove(1);
+        write_changes(&mut writer, &cluster, 40, 2).await.unwrap();
+        note(&repository, &writer).await;
+        assert_eq!(gaps(&backup, &listed).await.unwrap(), []);
+        prune(&repository, NOTHING).await;
+        assert_eq!(gaps(&backup, &listed).await.unwrap(), []);
+        assert_eq!(found(&repository).await, []);
+    });
+}
+
+#[test]
+fn a_backup_without_notes_says_where_it_ends_and_that_the_cluster_went_on() {
+    let (_folder, repository) = folder();
+    run(async {
+        write_timeline(&repository, NAME, 20, 30).await;
+        let writer = Writer::new(repository.clone(), NAME, Revision::start_of(31), time(30));
+        writer
+            .save_state(&State { revision: 33, time: time(33), ..State::default() })
+            .await
+            .unwrap();
+        let verified = verify(&open(&repository).await.0, None, None).await.unwrap();
+        assert_eq!((verified.until, verified.later_revision), (Some(time(30)), Some(33)));
+        assert_eq!(found(&repository).await, []);
+    });
+}
+
+async fn write_two_timelines(repository: &Repository, next: TimelineName) {
+    write_timeline(repository, NAME, 20, 30).await;
+    open(repository).await.0.note_begin(next, time(40)).await.unwrap();
+    write_timeline(repository, next, 40, 50).await;
+    assert!(open(repository).await.0.lost.is_empty());
+}
+
+#[test]
+fn the_oldest_timeline_is_lost_until_prune_has_passed_it() {
+    let (same, other) = (TimelineName { serial: 2, ..NAME }, TimelineName { cluster: 1, ..NAME });
+    for (next, part) in [(same, ""), (same, "bases"), (other, "")] {
+        let (folder, repository) = folder();
+        run(async {
+            write_two_timelines(&repository, next).await;
+            remove_dir_all(folder.path().join(NAME.to_string()).join(part)).unwrap();
+            prune(&repository, Keep { hours: 0, days: 1 }).await;
+            let (backup, _) = open(&repository).await;
+            assert_eq!(backup.lost, [(NAME, time(30))].into());
+            assert!(backup.only(&next.to_string()).unwrap().lost.is_empty());
+            prune(&repository, NOTHING).await;
+            assert!(open(&repository).await.0.lost.is_empty());
+        });
+    }
+}
+
+#[test]
+fn a_pruned_timeline_is_not_lost_wherever_prune_is_killed() {
+    let (_folder, repository) = folder();
+    run(async {
+        write_two_timelines(&repository, TimelineName { serial: 2, ..NAME }).await;
+        let planned = prune_at(&open(&repository).await.0, NOTHING, true, time(100)).await.unwrap();
+        assert_eq!(open(&repository).await.0.notes_about(NAME).len(), 1);
+        for name in planned.objects {
+            repository.delete(&name).await.unwrap();
+            assert!(open(&repository).await.0.lost.is_empty(), "after {name}");
+        }
+        assert_eq!(open(&repository).await.0.timelines.len(), 1);
+    });
+}
