@@ -284,7 +284,10 @@ func TestABackupIsEncryptedWithPublicKeysAndCheckedWithoutAKey(t *testing.T) {
 				t.Skip("[needs age]")
 			}
 			for _, path := range b.objects(t, "changes/*.age") {
-				object, err := exec.Command("age", "-d", "-i", identity, path).Output()
+				// age refuses the byte order mark in the file of the key.
+				command := exec.Command("age", "-d", "-i", "-", path)
+				command.Stdin = strings.NewReader(secretAgeKey)
+				object, err := command.Output()
 				require.NoError(t, err)
 				require.Equal(t, "ebk1", string(object[8:12]))
 			}
