@@ -5,6 +5,7 @@
 mod comparing;
 mod facts;
 mod files;
+mod full_disk;
 mod helping;
 mod lines;
 mod monitoring;

@@ -1,0 +1,91 @@
+//! When a member with a full disk raises the alarm, when it leaves, and when it returns.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_proto::etcdserverpb::AlarmType;
+
+use super::others::{CLUSTER, assert_has, member, view};
+use super::running::{Running, pass, with_member};
+use super::stopped::Stopped;
+use crate::integrity::repair::full_member;
+use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
+use crate::state::repair::damage::{Finding, FullDisk};
+use crate::state::repair::protocol::{ClusterView, STATUS, Status, StatusRequest};
+
+fn short(id: u64) -> ClusterView {
+    ClusterView { has_little_space: true, ..view(id) }
+}
+
+impl Running {
+    /// Member 2 has space.
+    async fn fill_disk_beside(&self, third: ClusterView) {
+        self.others.run(view(2));
+        self.others.run(third);
+        let (shared, files) = (Arc::clone(&self.shared), self.files.clone());
+        tokio::task::spawn_local(async move { full_member::run(&shared, &files).await });
+        pass(100).await;
+        self.shared.store.disk.commit_refused();
+        self.files.disk.set_left_for_store(Some(0));
+        self.shared.report_full_disk();
+        pass(1000).await;
+    }
+
+    fn has_left_and_alarm(&self) -> (bool, bool) {
+        (self.shared.repair.finding.get().is_some(), self.shared.has_nospace_alarm())
+    }
+}
+
+#[test]
+fn a_full_member_leaves_only_if_the_other_voters_are_a_quorum_with_space() {
+    for (gates, third, is_learner, leaves) in [
+        (&[][..], view(3), false, true),
+        (&[SelfRepair], view(3), false, false),
+        (&[], view(3), true, false),
+        (&[], short(3), false, false),
+        (&[], ClusterView { cluster_id: CLUSTER + 1, ..view(3) }, false, false),
+        (&[], view(4), false, false),
+    ] {
+        with_member(gates, async |member| {
+            member.change(3, |third| third.is_learner = is_learner);
+            member.fill_disk_beside(third).await;
+            assert_eq!(member.has_left_and_alarm(), (leaves, !leaves));
+        });
+    }
+}
+
+#[test]
+fn a_member_that_leaves_disarms_only_its_own_alarm() {
+    for (gates, is_manual, stays) in
+        [(&[][..], false, false), (&[], true, true), (&[AutoDisarm], false, true)]
+    {
+        with_member(gates, async |member| {
+            let manual = is_manual.then_some((1, AlarmType::Nospace as i32));
+            member.shared.cluster.write().alarms.extend(manual);
+            member.fill_disk_beside(short(3)).await;
+            let status = member.json(STATUS, &StatusRequest::default()).await;
+            assert!(matches!(status, Ok(Status::Running(view)) if view.has_little_space));
+            member.others.run(view(3));
+            pass(3000).await;
+            assert_eq!(member.has_left_and_alarm(), (true, stays));
+        });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_member_returns_for_space_for_the_quorum_or_after_five_minutes() {
+    for (third, gained_mib, seconds) in [(view(3), 8, 0), (short(3), 0, 0), (view(3), 7, 300)] {
+        let mut stopped = Stopped::with_data(&[]);
+        stopped.patience = Duration::from_mins(6);
+        stopped.others.run(view(2));
+        stopped.others.run(third);
+        let free_bytes = stopped.files.free_bytes() - (gained_mib << 20);
+        let found =
+            FullDisk { cluster_id: CLUSTER, members: (1..=3).map(member).collect(), free_bytes };
+        assert_has(
+            &stopped.prepare(&mut stopped.start(Some(Finding::FullDisk(found)))).await,
+            "starts",
+        );
+        assert_eq!(stopped.waited().as_secs(), seconds);
+    }
+}
