@@ -218,6 +218,8 @@ func TestAVolumeWithScatteredFreePagesGetsFullAndFreeAgain(t *testing.T) {
 	require.ErrorIs(t, u.write("c", 0, 20_000, volumeBytes), rpctypes.ErrNoSpace)
 	awaitRest(t, u.members[0], 3*time.Second)
 	u.members[0].Kill()
+	// A crash can come between the alarm and this file.
+	require.NoError(t, os.RemoveAll(filepath.Join(u.members[0].DataDir, "member", "own-alarm")))
 	u.members[0].Restart(t)
 	u.check()
 	u.remove("b")

@@ -42,11 +42,6 @@ impl OwnAlarm {
         state.is_own = (!state.was_disarmed).then_some(true);
     }
 
-    /// Whether the cluster may have an alarm that is the member's own. A full member may not have applied it.
-    pub(crate) fn may_stand(&self, is_active: bool, now: Instant) -> bool {
-        self.is_own(is_active, now) || !is_active && self.0.lock().proposed.is_some()
-    }
-
     /// Whether the alarm is active, and the member's own.
     pub(crate) fn is_own(&self, is_active: bool, now: Instant) -> bool {
         let State { proposed, is_own, .. } = &mut *self.0.lock();

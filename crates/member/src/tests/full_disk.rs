@@ -6,7 +6,7 @@ use std::time::Duration;
 use etched_proto::etcdserverpb::AlarmType;
 
 use super::others::{CLUSTER, assert_has, member, view};
-use super::running::{Running, pass, with_member};
+use super::running::{Running, caller, pass, with_member};
 use super::stopped::Stopped;
 use crate::integrity::repair::full_member;
 use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
@@ -55,19 +55,30 @@ fn a_full_member_leaves_only_if_the_other_voters_are_a_quorum_with_space() {
 }
 
 #[test]
-fn a_member_that_leaves_disarms_only_its_own_alarm() {
-    for (gates, is_manual, stays) in
-        [(&[][..], false, false), (&[], true, true), (&[AutoDisarm], false, true)]
-    {
+fn a_full_learner_raises_no_alarm() {
+    with_member(&[], async |member| {
+        member.change(1, |own| own.is_learner = true);
+        member.fill_disk_beside(short(3)).await;
+        assert_eq!(member.has_left_and_alarm(), (true, false));
+    });
+}
+
+#[test]
+fn a_member_leaves_only_when_the_others_have_seen_its_alarm_disarmed() {
+    for (gates, keeps) in [(&[][..], false), (&[AutoDisarm], true)] {
         with_member(gates, async |member| {
-            let manual = is_manual.then_some((1, AlarmType::Nospace as i32));
-            member.shared.cluster.write().alarms.extend(manual);
             member.fill_disk_beside(short(3)).await;
+            let alarms = vec![(1, AlarmType::Nospace as i32)];
             let status = member.json(STATUS, &StatusRequest::default()).await;
-            assert!(matches!(status, Ok(Status::Running(view)) if view.has_little_space));
+            assert!(
+                matches!(status, Ok(Status::Running(view)) if view.has_little_space && view.alarms == alarms)
+            );
+            member.others.run(ClusterView { alarms, ..view(3) });
+            pass(3000).await;
+            assert_eq!(member.has_left_and_alarm(), (keeps, keeps));
             member.others.run(view(3));
             pass(3000).await;
-            assert_eq!(member.has_left_and_alarm(), (true, stays));
+            assert_eq!(member.has_left_and_alarm(), (true, keeps));
         });
     }
 }
@@ -80,8 +91,7 @@ async fn a_full_member_returns_for_space_for_the_quorum_or_after_five_minutes() 
         stopped.others.run(view(2));
         stopped.others.run(third);
         let free_bytes = stopped.files.free_bytes() - (gained_mib << 20);
-        let found =
-            FullDisk { cluster_id: CLUSTER, members: (1..=3).map(member).collect(), free_bytes };
+        let found = FullDisk { own: caller(1), members: (1..=3).map(member).collect(), free_bytes };
         assert_has(
             &stopped.prepare(&mut stopped.start(Some(Finding::FullDisk(found)))).await,
             "starts",

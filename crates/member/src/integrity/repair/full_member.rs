@@ -16,11 +16,12 @@ use etched_wal::disk::Disk;
 use prost::Message as _;
 
 use super::monitor;
-use crate::state::clock;
+use crate::jobs::upkeep::alarm;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::state::repair::damage::{Finding, FullDisk};
 use crate::state::repair::files::RepairFiles;
+use crate::state::repair::survey::Survey;
 
 /// The pause between two surveys. A follower has this time to free space, as one that replays a compaction does.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -34,41 +35,41 @@ pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
         let (mut has_waited, mut free_bytes) = (false, u64::MAX);
         while disk.lacks_space() {
             free_bytes = free_bytes.min(files.free_bytes());
-            let (cluster_id, members) = (shared.cluster_id, shared.members());
+            let members = shared.members();
             let others = monitor::urls_of_others(shared);
             let survey = monitor::ask(&shared.config, &shared.peers, &others).await;
-            let is_spared = survey.is_quorum_with_space(cluster_id, &members);
+            let found = FullDisk { own: shared.as_caller(), members, free_bytes };
+            let is_spared = survey.can_spare(&found);
+            if !is_spared && disk.holds_alarm.load(Ordering::Acquire) {
+                // The member may restart before it can apply its alarm.
+                alarm::note_own(&shared.lifecycle.threads, &files.paths, true).await;
+            }
             disk.holds_alarm.store(is_spared, Ordering::Release);
             if !is_spared {
                 shared.raise(AlarmType::Nospace);
             } else if disk.lacks_space()
                 && (has_waited || shared.is_leader())
-                && withdraw_alarm(shared).await
+                && withdraw_alarm(shared, &survey).await
             {
-                return shared.stop_for(Finding::FullDisk(FullDisk {
-                    cluster_id,
-                    members,
-                    free_bytes,
-                }));
+                return shared.stop_for(Finding::FullDisk(found));
             }
             has_waited = true;
             tokio::time::sleep(INTERVAL).await;
         }
+        // Refused clients wait for an alarm that will not come.
+        shared.raft.alarm_raised.notify_waiters();
     }
 }
 
-/// Disarms an alarm that this member raised while the others needed it. Returns false if there is no leader for that.
-async fn withdraw_alarm(shared: &MemberState) -> bool {
-    let (member_id, alarm) = (shared.member_id, AlarmType::Nospace as i32);
-    let is_active = shared.cluster().alarms.contains(&(member_id, alarm));
-    if !shared.config.has(Gate::AutoDisarm)
-        || !shared.store.own_alarm.may_stand(is_active, clock::now())
-    {
+/// Disarms the alarm of this member, of which a member that takes no entries may know nothing. Returns false if the
+/// next survey has to confirm that.
+async fn withdraw_alarm(shared: &MemberState, survey: &Survey) -> bool {
+    if !shared.config.has(Gate::AutoDisarm) {
         return true;
     }
+    let (member_id, alarm) = (shared.member_id, AlarmType::Nospace as i32);
     let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
     let outcome = shared.propose_as_server(Field::Alarm, &request.encode_to_vec());
-    // A member that takes no entries does not learn the outcome.
-    let _ = tokio::time::timeout(shared.config.request_timeout(), outcome).await;
-    shared.leader() != 0
+    let _ = tokio::time::timeout(shared.config.election_timeout, outcome).await;
+    shared.leader() != 0 && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
 }

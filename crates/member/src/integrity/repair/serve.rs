@@ -19,6 +19,10 @@ use crate::state::repair::protocol::{
 use crate::state::repair::refusal::Refusal;
 use crate::state::repair::survey;
 
+/// So many bytes may wait for the flusher with 128 MiB of free space. With less, etcd soon exits. Members with equal
+/// volumes should be this near to each other when the first one is full.
+const LITTLE_FITTING_BYTES: usize = 16 << 20;
+
 /// The body of a successful response.
 pub enum Answer {
     Json(String),
@@ -86,6 +90,7 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
     let read = tokio::time::timeout(config.election_timeout, shared.wait_for_linearizable_read());
     let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
     let (members, history) = (shared.members(), shared.history());
+    let alarms = shared.cluster().alarms.iter().copied().collect();
     let removals = repair.removals.lock().clone();
     Status::Running(ClusterView {
         cluster_id: shared.cluster_id,
@@ -100,7 +105,9 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         history: config.has(Gate::SelfRepair).then_some(history),
         last_index: shared.raft.replayed.max(shared.log_position().commit),
         removals,
-        has_little_space: shared.store.flush.has_little_space() || shared.store.disk.lacks_space(),
+        alarms,
+        has_little_space: shared.store.flush.fitting_bytes() < LITTLE_FITTING_BYTES
+            || shared.store.disk.lacks_space(),
         applied: repair.applied.lock().clone(),
     })
 }

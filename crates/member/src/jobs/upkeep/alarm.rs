@@ -71,7 +71,12 @@ pub(crate) async fn run(
     let paths = config.paths();
     let was_own = on_thread(threads, &paths, |paths| paths.own_alarm().exists()).await;
     let mut is_noted = was_own.unwrap_or_default();
-    if is_noted {
+    // A crash or the full disk itself may have prevented the file.
+    let is_active = || proposer.cluster().alarms.contains(&(proposer.member_id(), NOSPACE));
+    if is_noted
+        || is_active()
+            && on_thread(threads, store, |store| disk_has_space(store)).await == Some(false)
+    {
         store.own_alarm.resume();
     }
     // Without the gate the file is still kept up to date, for a later start with the gate.
@@ -79,12 +84,10 @@ pub(crate) async fn run(
     let (mut countdown, mut was_own) = (Countdown::new(), false);
     loop {
         let raised = proposer.alarm_raised();
-        let is_active = proposer.cluster().alarms.contains(&(proposer.member_id(), NOSPACE));
-        let is_own = store.own_alarm.is_own(is_active, clock::now());
+        let is_own = store.own_alarm.is_own(is_active(), clock::now());
         if is_own != is_noted {
             // After an error, the next tick tries again.
-            let noted = on_thread(threads, &paths, move |paths| note(paths, is_own)).await;
-            is_noted ^= matches!(noted, Some(Ok(())));
+            is_noted ^= note_own(threads, &paths, is_own).await;
         }
         if !std::mem::replace(&mut was_own, is_own) && is_own {
             countdown.raised(store.live_bytes());
@@ -99,7 +102,11 @@ pub(crate) async fn run(
     }
 }
 
-/// Creates or removes the file that says that the alarm is the member's own.
+/// Creates or removes the file that says that the alarm is the member's own. Returns whether that has worked.
+pub(crate) async fn note_own(threads: &Threads, paths: &Paths, is_own: bool) -> bool {
+    matches!(on_thread(threads, paths, move |paths| note(paths, is_own)).await, Some(Ok(())))
+}
+
 fn note(paths: &Paths, is_own: bool) -> io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let changed = match is_own {

@@ -22,7 +22,7 @@ pub(super) fn step<D: Disk>(
     let free = round.files.free_bytes();
     if free.saturating_sub(found.free_bytes) >= GAINED_BYTES
         || clock::since(round.began) >= RETRY
-        || !survey.is_quorum_with_space(found.cluster_id, &found.members)
+        || !survey.can_spare(found)
     {
         return Step::Start;
     }

@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
+use super::protocol::Caller;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 
@@ -71,7 +72,7 @@ pub enum Finding {
 /// What a member knew when it stopped for a full disk. The file `peers` may be out of date on such a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FullDisk {
-    pub(crate) cluster_id: u64,
+    pub(crate) own: Caller,
     pub(crate) members: Vec<Member>,
     pub(crate) free_bytes: u64,
 }

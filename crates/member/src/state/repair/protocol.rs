@@ -97,6 +97,8 @@ pub struct ClusterView {
     pub removals: Removals,
     /// Its disk is full, or nearly so.
     pub has_little_space: bool,
+    /// The member and the type of each active alarm.
+    pub alarms: Vec<(u64, i32)>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use futures_util::future::join_all;
 
+use super::damage::FullDisk;
 use super::files::Peers;
 use super::history::History;
 use super::protocol::{
@@ -98,14 +99,16 @@ impl Survey {
         })
     }
 
-    /// Whether those that run and have enough space are a quorum of `members`. etcd does not tell its space, and counts.
-    pub(crate) fn is_quorum_with_space(&self, cluster_id: u64, members: &[Member]) -> bool {
+    /// Whether the cluster can go on without a full member: that one is a learner, or those that run and have enough
+    /// space are a quorum. etcd does not tell its space, and counts.
+    pub(crate) fn can_spare(&self, FullDisk { own, members, .. }: &FullDisk) -> bool {
         let counts = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
-            matches!(status, Ok(Status::Running(view)) if view.cluster_id == cluster_id && !view.has_little_space)
+            matches!(status, Ok(Status::Running(view)) if view.cluster_id == own.cluster_id && !view.has_little_space)
                 && at(members, urls).is_some_and(|member| !member.is_learner)
         };
         let voters = members.iter().filter(|member| !member.is_learner).count();
         self.0.iter().filter(counts).count() > voters / 2
+            || members.iter().any(|member| member.id == own.member_id && member.is_learner)
     }
 
     /// Whether all others run, and none of them `can` help.
