@@ -218,8 +218,6 @@ func TestAVolumeWithScatteredFreePagesGetsFullAndFreeAgain(t *testing.T) {
 	require.ErrorIs(t, u.write("c", 0, 20_000, volumeBytes), rpctypes.ErrNoSpace)
 	awaitRest(t, u.members[0], 3*time.Second)
 	u.members[0].Kill()
-	// A crash can come between the alarm and this file.
-	require.NoError(t, os.RemoveAll(filepath.Join(u.members[0].DataDir, "member", "own-alarm")))
 	u.members[0].Restart(t)
 	u.check()
 	u.remove("b")
@@ -250,6 +248,24 @@ func TestDeletionsWorkAfterARestartWhileAnotherProgramTakesAllSpaceThatGetsFree(
 		u.remove(string(group))
 		u.check()
 	}
+}
+
+// A crash can come between the alarm and the file that calls it the member's own.
+func TestAServerThatStartsOnAFullDiskDisarmsItsAlarmWhenThereIsSpace(t *testing.T) {
+	u := onVolumes(t, []Kind{Etched}, 2*volumeBytes, 1)
+	server := u.members[0]
+	request := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: id(t, server), Alarm: pb.AlarmType_NOSPACE}
+	_, err := pb.NewMaintenanceClient(server.Dial(t)).Alarm(soon(t), request)
+	require.NoError(t, err)
+	server.Stop(t)
+	giveBack := takeSpace(t, server, 0)
+	server.Restart(t)
+	Within(t, time.Minute, "the file own-alarm", func() bool {
+		_, err := os.Stat(filepath.Join(server.DataDir, "member", "own-alarm"))
+		return err == nil
+	})
+	giveBack()
+	u.awaitWrites()
 }
 
 func TestWritesThatAnAlarmRefusesTakeNoSpaceInTheLog(t *testing.T) {
