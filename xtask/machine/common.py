@@ -1,9 +1,10 @@
 """What all checks need: folders, commands of the host, waiting, and the error that fails a check."""
 
+import contextlib
 import os
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -46,3 +47,15 @@ def run(*command: str | Path, folder: Path = ROOT) -> str:
 def tied(*command: str | Path) -> list[str | Path]:
     """A command whose process is killed when this program exits, in whichever way."""
     return ["setpriv", "--pdeathsig=KILL", *command]
+
+
+@contextlib.contextmanager
+def running(name: str, *command: str | Path) -> Iterator[None]:
+    """Runs a server on the host, with its output in a log of this name."""
+    with (RUN / f"{name}.log").open("a") as log:
+        process = subprocess.Popen(tied(*command), cwd=RUN, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    try:
+        yield
+    finally:
+        process.kill()
+        process.wait()

@@ -1,13 +1,16 @@
-"""Power cuts. Each check runs on ext4, xfs and btrfs in one guest, which boots only once."""
+"""Power cuts and bad sectors. Each check runs on ext4, xfs and btrfs in one guest, which boots only once."""
 
 import contextlib
+import os
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import build
-from common import SERVER, Failure, expect
-from guest import Guest
-from load import Work, cut_under_load, shrink, small
+from client import Client, encoded
+from common import RUN, SERVER, Failure, expect, running, until
+from guest import HOST, Guest
+from load import Work, cut_under_load, large, shrink, small
 from volume import DISK_MIB, KINDS, SETUP, Volume, empty_disk
 
 NEEDS = ("cc",)
@@ -100,6 +103,20 @@ def power_control(guest: Guest) -> str:
         return "writes lost without syncs: " + ", ".join(f"{count} on {kind}" for kind, count in lost.items())
 
 
+def power_log_change(guest: Guest) -> str:
+    """Power cuts while the log changes its file, and after the first writes to a new file."""
+    with new_volumes(guest) as volumes:
+        start(volumes)
+        survive_rename(volumes, [large], "0.tmp")
+        full = {volume: volume.last_log_file() for volume in volumes}
+        for volume in volumes:
+            while volume.last_log_file() == full[volume]:
+                for _ in range(4):
+                    large(volume, volume.client())
+        survive(volumes, [small], after_writes(volumes, 5), "in a new log file")
+        return kept(volumes, 3)
+
+
 def power_shrink(guest: Guest) -> str:
     """Power cuts while a smaller copy replaces the store's file."""
     with new_volumes(guest) as volumes:
@@ -108,4 +125,51 @@ def power_shrink(guest: Guest) -> str:
         return kept(volumes, 2)
 
 
-CHECKS = (power_control, power_shrink)
+@contextlib.contextmanager
+def cluster_around(volume: Volume) -> Iterator[list[str]]:
+    """Runs two members on the host, where they cost less. Gives the flags for the third one."""
+    peers = {name: f"http://{HOST}:{port}" for name, port in (("first", 3101), ("second", 3102))}
+    members = ",".join(f"{name}={url}" for name, url in (peers | {"guest": volume.peer_url}).items())
+    flags = [f"--initial-cluster={members}", "--feature-gates=AutoJoin=true", "--election-timeout=2000"]
+    with contextlib.ExitStack() as stack:
+        for port, (name, peer) in enumerate(peers.items(), 3001):
+            url = f"http://{HOST}:{port}"
+            stack.callback(shutil.rmtree, RUN / f"{name}.etcd", ignore_errors=True)
+            stack.enter_context(running(name, SERVER, f"--name={name}", f"--listen-client-urls={url}", *flags,
+                                        f"--advertise-client-urls={url}", f"--listen-peer-urls={peer}",
+                                        f"--initial-advertise-peer-urls={peer}"))
+        yield flags
+
+
+def bad_sectors(guest: Guest) -> str:
+    """A member of three repairs itself after a sector of its store, and then one of its log, has become unreadable."""
+    with new_volumes(guest) as volumes:
+        for volume in volumes:
+            with cluster_around(volume) as flags:
+                start([volume], *flags)
+                repair(volume, f"{volume.member}/snap/db", flags)
+                repair(volume, volume.last_log_file(), flags)
+                volume.stop()
+    return "the store and the log are repaired on each file system"
+
+
+def repair(volume: Volume, path: str, flags: list[str]) -> None:
+    """Damages a file of a stopped member, which must set it aside and return with all data."""
+    text = os.urandom(6).hex()
+    # One of both copies is within a single block.
+    volume.client().put(text, text.encode())
+    volume.ledger.write(volume.client())
+    volume.stop()
+    volume.break_sectors(path, text)
+    volume.start(*flags)
+    until(f"the repair of {path}", lambda: volume.guest.attempt(f"ls {path}.damaged-*")[0] and volume.client().serves())
+    volume.ledger.verify(volume.client(), f"after the repair of {path}")
+    expect(value(volume.client(), text) == encoded(text), f"the key in the bad sector of {path} is lost")
+
+
+def value(client: Client, key: str) -> str | None:
+    """The encoded value of a key."""
+    return client.call("kv/range", key=encoded(key)).get("kvs", [{}])[0].get("value")
+
+
+CHECKS = (power_control, power_log_change, power_shrink, bad_sectors)

@@ -66,10 +66,11 @@ class Guest:
             self._command += ["-drive", f"file={disk},format=raw,if=virtio,cache=unsafe"]
         self._qemu: subprocess.Popen[str] | None = None
 
-    def boot(self, *options: str) -> None:
-        """Starts the machine, and waits for its shell."""
+    def boot(self, memory: int | None = None) -> None:
+        """Starts the machine, and waits for its shell. `memory` is the descriptor of a file that `save` has written."""
+        options, files = ((), ()) if memory is None else (("-incoming", f"fd:{memory}"), (memory,))
         self._qemu = subprocess.Popen(tied(*self._command, *options), cwd=RUN, env=os.environ | {"TMPDIR": str(RUN)},
-                                      text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+                                      text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=files)
         self._ask("qmp_capabilities")
         until("the guest's shell", self._boot_id, 0.3)
 
@@ -94,7 +95,8 @@ class Guest:
 
     def resume(self) -> None:
         """Starts with the saved memory and the present disks. This has the effect of a boot, and is much faster."""
-        self.boot("-incoming", "exec:cat memory.img")
+        with (RUN / "memory.img").open("rb") as memory:
+            self.boot(memory.fileno())
 
     def attempt(self, script: str, seconds: float = PATIENCE) -> tuple[bool, str]:
         """Runs a script in bash up to its first failing command. Returns whether it has succeeded, and its output."""

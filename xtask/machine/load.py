@@ -16,6 +16,12 @@ def small(volume: Volume, client: Client) -> None:
     volume.ledger.write(client, 1)
 
 
+def large(volume: Volume, client: Client) -> None:
+    """Fills the log quickly."""
+    client.put("large", bytes(LARGE))
+    small(volume, client)
+
+
 def shrink(volume: Volume, client: Client) -> None:
     """Makes the store grow, and then shrink by a compaction and a defragmentation."""
     client.put("large", os.urandom(LARGE))

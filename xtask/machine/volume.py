@@ -1,5 +1,7 @@
 """A disk of the guest with a file system, and the server that has its data there."""
 
+import base64
+import mmap
 from pathlib import Path
 
 from client import Client, Ledger
@@ -8,7 +10,7 @@ from guest import GUEST, Guest
 
 KINDS = ("ext4", "xfs", "btrfs")
 DISK_MIB = 1024
-SECTOR = 512
+SECTOR, BLOCK = 512, 4096
 # The file systems write nothing by themselves during a check, so only the server's syncs keep its data.
 OPTIONS = {"ext4": "commit=3600", "xfs": "defaults", "btrfs": "commit=3600"}
 SETUP = """modprobe -a xfs btrfs dm-mod
@@ -28,15 +30,16 @@ def empty_disk(kind: str) -> Path:
 
 
 class Volume:
-    """It is mounted through the device mapper, which gives it its size."""
+    """It is mounted through the device mapper, which can make sectors fail."""
 
     def __init__(self, guest: Guest, kind: str, mib: int) -> None:
         self.guest, self.kind, self.ledger = guest, kind, Ledger()
         self.port = 3000 + KINDS.index(kind)
         self.peer_url = f"http://{GUEST}:{self.port + 100}"
+        self.member = f"/run/{kind}/data/member"
         self._device = f"/dev/vd{'cde'[KINDS.index(kind)]}"
         self._sectors = (mib << 20) // SECTOR
-        empty_disk(kind)
+        self._image = empty_disk(kind)
         self._is_formatted = False
         self._process = ""
 
@@ -62,6 +65,11 @@ class Volume:
         until(f"the server on {self.kind}", lambda: self.client().serves() or self._state() in "ZX", 0.5)
         expect(self.client().serves(), f"the server on {self.kind} has exited")
 
+    def stop(self) -> None:
+        """Stops the server in the orderly way."""
+        self.guest.sh(f"kill {self._process}")
+        until(f"the exit of the server on {self.kind}", lambda: self._state() in "ZX", 0.5)
+
     def is_frozen(self) -> bool:
         """Whether inside/freeze.c has stopped the server."""
         return self._state() == "T"
@@ -70,3 +78,29 @@ class Volume:
         """The kernel's letter for the state of the process."""
         exists, line = self.guest.attempt(f"read -r line </proc/{self._process}/stat; echo $line")
         return line.split()[2] if exists else "X"
+
+    def last_log_file(self) -> str:
+        """The path of the newest file of the write-ahead log."""
+        return self.guest.sh(f"echo {self.member}/wal/*.wal").split()[-1]
+
+    def break_sectors(self, path: str, text: str) -> None:
+        """Makes the blocks of a file that contain a text unreadable, and heals all others."""
+        blocks = self.guest.sh(f"""sync
+            for at in $(head -c 4M {path} | grep -abo {text} | cut -d: -f1); do
+                dd if={path} bs={BLOCK} skip=$((at / {BLOCK})) count=1 status=none | base64 -w0; echo
+            done""")
+        rows, end = [], 0
+        for sector in sorted({sector for block in blocks.split() for sector in self._places(base64.b64decode(block))}):
+            if sector > end:
+                rows.append(f"{end} {sector - end} linear {self._device} {end}")
+            rows.append(f"{sector} {BLOCK // SECTOR} error")
+            end = sector + BLOCK // SECTOR
+        table = "\n".join([*rows, f"{end} {self._sectors - end} linear {self._device} {end}"])
+        self.guest.sh(f"""echo '{table}' | {DMSETUP} load {self.kind}; {DMSETUP} resume {self.kind}
+            echo 1 >/proc/sys/vm/drop_caches""")
+        expect("Input/output error" in self.guest.attempt(f"cat {path} >/dev/null")[1], f"{path} is still readable")
+
+    def _places(self, block: bytes) -> list[int]:
+        """The sectors where a block with this content begins. A search needs no knowledge of the file system."""
+        with self._image.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as disk:
+            return [at // SECTOR for at in range(0, self._sectors * SECTOR, BLOCK) if disk[at:at + len(block)] == block]
