@@ -22,10 +22,11 @@ from typing import Any
 import build
 import disks
 import guest
+import kube
 import package
 from common import BUILT, ROOT, RUN, Failure
 
-GROUPS = (package, disks)
+GROUPS = (package, disks, kube)
 NEEDS = ("qemu-system-x86_64", "debootstrap", "apt-get", "mke2fs", "ip", "setpriv")
 Checks = dict[str, Callable[[Any], str]]
 
@@ -73,7 +74,7 @@ def run_group(group: ModuleType, checks: Checks) -> int:
 def run_groups(groups: dict[ModuleType, Checks]) -> int:
     """Builds what the groups need, and runs them without a network. Returns how many checks have passed."""
     BUILT.mkdir(parents=True, exist_ok=True)
-    # The folder has a system with set-user-ID programs.
+    # The folder has a system with set-user-ID programs, and the keys of the control plane.
     BUILT.chmod(0o700)
     with (BUILT / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

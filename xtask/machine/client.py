@@ -35,10 +35,11 @@ class Client:
 
     def __init__(self, port: int = 2379, host: str = GUEST) -> None:
         self._link = http.client.HTTPConnection(host, port, timeout=PATIENCE)
+        self.headers: dict[str, str] = {}
 
     def _request(self, method: str, path: str, body: bytes | None) -> str:
         try:
-            self._link.request(method, path, body)
+            self._link.request(method, path, body, self.headers)
             response = self._link.getresponse()
             text = response.read().decode()
         except (OSError, http.client.HTTPException) as error:
@@ -62,6 +63,11 @@ class Client:
             return "header" in self.call("kv/range", key=encoded("any"))
         except Refused:
             return False
+
+    def metric(self, name: str) -> float:
+        """The sum of a metric over all its labels."""
+        lines = self._request("GET", "/metrics", None).splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", f"{name}{{")))
 
     def interrupt(self) -> None:
         """Fails the call of another thread. A machine without power closes no connection."""

@@ -16,7 +16,7 @@ SERVER = Path(os.environ.get("ETCHED_BIN", ROOT / "target" / "tested" / "etched"
 # The release from which the package and the chart are upgraded.
 RELEASE = "8e1ac7e87051"
 # Seconds after which a wait fails. An emulated processor on a busy host is very slow.
-PATIENCE = 400
+PATIENCE = 900
 
 
 class Failure(Exception):
