@@ -4,10 +4,11 @@ A check of the chart uses the store that the check before it has left, or instal
 """
 
 import base64
+import contextlib
 import os
 from pathlib import Path
 
-from client import Client, Ledger, encoded
+from client import Client, Ledger, Refused, encoded
 from common import ROOT, expect, until
 from plane import CORE, PAUSE, Plane, image_name, node_files, started
 
@@ -146,4 +147,33 @@ def chart_lost_volume(plane: Plane) -> str:
     return seen
 
 
-CHECKS = (control_plane, chart_install, chart_grow, chart_shrink, chart_lost_volume)
+def backed_up(plane: Plane) -> float:
+    """The newest revision in the backup."""
+    for name, pod in plane.ready_pods().items():
+        if name.startswith("store-etcd-backup"):
+            with contextlib.suppress(Refused):
+                return Client(2390, pod["status"]["podIP"]).metric("etched_backup_revision")
+    return 0
+
+
+def chart_restore(plane: Plane) -> str:
+    """The store returns to a revision of its backup, and has nothing from after it."""
+    def restored_members() -> int:
+        return sum(job["status"].get("succeeded", 0) for job in plane.call("GET", "/apis/batch/v1/jobs")["items"])
+
+    ledger, count = written(plane), settled(plane)
+    add_volumes(plane, 1)
+    change(plane, "backup.enabled=true")
+    until("the first backup", lambda: backed_up(plane), 2)
+    ledger.write(member(plane, 0), 5)
+    mistake = member(plane, 0).put("mistake", b"")
+    until("the backup of the last write", lambda: backed_up(plane) >= mistake, 2)
+    change(plane, f"restore.run=true,restore.name=monday,restore.revision={mistake - 1}")
+    until("the Jobs of the restore", lambda: restored_members() == count, 2)
+    change(plane, "restore.run=false")
+    seen = verified(plane, ledger)
+    expect("kvs" not in member(plane, 0).call("kv/range", key=encoded("mistake")), "the store has a write from after the revision")
+    return f"{seen} up to the chosen revision"
+
+
+CHECKS = (control_plane, chart_install, chart_grow, chart_shrink, chart_lost_volume, chart_restore)
