@@ -103,6 +103,16 @@ def power_control(guest: Guest) -> str:
         return "writes lost without syncs: " + ", ".join(f"{count} on {kind}" for kind, count in lost.items())
 
 
+def power_load(guest: Guest) -> str:
+    """Power cuts at any moment of writes, with and without compactions and defragmentations."""
+    rounds = [[small] * 4, [small, small, small, shrink]]
+    with new_volumes(guest) as volumes:
+        start(volumes)
+        for works in rounds:
+            survive(volumes, works, after_writes(volumes, 150), "under load")
+        return kept(volumes, len(rounds))
+
+
 def power_log_change(guest: Guest) -> str:
     """Power cuts while the log changes its file, and after the first writes to a new file."""
     with new_volumes(guest) as volumes:
@@ -172,4 +182,4 @@ def value(client: Client, key: str) -> str | None:
     return client.call("kv/range", key=encoded(key)).get("kvs", [{}])[0].get("value")
 
 
-CHECKS = (power_control, power_log_change, power_shrink, bad_sectors)
+CHECKS = (power_control, power_load, power_log_change, power_shrink, bad_sectors)
