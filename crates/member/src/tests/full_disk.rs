@@ -55,6 +55,19 @@ fn a_full_member_leaves_only_if_the_other_voters_are_a_quorum_with_space() {
 }
 
 #[test]
+fn a_member_tells_that_it_is_short_of_space_before_it_is_full() {
+    with_member(&[], async |member| {
+        for (fitting, is_short) in [(16 << 20, false), ((16 << 20) - 1, true)] {
+            member.shared.store.flush.set_fitting_bytes(fitting);
+            let status = member.json(STATUS, &StatusRequest::default()).await;
+            assert!(
+                matches!(status, Ok(Status::Running(view)) if view.has_little_space == is_short)
+            );
+        }
+    });
+}
+
+#[test]
 fn a_full_learner_raises_no_alarm() {
     with_member(&[], async |member| {
         member.change(1, |own| own.is_learner = true);
