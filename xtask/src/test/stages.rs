@@ -81,6 +81,7 @@ pub(super) const STAGES: &[Stage] = &[
     stage("dist", Set::All, Lane::Alone, dist),
     stage("quick", Set::Named, Lane::Sources, quick),
     stage("search", Set::Named, Lane::Alone, search),
+    stage("kube-suites", Set::Named, Lane::Alone, kube_suites),
     stage("machine", Set::Named, Lane::Alone, machine),
 ];
 
@@ -294,7 +295,11 @@ fn dist() -> Plan {
     only_tests(vec![files, tools::command(".", "python3", &["packaging/python/check.py"])])
 }
 
-/// The Debian package and power cuts, in an emulated machine.
+fn kube_suites() -> Plan {
+    built_first("python3", &["suites/run.py"]).in_namespaces("Kubernetes' suites")
+}
+
+/// The Debian package, power cuts and a kubelet, in an emulated machine.
 fn machine() -> Plan {
     only_tests(vec![with_binary(tools::command(".", "python3", &["-B", "xtask/machine"]))])
 }
