@@ -7,7 +7,6 @@ use std::fmt;
 use crate::error::Error;
 use crate::names::{Millis, TimelineName, main_revision};
 use crate::repository::Repository;
-use crate::timeline::Timeline;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Note {
@@ -69,19 +68,20 @@ impl Note {
         matches!(self, Self::Stored { .. })
     }
 
-    /// Stores this note of stored revisions, and then removes those that it includes.
+    /// Stores this note of stored revisions, and then removes those `listed` ones that it includes.
     pub(crate) async fn renew(
         self,
         repository: &Repository,
-        timeline: &Timeline,
+        timeline: TimelineName,
+        listed: &[Self],
     ) -> Result<(), Error> {
-        if !timeline.notes.contains(&self) {
-            self.store(repository, timeline.name).await?;
+        if !listed.contains(&self) {
+            self.store(repository, timeline).await?;
         }
-        for old in timeline.notes.iter().filter(|old| old.is_stored() && **old != self) {
+        for old in listed.iter().filter(|old| old.is_stored() && **old != self) {
             let both = self.revisions().zip(old.revisions());
             if both.is_some_and(|(new, old)| new.0 <= old.0 && old.1 <= new.1) {
-                repository.delete(&old.path(timeline.name)).await?;
+                repository.delete(&old.path(timeline)).await?;
             }
         }
         Ok(())

@@ -249,7 +249,7 @@ async fn check_written(
     let has_state = check_state(repository, &timeline, i64::MAX).await;
     // A refused note must not hide that a new state is needed.
     if let (Some(note), Ok(true)) = (written.note, &has_state) {
-        note.renew(repository, &timeline).await?;
+        note.renew(repository, timeline.name, &timeline.notes).await?;
     }
     Ok(has_state)
 }

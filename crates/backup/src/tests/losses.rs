@@ -29,7 +29,8 @@ async fn write_noted(repository: &Repository, cluster: &Cluster) -> Writer {
 }
 
 async fn note(repository: &Repository, writer: &Writer) {
-    writer.note().unwrap().renew(repository, &open(repository).await.1).await.unwrap();
+    let (_, timeline) = open(repository).await;
+    writer.note().unwrap().renew(repository, timeline.name, &timeline.notes).await.unwrap();
 }
 
 async fn found(repository: &Repository) -> Vec<(i64, i64, GapKind)> {
