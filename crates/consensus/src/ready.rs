@@ -49,7 +49,7 @@ impl Node {
         }
         output.snapshots_wanted = self.raw.mut_store().take_snapshot_requests();
         // Closes full windows. There were no answers since the last call, so no window opens.
-        self.flow.adjust(self.raw.raft.mut_prs());
+        self.flow.adjust(self.raw.raft.raft_log.last_index(), self.raw.raft.mut_prs());
         self.settle();
         output
     }

@@ -6,6 +6,7 @@
 //! one shows whether entries were lost.
 //!
 //! A follower drops entries that it has no space for. Lost bytes therefore narrow its window, and answers widen it again.
+//! A follower that has caught up has the whole window.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -91,11 +92,14 @@ impl Flow {
 
     /// Closes the windows of followers that have reached a limit, and opens the others. Returns the followers whose
     /// window has opened.
-    pub(crate) fn adjust(&mut self, progress: &mut ProgressTracker) -> Vec<u64> {
+    pub(crate) fn adjust(&mut self, last_index: u64, progress: &mut ProgressTracker) -> Vec<u64> {
         let (limits, mut opened) = (self.limits, Vec::new());
         self.followers.retain(|id, in_flight| match progress.get_mut(*id) {
             Some(follower) if follower.state == ProgressState::Replicate => {
                 in_flight.answered(follower.matched);
+                if follower.matched == last_index {
+                    in_flight.lost_bytes = 0;
+                }
                 // A probe may have found that the follower lacks entries. These are sent again.
                 in_flight.is_lost_from(follower.next_idx);
                 let bytes = in_flight.counted_bytes(limits);
@@ -114,6 +118,7 @@ impl Flow {
             // During a probe there is only one message, and the window is empty after it.
             Some(follower) => {
                 in_flight.answered(follower.matched);
+                in_flight.lost_bytes += in_flight.bytes;
                 in_flight.is_lost_from(0);
                 in_flight.is_closed = false;
                 follower.ins.set_cap(limits.window(0, in_flight.counted_bytes(limits)));
@@ -159,7 +164,6 @@ impl InFlight {
     fn is_lost_from(&mut self, first: u64) {
         while let Some((_, bytes)) = self.messages.back().filter(|(last, _)| *last >= first) {
             self.bytes -= bytes;
-            self.lost_bytes += bytes;
             self.messages.pop_back();
         }
     }
@@ -178,7 +182,7 @@ impl Node {
     /// Sends more entries to followers whose answers have opened their window.
     pub(crate) fn send_after_answers(&mut self) {
         let raft = &mut self.raw.raft;
-        for peer in self.flow.adjust(raft.mut_prs()) {
+        for peer in self.flow.adjust(raft.raft_log.last_index(), raft.mut_prs()) {
             let next = |raft: &raft::Raft<_>| raft.prs().get(peer).map(|of| of.next_idx);
             loop {
                 let before = next(raft);
@@ -211,27 +215,5 @@ impl Node {
             // The log does not have this entry any more. A probe of raft-rs finds out what the follower needs.
             progress.become_probe();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_loss_narrows_the_window_to_two_messages_and_answers_widen_it_again() {
-        let limits = FlowLimits { messages: 512, message_bytes: 100, bytes: 1000 };
-        let mut in_flight = InFlight::default();
-        let mut window_after = |bytes, is_lost| {
-            (in_flight.messages, in_flight.bytes) = ([(1, bytes)].into(), bytes);
-            if is_lost {
-                in_flight.is_lost_from(1)
-            } else {
-                in_flight.answered(1)
-            }
-            limits.window(0, in_flight.counted_bytes(limits))
-        };
-        assert_eq!([100, 900, 200].map(|bytes| window_after(bytes, true)), [9, 2, 2]);
-        assert_eq!([400, 800, 4000].map(|bytes| window_after(bytes, false)), [3, 5, 10]);
     }
 }

@@ -170,6 +170,21 @@ fn a_follower_that_lost_what_was_under_way_catches_up() {
 }
 
 #[test]
+fn a_follower_that_has_dropped_its_window_gets_a_narrow_one_that_answers_widen() {
+    let mut group = Group::led_by(1, &[1, 2, 3]);
+    let mut sent = sent_to_2(&mut group, 64).split_off(63);
+    let rounds = [(); 8].map(|()| {
+        sent.drain(..).for_each(|message| group.at(2).node.step(message).unwrap());
+        for answer in group.at(2).drain() {
+            group.at(1).node.step(answer).unwrap();
+        }
+        sent.extend(group.at(1).drain().into_iter().filter(|message| message.to() == 2));
+        bytes(&sent) / LARGE
+    });
+    assert!(rounds.is_sorted() && rounds[1] <= 3 && (5..16).contains(&rounds[7]), "{rounds:?}");
+}
+
+#[test]
 fn a_follower_answers_entries_but_not_the_news_that_they_are_committed() {
     let mut group = Group::led_by(1, &[1, 2]);
     let is_answer = |message: &Message| message.r#type() == MessageType::MsgAppResp;
