@@ -94,7 +94,12 @@ pub(crate) fn provider(info: &TlsInfo) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = aws_lc_rs::default_provider();
     // As Go does, prefer the post-quantum key exchange. rustls sends a share of X25519 with it, so a server without it
     // needs no second exchange.
-    provider.kx_groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519MLKEM768);
+    provider.kx_groups.sort_by_key(|group| match group.name() {
+        rustls::NamedGroup::X25519MLKEM768 => 0,
+        rustls::NamedGroup::X25519 => 1,
+        rustls::NamedGroup::secp256r1 => 2,
+        _ => 3,
+    });
     if !info.cipher_suites.is_empty() {
         let wanted = usable(&info.cipher_suites)?;
         // Go lets nobody choose among those of TLS 1.3.
