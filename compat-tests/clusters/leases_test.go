@@ -73,14 +73,24 @@ func renewed(t *testing.T, members []*clientv3.Client, lease clientv3.LeaseID) {
 	})
 }
 
+// repeatFor repeats a step for so long, at the pace of a poll: the other tests need the processors too.
+func repeatFor(t *testing.T, span time.Duration, step func()) {
+	t.Helper()
+	began := time.Now()
+	Within(t, span+Deadline, "the last repetition", func() bool {
+		step()
+		return time.Since(began) >= span
+	})
+}
+
 // keptFor renews the lease for so long; its key has to be there all the time.
 func keptFor(t *testing.T, span time.Duration, members []*Server, lease clientv3.LeaseID) {
 	t.Helper()
-	all := clients(t, members) // a new one for each of thousands of renewals would use up the descriptors
-	for until := time.Now().Add(span); time.Now().Before(until); {
+	all := clients(t, members) // a new one for each of hundreds of renewals would use up the descriptors
+	repeatFor(t, span, func() {
 		renewed(t, all, lease)
 		get(t, all[0], "leased", "v")
-	}
+	})
 }
 
 func TestAnOldLeaderThatWasPausedRevokesNothing(t *testing.T) {
@@ -117,12 +127,12 @@ func TestALeaderWithoutItsQuorumRevokesNothing(t *testing.T) {
 			signal(t, s, syscall.SIGSTOP)
 		}
 		local := client(t, old)
-		for until := time.Now().Add((leaseSeconds + 2) * time.Second); time.Now().Before(until); {
+		repeatFor(t, (leaseSeconds+2)*time.Second, func() {
 			answer, err := local.Get(soon(t), "leased", clientv3.WithSerializable())
 			if err != nil || len(answer.Kvs) != 1 {
 				t.Fatal(answer, err)
 			}
-		}
+		})
 		for _, s := range without(members, old) {
 			signal(t, s, syscall.SIGCONT)
 		}
