@@ -272,7 +272,7 @@ func TestLeasesAreKeptAliveByWayOfAnyMember(t *testing.T) {
 		if err != nil || none.TTL != -1 {
 			t.Fatal(none, err)
 		}
-		short, err := client(t, members[1]).Grant(soon(t), 2)
+		short, err := client(t, members[1]).Grant(soon(t), leaseSeconds)
 		require.NoError(t, err)
 		if _, err := client(t, members[2]).Put(soon(t), "short", "v", clientv3.WithLease(short.ID)); err != nil {
 			t.Fatal(err)

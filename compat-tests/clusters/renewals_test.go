@@ -22,8 +22,8 @@ const (
 	manyRenewals = 5
 )
 
-// granted makes leases, many at a time.
-func granted(t *testing.T, c *clientv3.Client, seconds int64) []clientv3.LeaseID {
+// granted makes leases, many at a time. It calls `then`, unless that is nil, with each new lease and its number.
+func granted(t *testing.T, c *clientv3.Client, seconds int64, then func(int, clientv3.LeaseID) error) []clientv3.LeaseID {
 	t.Helper()
 	leases, failed := make([]clientv3.LeaseID, manyLeases), make(chan error, manyLeases)
 	var all sync.WaitGroup
@@ -31,6 +31,9 @@ func granted(t *testing.T, c *clientv3.Client, seconds int64) []clientv3.LeaseID
 		all.Go(func() {
 			for i := worker; i < len(leases); i += 50 {
 				lease, err := c.Grant(t.Context(), seconds)
+				if err == nil && then != nil {
+					err = then(i, lease.ID)
+				}
 				if err != nil {
 					failed <- err
 					return
@@ -73,11 +76,12 @@ func TestAClientWithThousandsOfLeasesKeepsThemAll(t *testing.T) {
 			}
 			for name, s := range by {
 				c := client(t, s)
-				for _, id := range granted(t, c, manySeconds) {
-					alive, err := c.KeepAlive(t.Context(), id)
-					require.NoError(t, err)
-					kept[name] = append(kept[name], alive)
-				}
+				kept[name] = make([]<-chan *clientv3.LeaseKeepAliveResponse, manyLeases)
+				// On a busy machine, the first leases could expire before the last ones are granted.
+				granted(t, c, manySeconds, func(number int, id clientv3.LeaseID) (err error) {
+					kept[name][number], err = c.KeepAlive(t.Context(), id)
+					return err
+				})
 			}
 			for name, alive := range kept {
 				if count := lost(alive); count > 0 {
@@ -122,7 +126,7 @@ func TestRenewalsOfOneStreamAreAnsweredInTheirOrder(t *testing.T) {
 	etcd, etched := EachAlone(t, func(t *testing.T, kind Kind) string {
 		members := StartCluster(t, []Kind{kind, kind, kind}).Members
 		first := leader(t, members)
-		leases := granted(t, client(t, first), 600)
+		leases := granted(t, client(t, first), 600, nil)
 		leases[len(leases)/2] = 1 // There is none of that name.
 		leader := renewedInOrder(t, first, leases, 5)
 		follower := renewedInOrder(t, without(members, first)[0], leases, 1)
@@ -131,7 +135,7 @@ func TestRenewalsOfOneStreamAreAnsweredInTheirOrder(t *testing.T) {
 	// A follower of ours asks for many at a time, which an etcd that leads does not know.
 	members := StartCluster(t, []Kind{Etcd, Etcd, Etched}).Members
 	lead(t, members, members[0])
-	leases := granted(t, client(t, members[0]), 600)[:1000]
+	leases := granted(t, client(t, members[0]), 600, nil)[:1000]
 	leases[0], leases[500] = 1, 1
 	t.Logf("etched below etcd: %.0f a second", renewedInOrder(t, members[2], leases, 1))
 	t.Logf("etcd: %s\netched: %s", etcd, etched)

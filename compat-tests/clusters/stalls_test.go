@@ -56,7 +56,7 @@ func TestALeaseStaysWhileItsRenewalWaitsInTheConnection(t *testing.T) {
 	NeedsEtched(t)
 	server := Start(t, Etched)
 	c := client(t, server)
-	lease, err := c.Grant(soon(t), 3)
+	lease, err := c.Grant(soon(t), leaseSeconds)
 	require.NoError(t, err)
 	// The thread notices a first lease within a second.
 	var answer *clientv3.LeaseKeepAliveResponse
@@ -71,10 +71,10 @@ func TestALeaseStaysWhileItsRenewalWaitsInTheConnection(t *testing.T) {
 		done <- err
 	}()
 	// This is the slow disk. It takes longer than the lease lasts.
-	time.Sleep(5 * time.Second)
+	time.Sleep((leaseSeconds + 2) * time.Second)
 	goOn()
 	require.NoError(t, <-done)
-	require.EqualValues(t, 3, answer.TTL)
+	require.EqualValues(t, leaseSeconds, answer.TTL)
 }
 
 func TestAMemberThatLacksEntriesItHasAcknowledgedWaitsAndDoesNotStartAgain(t *testing.T) {
