@@ -307,6 +307,7 @@ func TestMembersComeAndGo(t *testing.T) {
 			added, err = client(t, second).MemberAddAsLearner(soon(t), []string{third.PeerURL()})
 			return err == nil
 		})
+		sameMembers(t, cluster.Members)
 		cluster.Join(t, third)
 		learner := client(t, third)
 		if _, err := learner.Put(soon(t), "a", "b"); err == nil || !strings.Contains(err.Error(), "not supported for learner") {

@@ -83,6 +83,7 @@ func TestMembersFindEachOtherByDNSAndOneIsReplaced(t *testing.T) {
 			list(t, names, domain, append(members, next))
 			hosts(names, domain, []*Server{next})
 			names.Forget(lost.Name() + "." + domain)
+			sameMembers(t, members[:2])
 			Find(t, []*Server{next}, "--initial-cluster-state=existing")
 			put(t, client(t, next), "k", "w")
 			now := []*Server{members[0], members[1], next}

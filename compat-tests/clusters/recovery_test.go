@@ -28,6 +28,8 @@ func added(t *testing.T, cluster *Cluster, by *Server, kind Kind, gone ...*Serve
 		}
 		return err == nil
 	})
+	// It does not start if the member that it asks has not applied the addition yet.
+	sameMembers(t, slices.DeleteFunc(slices.Clone(cluster.Members), func(s *Server) bool { return !s.Alive() }))
 	cluster.Join(t, next, gone...)
 	Within(t, 20*time.Second, "a promotion", func() bool {
 		_, err := client(t, by).MemberPromote(soon(t), number)
@@ -128,6 +130,8 @@ func TestWhoIsLeftOfAClusterIsForcedIntoANewOneThatGrowsAgain(t *testing.T) {
 func TestAMemberWhoseDataIsGoneDoesNotComeBackAsWhoItWas(t *testing.T) {
 	cluster := StartCluster(t, []Kind{Etched, Etched, Etched})
 	put(t, client(t, cluster.Members[0]), "a", "b")
+	// Whichever member it asks must know that it has started before.
+	sameMembers(t, cluster.Members)
 	lost := cluster.Members[2]
 	lost.Kill()
 	require.NoError(t, os.RemoveAll(lost.DataDir))
