@@ -267,13 +267,7 @@ func TestVotersWaitWhileALearnerRunsThatWasNotRolledBack(t *testing.T) {
 	addByHand(t, voters[0], learner, true)
 	allServe(t, "first", voters...)
 	cluster.Join(t, learner)
-	// A member that starts asks those that this file names. It is written a moment after a change.
-	for _, s := range voters {
-		Within(t, time.Minute, "the learner in the file peers", func() bool {
-			peers, _ := os.ReadFile(filepath.Join(s.DataDir, "member", "peers"))
-			return strings.Contains(string(peers), learner.PeerURL())
-		})
-	}
+	awaitPeersFiles(t, voters, learner)
 	killAll(voters...)
 	var copies []func()
 	for _, s := range voters {

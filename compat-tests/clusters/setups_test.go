@@ -76,7 +76,22 @@ func (u setup) start(t *testing.T, size int, flags ...string) *Cluster {
 		runTool(t, "etcdctl", "--endpoints", first.Client, "--command-timeout=30s", "auth", "enable")
 	}
 	allServe(t, "first", cluster.Members...)
+	if size > 1 {
+		awaitPeersFiles(t, cluster.Members, cluster.Members...)
+	}
 	return cluster
+}
+
+// awaitPeersFiles waits until the file peers of each member has these others. It is written a moment after a change.
+// At a start, it tells a member whom to ask, how its history began and where its log was.
+func awaitPeersFiles(t *testing.T, members []*Server, named ...*Server) {
+	t.Helper()
+	for _, s := range members {
+		Within(t, time.Minute, "the file peers of "+s.Name(), func() bool {
+			peers, _ := os.ReadFile(filepath.Join(s.DataDir, "member", "peers"))
+			return !slices.ContainsFunc(named, func(other *Server) bool { return !strings.Contains(string(peers), other.PeerURL()) })
+		})
+	}
 }
 
 func peerCertificate(t *testing.T, authority *Authority) (flags []string) {

@@ -114,6 +114,7 @@ func TestAProxyLogsNoPasswords(t *testing.T) {
 	if _, err := auth.UserChangePassword(ctx, &pb.AuthUserChangePasswordRequest{Name: "u", Password: "secret"}); err != nil {
 		t.Fatal(err)
 	}
+	Eventually(t, "the last call is in the log", func() bool { return strings.Contains(proxy.Log(), `"UserChangePassword"`) })
 	log := proxy.Log()
 	if !strings.Contains(log, `"UserAdd"`) || !strings.Contains(log, `"UserChangePassword"`) || strings.Contains(log, "secret") {
 		t.Error("a password is in the log, or the call is not")
