@@ -163,12 +163,17 @@ func role(t *testing.T, s *Server) string {
 }
 
 // happens begins the calls as soon as members are gone, and gives how each ended, by the place of who was asked.
-func (l loss) happens(t *testing.T, members []*Server) []map[string]string {
+func (l loss) happens(t *testing.T, members []*Server, electsAtOnce bool) []map[string]string {
 	t.Helper()
 	other := id(t, members[l.gone[0]])
 	said, calls := make([]map[string]string, len(l.asked)), make([]map[string]func(context.Context) error, len(l.asked))
 	for place, number := range l.asked {
 		said[place], calls[place] = map[string]string{}, underWay(t, members[number], other)
+		// This call never waits, so it has to reach a follower. Milliseconds after the kill, the member may lead.
+		if move := "change of the leader"; electsAtOnce {
+			err := calls[place][move](soon(t))
+			calls[place][move] = func(context.Context) error { return err }
+		}
 	}
 	for _, number := range l.gone {
 		members[number].Kill()
@@ -213,10 +218,14 @@ func TestCallsUnderWayWhenMembersGoEndAsOnEtcd(t *testing.T) {
 					NeedsEtched(t)
 					flags = []string{"--feature-gates=FastFailover=false"}
 				}
+				if !l.back {
+					// The calls have to arrive within this time after the kill.
+					flags = append(flags, "--election-timeout=3000")
+				}
 				members := StartCluster(t, []Kind{kind, kind, kind}, flags...).Members
 				first := leader(t, members)
 				members = append([]*Server{first}, without(members, first)...)
-				for place, said := range l.happens(t, members) {
+				for place, said := range l.happens(t, members, len(l.gone) == 1 && name != slow && !first.Real()) {
 					member := members[l.asked[place]]
 					now := role(t, member)
 					for call, end := range said {

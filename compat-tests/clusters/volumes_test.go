@@ -333,7 +333,7 @@ func TestAClusterGoesOnWithoutAMemberWhoseDiskIsFull(t *testing.T) {
 }
 
 func TestAFullMemberKeepsItsAlarmOnlyWhileTheQuorumNeedsIt(t *testing.T) {
-	u, full, _ := withOneFullVolume(t, Etched, false)
+	u, full, _ := withOneFullVolume(t, Etched, false, "--election-timeout=2500")
 	other := u.members[1]
 	other.Kill()
 	require.ErrorIs(t, u.write("a", 0, 100_000, volumeBytes), rpctypes.ErrNoSpace)
