@@ -3,8 +3,9 @@ package ctl
 import (
 	"bytes"
 	"context"
-	"crypto/sha256"
 	"fmt"
+	"hash/maphash"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -43,7 +44,7 @@ func goBack(t *testing.T, data string) string {
 	return out
 }
 
-func unchanged(t *testing.T, data string, before map[string][32]byte) {
+func unchanged(t *testing.T, data string, before map[string]uint64) {
 	t.Helper()
 	after := sums(t, data)
 	for path, sum := range after {
@@ -115,12 +116,28 @@ func smallDisk(t *testing.T, dir, size string) (resize func(size string)) {
 	}
 }
 
-func sums(t *testing.T, data string) map[string][32]byte {
+// sumSeed makes the sums of one run comparable.
+var sumSeed = maphash.MakeSeed()
+
+// sums has a hash of each file. It reads them in parts, because each file of a log has 64 MB.
+func sums(t *testing.T, data string) map[string]uint64 {
 	t.Helper()
-	found := map[string][32]byte{}
-	for path, content := range contents(t, data) {
-		found[path] = sha256.Sum256([]byte(content))
-	}
+	found := map[string]uint64{}
+	require.NoError(t, filepath.WalkDir(data, func(path string, entry os.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		file, err := os.Open(path)
+		if err != nil {
+			return err
+		}
+		defer file.Close()
+		var sum maphash.Hash
+		sum.SetSeed(sumSeed)
+		_, err = io.Copy(&sum, file)
+		found[path] = sum.Sum64()
+		return err
+	}))
 	return found
 }
 
@@ -154,11 +171,15 @@ func history(t *testing.T, server *harness.Server) []string {
 		if floor == 0 {
 			floor = revision
 		}
-		var text strings.Builder
+		var sum maphash.Hash
+		sum.SetSeed(sumSeed)
 		for _, key := range answer.Kvs {
-			fmt.Fprintf(&text, "%q %x %d %d %d %x;", key.Key, key.Value, key.CreateRevision, key.ModRevision, key.Version, key.Lease)
+			maphash.WriteComparable(&sum, [...]int64{int64(len(key.Key)), int64(len(key.Value)),
+				key.CreateRevision, key.ModRevision, key.Version, key.Lease})
+			_, _ = sum.Write(key.Key)
+			_, _ = sum.Write(key.Value)
 		}
-		lines = append(lines, fmt.Sprintf("at %d: %d keys, %x", revision, answer.Count, sha256.Sum256([]byte(text.String()))))
+		lines = append(lines, fmt.Sprintf("at %d: %d keys, %x", revision, answer.Count, sum.Sum64()))
 	}
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()

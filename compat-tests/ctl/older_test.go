@@ -1,6 +1,7 @@
 package ctl
 
 import (
+	"bytes"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -11,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	bolt "go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -202,14 +204,17 @@ func TestADirectoryWithABitTurnedIsTakenOrRefusedInOneLine(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		used := len(strings.TrimRight(string(sound), "\x00"))
+		used := len(bytes.TrimRight(sound, "\x00"))
+		file, err := os.OpenFile(files[0], os.O_WRONLY, 0)
+		require.NoError(t, err)
+		defer file.Close()
+		set := func(at int, value byte) {
+			_, err := file.WriteAt([]byte{value}, int64(at))
+			require.NoError(t, err)
+		}
 		for range flips {
 			at := random.IntN(used)
-			damaged := []byte(string(sound))
-			damaged[at] ^= 1 << random.IntN(8)
-			if err := os.WriteFile(files[0], damaged, 0o600); err != nil {
-				t.Fatal(err)
-			}
+			set(at, sound[at]^(1<<random.IntN(8)))
 			command := exec.Command(harness.Binary("etchedutl"), "migrate", "--check", "--data-dir", from.Server.DataDir)
 			output, err := command.CombinedOutput()
 			code, line := command.ProcessState.ExitCode(), string(output)
@@ -219,9 +224,7 @@ func TestADirectoryWithABitTurnedIsTakenOrRefusedInOneLine(t *testing.T) {
 			if !fits && !refused && !notEtcds {
 				t.Fatalf("seed %d, byte %d of %s: %v\n%s", seed, at, files[0], err, output)
 			}
-		}
-		if err := os.WriteFile(files[0], sound, 0o600); err != nil {
-			t.Fatal(err)
+			set(at, sound[at])
 		}
 	}
 	checked(t, from.Server.DataDir, "etched can convert this directory")

@@ -189,57 +189,30 @@ func refusal(t *testing.T, data string) string {
 	return lines[len(lines)-1]
 }
 
-func contents(t *testing.T, data string) map[string]string {
-	t.Helper()
-	files := map[string]string{}
-	err := filepath.Walk(data, func(path string, info os.FileInfo, err error) error {
-		if err != nil || info.IsDir() {
-			return err
-		}
-		content, err := os.ReadFile(path)
-		files[path] = string(content)
-		return err
-	})
-	require.NoError(t, err)
-	return files
-}
-
 // leftAlone expects a refusal with these words and the same files after it.
 func leftAlone(t *testing.T, data string, words ...string) {
 	t.Helper()
-	before := contents(t, data)
+	before := sums(t, data)
 	line := refusal(t, data)
 	for _, word := range words {
 		if !strings.Contains(line, word) {
 			t.Errorf("%q is not in %s", word, line)
 		}
 	}
-	after := contents(t, data)
-	for path, content := range before {
-		if after[path] != content {
-			t.Errorf("%s was changed", path)
-		}
-	}
-	if len(after) != len(before) {
-		t.Errorf("%d files before, %d after", len(before), len(after))
-	}
+	unchanged(t, data, before)
 }
 
 // checked expects these words of a look at the directory, and the same files after it.
 func checked(t *testing.T, data string, words ...string) {
 	t.Helper()
-	before := contents(t, data)
+	before := sums(t, data)
 	output, _ := exec.CommandContext(t.Context(), harness.Binary("etchedutl"), "migrate", "--check", "--data-dir", data).CombinedOutput()
 	for _, word := range words {
 		if !strings.Contains(string(output), word) {
 			t.Errorf("%q is not in %s", word, output)
 		}
 	}
-	for path, content := range contents(t, data) {
-		if before[path] != content {
-			t.Errorf("%s was changed", path)
-		}
-	}
+	unchanged(t, data, before)
 }
 
 func TestADirectoryOfEtcdThatCannotBeTakenOverIsLeftAlone(t *testing.T) {
@@ -276,13 +249,13 @@ func TestADirectoryOfEtcdThatCannotBeTakenOverIsLeftAlone(t *testing.T) {
 	if err != nil || !bytes.Equal(kept, content) {
 		t.Errorf("etcd's database was not kept as it was: %v", err)
 	}
-	before := contents(t, source.Server.DataDir)
+	before := sums(t, source.Server.DataDir)
 	command := exec.CommandContext(t.Context(), harness.Binary("etcd"), "--data-dir", source.Server.DataDir)
 	if output, err := command.CombinedOutput(); err == nil || !strings.Contains(string(output), "invalid database") {
 		t.Errorf("etcd on it: %v\n%s", err, output)
 	}
-	for path, content := range contents(t, source.Server.DataDir) {
-		if before[path] != content {
+	for path, sum := range sums(t, source.Server.DataDir) {
+		if before[path] != sum {
 			t.Errorf("etcd changed %s", path)
 		}
 	}
