@@ -15,8 +15,10 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 
 	"etched.local/compat-tests/harness"
 )
@@ -47,7 +49,8 @@ func onBothClusters(t *testing.T, body func(c *three)) {
 				t.Parallel()
 				c := &three{T: t, kind: kind, said: map[string]string{}}
 				both[number] = c
-				c.Cluster = harness.StartCluster(t, []harness.Kind{kind, kind, kind})
+				// The output says who leads, so a pause of two seconds must cause no election.
+				c.Cluster = harness.StartCluster(t, []harness.Kind{kind, kind, kind}, "--election-timeout=3000")
 				c.mask()
 				body(c)
 			})
@@ -83,10 +86,10 @@ func (c *three) soon() context.Context {
 }
 
 // status of one member, nil when it does not answer.
-func (c *three) status(number int) *clientv3.StatusResponse {
-	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
-	defer cancel()
-	status, err := c.client(number).Status(ctx, c.Members[number].URL())
+func (c *three) status(number int) *pb.StatusResponse {
+	conn := c.Members[number].Dial(c.T)
+	defer conn.Close()
+	status, err := pb.NewMaintenanceClient(conn).Status(c.soon(), &pb.StatusRequest{}, grpc.WaitForReady(true))
 	if err != nil {
 		return nil
 	}
