@@ -163,7 +163,8 @@ func TestADirectoryOfEtcdIsTheSameForEtcdAndForWhoTookItOver(t *testing.T) {
 			return from.Server.DataDir
 		},
 		"with a torn end": func(t *testing.T) string {
-			from := source(t, "--snapshot-count", "200")
+			// The database must not get the entry that is torn, even if the kill comes late.
+			from := source(t, "--snapshot-count", "200", "--backend-batch-interval", "1h")
 			load(t, from, 300)
 			tear(t, from.Server.DataDir)
 			return from.Server.DataDir
