@@ -250,7 +250,9 @@ func TestADirectoryOfEtcdThatCannotBeTakenOverIsLeftAlone(t *testing.T) {
 		t.Errorf("etcd's database was not kept as it was: %v", err)
 	}
 	before := sums(t, source.Server.DataDir)
-	command := exec.CommandContext(t.Context(), harness.Binary("etcd"), "--data-dir", source.Server.DataDir)
+	client, peer := "http://"+harness.FreePort(t), "http://"+harness.FreePort(t)
+	command := exec.CommandContext(t.Context(), harness.Binary("etcd"), "--data-dir", source.Server.DataDir,
+		"--listen-client-urls", client, "--advertise-client-urls", client, "--listen-peer-urls", peer)
 	if output, err := command.CombinedOutput(); err == nil || !strings.Contains(string(output), "invalid database") {
 		t.Errorf("etcd on it: %v\n%s", err, output)
 	}
