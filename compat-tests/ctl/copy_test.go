@@ -51,7 +51,7 @@ func copyFrom(t *testing.T, endpoint, out string, more ...string) *copying {
 // says waits until it has said these words so many times.
 func (c *copying) says(words string, times int) {
 	c.t.Helper()
-	harness.Eventually(c.t, fmt.Sprintf("%q in %s", words, c.stderr.String()), func() bool {
+	harness.Within(c.t, patience, fmt.Sprintf("%q in %s", words, c.stderr.String()), func() bool {
 		return strings.Count(c.stderr.String(), words) >= times
 	})
 }
@@ -60,7 +60,7 @@ func (c *copying) wait() {
 	c.t.Helper()
 	select {
 	case <-c.done:
-	case <-time.After(harness.Deadline):
+	case <-time.After(patience):
 		c.t.Fatalf("it does not end: %s", c.stderr.String())
 	}
 }

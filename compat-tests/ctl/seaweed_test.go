@@ -90,7 +90,7 @@ func (s *seaweed) start() {
 	s.process = exec.Command(s.program, s.args...)
 	s.process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	require.NoError(s.t, s.process.Start())
-	harness.Eventually(s.t, "an answer of SeaweedFS", func() bool {
+	harness.Within(s.t, patience, "an answer of SeaweedFS", func() bool {
 		answer, err := http.Get(s.s3)
 		if err == nil {
 			answer.Body.Close()
