@@ -55,17 +55,22 @@ func (d *disk) fill(free int64) error {
 		return err
 	}
 	defer file.Close()
-	var now syscall.Statfs_t
-	if err := syscall.Statfs(d.dir, &now); err != nil {
-		return err
-	}
-	for size := int64(now.Bavail)*now.Bsize - free; size > 0; size -= 1 << 20 {
-		// The server takes room at the same time.
-		if err := syscall.Fallocate(int(file.Fd()), 0, 0, size); !errors.Is(err, syscall.ENOSPC) {
+	// The server takes space at the same time. A call that fails is undone as a whole, so each one asks for little.
+	for length := int64(0); ; {
+		var now syscall.Statfs_t
+		if err := syscall.Statfs(d.dir, &now); err != nil {
+			return err
+		}
+		size := min(int64(now.Bavail)-free/now.Bsize, 2048) * now.Bsize
+		if size <= 0 {
+			return nil
+		}
+		if err := syscall.Fallocate(int(file.Fd()), 0, length, size); err == nil {
+			length += size
+		} else if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EINTR) {
 			return err
 		}
 	}
-	return nil
 }
 
 // ownMounts begins this program again where its mounts are its own, so that none is left when it ends. It needs root.

@@ -279,16 +279,17 @@ func (c *checker) unknown(s *state, r request) (bool, *state) {
 	if s.ended {
 		return true, s
 	}
+	// Each step of the search tries all open operations, and nearly all of them fail. So a failure makes no state.
 	next := s.begin()
 	next.do(r)
+	fits := s.rev < c.newest && c.agrees(s.rev+1, next.events)
 	if len(next.events) == 0 {
-		ends := (r.Kind == "revoke" || r.Kind == "expire") && s.leases[r.Lease] && c.missed[r.Lease]
-		return ends, next.finish()
+		fits = (r.Kind == "revoke" || r.Kind == "expire") && s.leases[r.Lease] && c.missed[r.Lease]
 	}
-	if s.rev >= c.newest {
+	if !fits {
 		return false, s
 	}
-	return c.agrees(s.rev+1, next.events), next.finish()
+	return true, next.finish()
 }
 
 // agrees is whether watchers saw nothing else at that revision. It tells apart what has no revision in its answer.

@@ -100,11 +100,11 @@ fn run_stages(chosen: &[&Stage], is_strict: bool) -> Vec<Outcome> {
     for stage in chosen {
         let Plan { builds, tests } = (stage.plan)();
         for_tools.extend(builds);
-        let (lane, tests) = match stage.lane {
-            Lane::Sources => (&mut sources, tests),
-            Lane::First => (&mut first, tests),
-            Lane::Second => (&mut second, with_low_priority(&tests)),
-            Lane::Alone => (&mut alone, tests),
+        let lane = match stage.lane {
+            Lane::Sources => &mut sources,
+            Lane::First => &mut first,
+            Lane::Second => &mut second,
+            Lane::Alone => &mut alone,
         };
         lane.push(job(stage.name, stage.set, tests));
     }

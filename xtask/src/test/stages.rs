@@ -48,9 +48,9 @@ pub(super) enum Set {
 pub(super) enum Lane {
     /// Beside the builds. It does not need the optimised server.
     Sources,
-    /// After the builds. Some of its tests measure time, so its programs get the processors first.
+    /// After the builds, because some of its tests measure time.
     First,
-    /// Beside `First`, with the processor time that this one leaves.
+    /// Beside `First`. Its stages need little processor time.
     Second,
     /// After all others. Tests of `common` and `kube` fail if a request takes seconds. Chromium raises its own priority,
     /// so it would delay the tests that measure time.
