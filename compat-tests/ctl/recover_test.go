@@ -8,14 +8,16 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"etched.local/compat-tests/harness"
@@ -134,11 +136,8 @@ func TestEveryAcknowledgedWriteInTheDirectoriesThatAreLeftIsRecovered(t *testing
 			sorted := leader(t, cluster.Members)
 			first, others := sorted[0], sorted[1:]
 			before := hash(t, first, 0)
-			for _, member := range others {
-				member.Kill()
-			}
 			compacted := before.Header.Revision - 5
-			unanswered(t, first, 30, compacted)
+			unanswered(t, first, others, 30, compacted)
 			first.Kill()
 
 			harness.RestartAll(t, others)
@@ -200,36 +199,62 @@ func isCompacted(t *testing.T, dir string, compacted int64, before *pb.HashKVRes
 	server.Kill()
 }
 
-// unanswered sends a compaction and writes to a leader without followers, and waits until they are in its log.
-func unanswered(t *testing.T, leader *harness.Server, count int, compacted int64) {
+// unanswered kills the followers, sends a compaction and writes to the leader, and waits until they are in its log.
+//
+// Such a leader steps down after ten ticks. So nothing is waited for until all requests are on their way.
+func unanswered(t *testing.T, leader *harness.Server, followers []*harness.Server, count int, compacted int64) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
 	conn := leader.Dial(t)
-	compaction := &pb.CompactionRequest{Revision: compacted, Physical: true}
-	go func() { _, _ = pb.NewKVClient(conn).Compact(ctx, compaction) }()
-	entry, err := proto.Marshal(&pb.InternalRaftRequest{Compaction: compaction})
+	_, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("connect")})
 	require.NoError(t, err)
-	for number := range count {
-		go func() {
-			put := &pb.PutRequest{Key: []byte(fmt.Sprint("unanswered", number)), Value: []byte("value")}
-			if _, err := pb.NewKVClient(conn).Put(ctx, put); err == nil {
+	signal := func(signal syscall.Signal, members ...*harness.Server) {
+		for _, member := range members {
+			require.NoError(t, syscall.Kill(member.Pid(), signal))
+		}
+	}
+	signal(syscall.SIGKILL, followers...)
+	// A leader of etched that was paused takes no writes until a quorum has answered.
+	if leader.Real() {
+		signal(syscall.SIGSTOP, leader)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	var answers sync.WaitGroup
+	defer answers.Wait()
+	defer cancel()
+	var entries [][]byte
+	send := func(method string, request, answer proto.Message) {
+		entry, err := proto.Marshal(request)
+		require.NoError(t, err)
+		entries = append(entries, entry)
+		call, err := conn.NewStream(ctx, &grpc.StreamDesc{}, method)
+		require.NoError(t, err)
+		require.NoError(t, call.SendMsg(request))
+		answers.Go(func() {
+			if call.RecvMsg(answer) == nil {
 				t.Error("a leader without followers has acknowledged a write")
 			}
-		}()
+		})
 	}
-	wal := filepath.Join(leader.DataDir, "member", "wal")
+	compaction := &pb.CompactionRequest{Revision: compacted, Physical: true}
+	send("/etcdserverpb.KV/Compact", compaction, &pb.CompactionResponse{})
+	entries[0], err = proto.Marshal(&pb.InternalRaftRequest{Compaction: compaction})
+	require.NoError(t, err)
+	for number := range count {
+		put := &pb.PutRequest{Key: []byte(fmt.Sprint("unanswered", number)), Value: []byte("value")}
+		send("/etcdserverpb.KV/Put", put, &pb.PutResponse{})
+	}
+	signal(syscall.SIGCONT, leader)
+	for _, member := range followers {
+		member.Kill()
+	}
+	log, err := os.Open(filepath.Join(leader.DataDir, "member", "wal", "0000000000000000-0000000000000000.wal"))
+	require.NoError(t, err)
+	defer log.Close()
+	// The rest of the file is 64 MB of zeros. Reading them would stall the other tests of this process.
+	head := make([]byte, 256<<10)
 	harness.Eventually(t, "the writes are in the log", func() bool {
-		files, err := filepath.Glob(filepath.Join(wal, "*.wal"))
-		require.NoError(t, err)
-		last, err := os.ReadFile(files[len(files)-1])
-		require.NoError(t, err)
-		for number := range count {
-			if !strings.Contains(string(last), fmt.Sprint("unanswered", number)) {
-				return false
-			}
-		}
-		return bytes.Contains(last, entry)
+		_, _ = log.ReadAt(head, 0)
+		return !slices.ContainsFunc(entries, func(entry []byte) bool { return !bytes.Contains(head, entry) })
 	})
 }
 
