@@ -6,12 +6,12 @@
 //!       [SCENARIO or GROUP...]
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
 //! bench calls [--only REGEX]       each call at two sizes, the worst first
-//! bench page [--short]             all that docs/PERFORMANCE.md shows except the floods, and fills its tables
+//! bench page [--short]             all that docs/PERFORMANCE.md shows, and fills its tables
 //! bench headline [--short]         the load of Kubernetes alone, and fills its table
 //! bench --write SCENARIO...        these loads, and fills their rows of the tables
 //! bench --from FILE [--write]      shows what an earlier run wrote to its JSON file, or fills the tables with it
 //!
-//! build etcd, benchmark and load (Go module), etched and the floor (`xtask/floor`)
+//! build etcd, benchmark and load (Go module) and etched
 //!   └─> each round, each group, etcd then etched (the next round etched then etcd):
 //!         load the store ──> each scenario: figures ──> table, JSON, documents
 //! ```
@@ -22,13 +22,10 @@
 //! Under many clients both servers are there at a time and take turns at each load. There a lost lease, event or request
 //! is a failure too, and so is an etched that is far behind etcd.
 
-mod benchmark;
 mod calls;
-mod floor;
 mod load;
 mod options;
 mod page;
-mod peers;
 mod rates;
 mod scenarios;
 mod server;
@@ -58,13 +55,13 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
         && command == "calls"
     {
         let filter = calls::filter(rest)?;
-        return calls::run(&build(false)?, filter);
+        return calls::run(&build()?, filter);
     }
     let options = Options::parse(arguments)?;
     if let Some(file) = &options.from {
         return again(file, &options);
     }
-    let programs = build(!options.chosen(scenarios::WITH_FLOORS, 0).is_empty())?;
+    let programs = build()?;
     let about = page::about(&programs, &options.scale)?;
     let mut bench = Bench {
         programs,
@@ -256,15 +253,11 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
     std::fs::write(file, text).map_err(|error| format!("{}: {error}", file.display()))
 }
 
-/// Builds all that runs: etched, the floor for the small requests, etcd, benchmark, the load generator.
-fn build(with_floor: bool) -> Result<Programs, String> {
+/// Builds all that runs: etched, etcd, benchmark, the load generator.
+fn build() -> Result<Programs, String> {
     tools::require(&[&tools::GO])?;
-    // In one build, etched would get the floor's features of libraries.
     if std::env::var_os("ETCHED_BIN").is_none() {
         tools::run(tools::cargo(&["build", "--release", "--package=etched", "--bins"]))?;
-    }
-    if with_floor {
-        tools::run(tools::cargo(&["build", "--release", "--package=floor", "--example=floor"]))?;
     }
     let load = tools::target().join("compat").join("load");
     let [etcd, benchmark, client, tool] =
@@ -279,6 +272,5 @@ fn build(with_floor: bool) -> Result<Programs, String> {
     for (to, package) in programs {
         tools::run(tools::go_build(package, to))?;
     }
-    let floor = tools::target().join("release").join("examples").join("floor");
-    Ok(Programs { servers: [tools::etched(), etcd], load, benchmark, floor })
+    Ok(Programs { servers: [tools::etched(), etcd], load, benchmark })
 }

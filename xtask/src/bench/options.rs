@@ -164,9 +164,9 @@ mod tests {
     }
 
     #[test]
-    fn floods_run_only_when_they_are_named() {
+    fn floods_run_only_when_they_are_asked_for() {
         assert_eq!(chosen("floods --only lists", 0).len(), 3);
-        for line in ["", "clients", "page"] {
+        for line in ["", "clients"] {
             assert!(chosen(line, 0).iter().all(|name| !name.contains("flood")), "{line}");
         }
     }
@@ -175,7 +175,9 @@ mod tests {
     fn all_that_the_documents_show_is_asked_for_by_one_word() {
         let first = chosen("page", 0);
         assert!(
-            ["put-100", "keys", "hang", "moving", "logins"].iter().all(|name| first.contains(name))
+            ["put-100", "keys", "hang", "moving", "flood-lists"]
+                .iter()
+                .all(|name| first.contains(name))
         );
         let second = chosen("page", 1);
         assert!(second.contains(&"put-100") && !second.contains(&"keys"), "{second:?}");

@@ -3,12 +3,11 @@
 //! ```text
 //! LISTS, GRIDS ──> which scenarios run ──> Table ──> text between the marks `<!-- table NAME -->` of the page
 //! ```
-//! To show another figure, add it here; the run then measures it. The page itself has no figures outside of its marks.
+//! To show another figure, add it here; the run then measures it.
 
 use std::process::Command;
 
-use super::peers::PEERS;
-use super::scenarios::{LONG, Scale, Scenario};
+use super::scenarios::{Scale, Scenario};
 use super::store::Programs;
 use super::table::{SERVERS, Table, markdown, shown};
 
@@ -55,15 +54,12 @@ struct Grid {
 }
 
 const MILLION: &str = "a million keys";
-const TEN_MILLION: &str = "ten million keys";
-const TAKEOVER: &str = "five million large keys";
 const FILE: &str = "the file in MB, after overwrites";
 const QUOTA: &str = "a quota of 268 MB";
-const SHRINK: &str = "the file shrinks by itself";
-const MOVING: &str = "300,000 keys";
+const MOVING: &str = "2 GB";
 
 /// Tables with a line for each figure.
-const LISTS: [(&str, &[Line]); 4] = [
+const LISTS: [(&str, &[Line]); 5] = [
     (
         "keys",
         &[
@@ -75,36 +71,25 @@ const LISTS: [(&str, &[Line]); 4] = [
             line(MILLION, "memory after that start, MiB", "keys", "memory after SIGTERM and start"),
             line(MILLION, "start after `kill -9`, s", "keys", "kill -9, start to ready"),
             line(MILLION, "memory after that start, MiB", "keys", "memory after kill and start"),
-            line(TEN_MILLION, "memory, MiB", "tenfold-keys", "memory when loaded"),
-            line(TEN_MILLION, "on disk, MiB", "tenfold-keys", "on disk"),
-            line(TEN_MILLION, "start after SIGTERM, s", "tenfold-keys", "SIGTERM, start to ready"),
-            line(
-                TEN_MILLION,
-                "memory after that start, MiB",
-                "tenfold-keys",
-                "memory after SIGTERM and start",
-            ),
-            line(
-                TEN_MILLION,
-                "start after `kill -9`, s",
-                "tenfold-keys",
-                "kill -9, start to ready",
-            ),
+        ],
+    ),
+    (
+        "rest",
+        &[
+            line("no requests", "CPU, ms a second", "rest", "CPU when idle"),
+            line("ten Puts a second", "CPU, ms a second", "rest", "CPU at 10/s"),
+            line("ten Puts a second", "written, KB a second", "rest", "written at 10/s"),
         ],
     ),
     (
         "upkeep",
         &[
             line(FILE, "values of 100 bytes", "file-100", "file"),
-            line(FILE, "1 KB", "file-1k", "file"),
             line(FILE, "4 KB", "file-4k", "file"),
-            line(FILE, "100 KB", "file-100k", "file"),
             line(FILE, "1 MB", "file-1m", "file"),
             line(QUOTA, "the file, MB", "quota", "file"),
             line(QUOTA, "all is deleted: until a write works, s", "quota", "a write works"),
             line(QUOTA, "until the file is small, s", "quota", "the file is small"),
-            line(SHRINK, "p99 of Puts before, ms", "shrink", "p99 before"),
-            line(SHRINK, "meanwhile, ms", "shrink", "p99 during"),
             line("Puts of 256 KB, 200 clients", "per second", "put-large", "throughput"),
         ],
     ),
@@ -136,9 +121,6 @@ const LISTS: [(&str, &[Line]); 4] = [
             line(MOVING, "`snapshot restore`, s", "moving", "restore"),
             line(MOVING, "memory of the restore, MiB", "moving", "peak memory of the restore"),
             line(MOVING, "`migrate --to etcd`, s", "moving", "way back"),
-            line(TAKEOVER, "etcd's database, MiB", "takeover", "etcd's database"),
-            line(TAKEOVER, "first start on etcd's directory, s", "takeover", "start to ready"),
-            line(TAKEOVER, "memory of that start, MiB", "takeover", "peak memory"),
         ],
     ),
 ];
@@ -150,30 +132,9 @@ const REQUESTS: &[(&str, &str)] = &[
     ("server CPU, us", "server CPU per op"),
     ("server CPU at 70 %, us", "server CPU per op at 70 %"),
 ];
-const CLIENTS: &[(&str, &str)] = &[
-    ("time, s", "time"),
-    ("longest wait, ms", "longest wait"),
-    ("lost", "lost"),
-    ("server CPU, s", "server CPU"),
-    ("peak memory, MiB", "peak memory"),
-];
 
 /// Tables with a line for each load.
-const GRIDS: [Grid; 11] = [
-    Grid {
-        name: "largest",
-        columns: &[
-            ("file, MB", "file"),
-            ("memory, MiB", "memory"),
-            ("start after a kill, s", "start after a kill"),
-            ("with a cold cache, s", "start with a cold cache"),
-            ("page of 500, ms", "page"),
-            ("first compaction, s", "first compaction"),
-            ("next one, s", "next compaction"),
-            ("new member, s", "new member"),
-        ],
-        rows: &[("2 GB", "2-gb"), ("20 GB", "20-gb")],
-    },
+const GRIDS: [Grid; 7] = [
     Grid {
         name: "failover",
         columns: &[
@@ -184,12 +145,7 @@ const GRIDS: [Grid; 11] = [
             ("SIGTERM: errors", "errors of a stop"),
             ("longest wait, s", "longest wait of a stop"),
         ],
-        rows: &[
-            ("three members, election timeout 1 s", "failover"),
-            ("three members, 5 s", "failover-slow"),
-            ("five members, 1 s", "failover-5"),
-            ("five members, 5 s", "failover-5-slow"),
-        ],
+        rows: &[("three members, election timeout 1 s", "failover")],
     },
     Grid {
         name: "floods",
@@ -199,42 +155,10 @@ const GRIDS: [Grid; 11] = [
             ("failed requests", "lost"),
         ],
         rows: &[
-            ("one member: 2,000 small Puts under way", "flood-small"),
-            ("one member: 200 Puts of 256 KB", "flood-large"),
-            ("one member: 20 lists of 40 MB", "flood-lists"),
-            ("one member: 200 transactions that compare 40 MB", "flood-compares"),
-            ("leader of three: small Puts", "leader-flood-small"),
-            ("leader of three: large Puts", "leader-flood-large"),
-            ("leader of three: lists", "leader-flood-lists"),
-            ("leader of three: transactions", "leader-flood-compares"),
-            ("follower: small Puts", "follower-flood-small"),
-            ("follower: large Puts", "follower-flood-large"),
-            ("follower: lists", "follower-flood-lists"),
-            ("follower: transactions", "follower-flood-compares"),
-        ],
-    },
-    Grid {
-        name: "rates",
-        columns: &[
-            ("100 a second", "server CPU per op at 100/s"),
-            ("1,000 a second", "server CPU per op at 1,000/s"),
-            ("4,000 a second", "server CPU per op at 4,000/s"),
-        ],
-        rows: &[
-            ("low rates, a single member", "rates"),
-            ("low rates, three members", "cluster-rates"),
-        ],
-    },
-    Grid {
-        name: "floors",
-        columns: &[
-            ("bare gRPC service, us", "floor CPU per op"),
-            ("etched / bare service", "server CPU per op / floor"),
-        ],
-        rows: &[
-            ("Put, 1 client", "put-1"),
-            ("Put, 100 clients", "put-100"),
-            ("Get, 100 clients", "get"),
+            ("2,000 small Puts under way", "flood-small"),
+            ("200 Puts of 256 KB", "flood-large"),
+            ("20 lists of 40 MB", "flood-lists"),
+            ("200 transactions that compare 40 MB", "flood-compares"),
         ],
     },
     Grid {
@@ -257,7 +181,6 @@ const GRIDS: [Grid; 11] = [
         rows: &[
             ("Put, 1 client", "put-1"),
             ("Put, 100 clients", "put-100"),
-            ("Put, 1,000 clients", "put-1000"),
             ("Get, 100 clients", "get"),
             ("transaction, 100 clients", "txn"),
             ("lease renewal, 100 clients", "keepalive"),
@@ -274,13 +197,8 @@ const GRIDS: [Grid; 11] = [
         ],
         rows: &[
             ("a page of 500 keys, with the count", "page"),
-            ("a page at an old revision", "pages-created"),
             ("all keys in one Range", "all"),
-            ("all keys by RangeStream", "stream"),
-            ("all keys without values", "keys-only"),
             ("only the count", "count-only"),
-            ("ten million keys: a page of 500 keys, with the count", "tenfold-page"),
-            ("ten million keys: only the count", "tenfold-count"),
         ],
     },
     Grid {
@@ -292,60 +210,28 @@ const GRIDS: [Grid; 11] = [
         ],
         rows: &[
             ("leases expire in the same second", "expire"),
+            ("50 leases with 1,000 keys each expire under a `prev_kv` watch", "expire-keys"),
             ("100 watchers start at an old revision", "resume"),
             ("compaction", "compact"),
             ("defragmentation", "defrag"),
-            ("ten million keys: compaction", "tenfold-compact"),
-            ("ten million keys: defragmentation", "tenfold-defrag"),
         ],
     },
     Grid {
         name: "members",
         columns: REQUESTS,
         rows: &[
-            ("three members: Put, 1 client", "cluster-put-1"),
             ("three members: Put, 100 clients", "cluster-put-100"),
             ("three members: Get, 100 clients", "cluster-get"),
         ],
     },
-    Grid {
-        name: "clients",
-        columns: CLIENTS,
-        rows: &[
-            ("all connect at once, wait, and send a request", "connections"),
-            ("Gets, Puts and transactions", "mixed"),
-            ("4 watchers for each client, of different keys", "watchers"),
-            ("all watch one key", "one-key"),
-            ("the server restarts under watchers", "restart"),
-            ("a fifth of them want the same lock", "lock"),
-            ("a tenth of them log in at once", "logins"),
-            ("10 leases for each client", "leases"),
-            ("three members: Gets, Puts and transactions at followers", "followers-mixed"),
-            ("three members: leases, renewed at the leader", "leader-leases"),
-            ("three members: leases, renewed at followers", "followers-leases"),
-        ],
-    },
-];
-
-/// The scenario with other servers.
-const PEERS_SCENARIO: &str = "peers";
-/// The columns of its table: a title, and its figure.
-const PEERS_COLUMNS: [(&str, &str); 6] = [
-    ("Puts per second", "Puts"),
-    ("CPU per Put, us", "CPU per Put"),
-    ("one client: Puts per second", "Puts by one client"),
-    ("one client: CPU per Put, us", "CPU per Put by one client"),
-    ("Gets per second", "Gets"),
-    ("CPU per Get, us", "CPU per Get"),
 ];
 
 /// Whether the page shows something of this scenario, and the scenario is to run in this round.
 pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
-    let runs = round == 0 && !LONG.contains(&group)
-        || REPEATED.contains(&group) && round < scenario.rounds;
+    let runs = round == 0 || REPEATED.contains(&group) && round < scenario.rounds;
     let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(_, name)| *name);
     let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| line.scenario);
-    runs && grids.chain(lists).chain([PEERS_SCENARIO, HEADLINE]).any(|name| name == scenario.name)
+    runs && grids.chain(lists).chain([HEADLINE]).any(|name| name == scenario.name)
 }
 
 /// What ran, in words for the page.
@@ -361,13 +247,12 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
     Ok(format!(
         "The tables have {} and {} on {cores} processor cores. Both figures of a cell come from the same run.\n\
          A run sends {} requests for each small load, compacts {} revisions, and lets {} leases expire\n\
-         in the same second. The loads of many clients have {} clients.",
+         in the same second.",
         etched?,
         etcd?,
         grouped(scale.requests),
         grouped(scale.old_versions),
         grouped(scale.leases),
-        grouped(scale.clients),
     ))
 }
 
@@ -392,8 +277,7 @@ pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
 fn tables(table: &Table) -> impl Iterator<Item = (&'static str, String)> {
     let lists = LISTS.iter().map(|(name, lines)| (*name, list(table, lines)));
     let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));
-    let others =
-        [(HEADLINE, headline(table)), ("run", table.about.clone()), ("peers", peers(table))];
+    let others = [(HEADLINE, headline(table)), ("run", table.about.clone())];
     lists.chain(grids).chain(others)
 }
 
@@ -437,21 +321,6 @@ fn grid(table: &Table, grid: &Grid) -> String {
         let cells = grid.columns.iter().map(|(_, figure)| cell(numbers(table, scenario, figure)));
         std::iter::once((*load).to_owned()).chain(cells).collect()
     });
-    markdown(&head, rows)
-}
-
-/// A line for each server.
-fn peers(table: &Table) -> String {
-    let own = SERVERS.iter().enumerate().map(|(server, name)| (*name, server, String::new()));
-    let others = PEERS.iter().map(|peer| (peer.name, 0, format!(", {}", peer.name)));
-    let rows = own.chain(others).map(|(name, server, suffix)| {
-        let cells = PEERS_COLUMNS.iter().map(|(_, figure)| {
-            readable(numbers(table, PEERS_SCENARIO, &format!("{figure}{suffix}"))[server])
-        });
-        std::iter::once(name.to_owned()).chain(cells).collect()
-    });
-    let head: Vec<&str> =
-        std::iter::once("server").chain(PEERS_COLUMNS.map(|(title, _)| title)).collect();
     markdown(&head, rows)
 }
 

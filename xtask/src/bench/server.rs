@@ -204,7 +204,7 @@ impl Server {
 
     /// User and system time used so far, in seconds.
     pub(super) fn cpu_seconds(&self) -> Result<f64, String> {
-        self.pids().iter().map(|pid| cpu_seconds(&format!("/proc/{pid}/stat"), 13)).sum()
+        self.pids().iter().map(|pid| cpu_seconds(&format!("/proc/{pid}/stat"))).sum()
     }
 
     /// Bytes that the members have sent to the disk so far.
@@ -293,19 +293,14 @@ fn is_healthy(endpoint: &str) -> bool {
     ask().is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 "))
 }
 
-/// Processor time of children of this process that have ended, in seconds: the load generators'.
-pub(super) fn ended_children_cpu_seconds() -> Result<f64, String> {
-    cpu_seconds("/proc/self/stat", 15)
-}
-
-/// Two neighbouring fields of a `stat` file, counted from 0, as seconds.
-fn cpu_seconds(path: &str, field: usize) -> Result<f64, String> {
+/// The user and system time in a `stat` file, in seconds.
+fn cpu_seconds(path: &str) -> Result<f64, String> {
     let stat = read(path)?;
     // the second field is the program's name in parentheses and may hold spaces
     let fields = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ').collect::<Vec<_>>());
     let ticks = fields.and_then(|fields| {
         let at = |index: usize| fields.get(index - 2)?.parse::<f64>().ok();
-        Some(at(field)? + at(field + 1)?)
+        Some(at(13)? + at(14)?)
     });
     ticks.map(|ticks| ticks / TICKS_PER_SECOND).ok_or_else(|| format!("{path} is not as expected"))
 }
@@ -374,8 +369,8 @@ mod tests {
     #[test]
     fn this_process_has_used_processor_time_or_none_but_never_less() {
         let stat = "/proc/self/stat";
-        let before = cpu_seconds(stat, 13).unwrap();
-        assert!(cpu_seconds(stat, 13).unwrap() >= before);
+        let before = cpu_seconds(stat).unwrap();
+        assert!(cpu_seconds(stat).unwrap() >= before);
     }
 
     #[test]

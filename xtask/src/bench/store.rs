@@ -16,8 +16,6 @@ pub(super) struct Programs {
     pub(super) load: PathBuf,
     /// etcd's.
     pub(super) benchmark: PathBuf,
-    /// A bare tonic service, which answers constants.
-    pub(super) floor: PathBuf,
 }
 
 /// A data folder and the server on it, if one runs. Both end with it.

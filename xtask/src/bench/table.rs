@@ -295,7 +295,7 @@ mod tests {
         let mut table = table(&[1.0], &[4.0]);
         let figure = |name: &str| vec![Figure { name: name.to_owned(), unit: "", value: 1.0 }];
         table.add(Scenario::named("get").unwrap(), 1, figure("p99"));
-        table.add(&SCENARIO, 0, figure("floor CPU per op"));
+        table.add(&SCENARIO, 0, figure("own figure"));
         let order: Vec<&str> = table.rows.iter().map(|row| row.scenario).collect();
         assert_eq!(order, ["put", "put", "get"]);
     }

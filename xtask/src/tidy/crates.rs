@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const RULES: [CrateRule; 38] = [
+const RULES: [CrateRule; 37] = [
     CrateRule { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
@@ -305,7 +305,6 @@ const RULES: [CrateRule; 38] = [
     },
     CrateRule { name: "etched-cli", may_use: &["etched-cluster"], must_not_reach: &NET },
     CrateRule { name: "etched-fuzz", may_use: &[], must_not_reach: &PURE },
-    CrateRule { name: "floor", may_use: &["etched-proto"], must_not_reach: &["raft", "redb"] },
     CrateRule { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },
 ];
 
@@ -322,7 +321,6 @@ const OWNED: [(&str, &[&str]); 5] = [
             "etched-proxy",
             "etched-server",
             "etched-transport",
-            "floor",
         ],
     ),
     ("h2", &["etched-net", "etched-proxy", "etched-server"]),

@@ -26,26 +26,6 @@ pub(super) const GROUP: Group = Group {
     }],
 };
 
-/// Only etched runs this.
-pub(super) const HOUR: Group = Group {
-    name: "churn-hour",
-    many_clients: false,
-    prepare: |run| {
-        run.store.set_quota(64 << 20);
-        run.store.start()
-    },
-    scenarios: &[Scenario {
-        name: "churn-hour",
-        what: "a hundred times the quota is written in an hour, with compactions and no other command",
-        rounds: 1,
-        targets: TARGETS,
-        run: |run| match run.is_etcd {
-            true => Ok(()),
-            false => churn(run, "-keys=4000 -value-size=4096 -clients=20 -rate=456 -total=1641600"),
-        },
-    }],
-};
-
 const TARGETS: &[Target] = &[
     target("memory, last quarter / second", AtMostWhenFull(1.1)),
     target("disk, last quarter / second", AtMostWhenFull(1.1)),

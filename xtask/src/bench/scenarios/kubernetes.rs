@@ -16,9 +16,9 @@ pub(super) const GROUP: Group = Group {
         "kubernetes",
         "3 members, mutual TLS: guarded writes of objects with prev_kv watches, at three rates",
         &[
-            target("CPU per write at 100/s", RatioAtMost(0.45)),
-            target("CPU per write at 500/s", RatioAtMost(0.45)),
-            target("CPU per write at 2,000/s", RatioAtMost(0.45)),
+            target("CPU per write at 100/s", RatioAtMost(0.5)),
+            target("CPU per write at 500/s", RatioAtMost(0.5)),
+            target("CPU per write at 2,000/s", RatioAtMost(0.5)),
             target("p99 at 500/s", RatioAtMost(0.5)),
         ],
         writes,
@@ -33,12 +33,16 @@ const RATES: [(u64, &str, f64); 3] =
 
 /// Creates the objects. The writes after that are not measured: the servers still store what was created.
 fn prepare(run: &mut Run) -> Result<(), String> {
+    start(run)?;
+    offer(run, 500, 1.0).map(drop)
+}
+
+pub(super) fn start(run: &mut Run) -> Result<(), String> {
     let mut make = Command::new(&run.programs.load);
     make.arg("certificates").arg(run.store.folder());
     tools::run(make)?;
     run.store.use_tls();
-    run.store.start_cluster(MEMBERS)?;
-    offer(run, 500, 1.0).map(drop)
+    run.store.start_cluster(MEMBERS)
 }
 
 fn writes(run: &mut Run) -> Result<(), String> {

@@ -37,7 +37,7 @@ const KEYS: &[Target] = &[
     target("kill -9, start to ready", AtMostWhenFull(1.5)),
     target("memory after kill and start", AtMostWhenFull(250.0)),
 ];
-pub(super) const PAGE: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.01))];
+const PAGE: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.01))];
 const PAGES: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.02))];
 const ALL: &[Target] = &[
     target("server CPU per op", RatioAtMost(1.0 / 3.0)),
@@ -50,7 +50,7 @@ const ALL_FIVE: &[Target] = &[
 const STREAM: &[Target] = &[target("memory growth", AtMost(32.0))];
 /// Five times cheaper, and a thousand times: processor time, not throughput.
 const KEYS_ONLY: &[Target] = &[target("server CPU per op", RatioAtMost(0.2))];
-pub(super) const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.001))];
+const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.001))];
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
 /// Bytes of an answer for each of its keys: key, value, and the numbers and tags around them.
@@ -61,7 +61,7 @@ const PAGE_KEYS: u64 = 500;
 /// More keys do not fit into the default quota, and are written in transactions to save time.
 const SINGLE_PUTS_MAX: u64 = 2_000_000;
 
-pub(super) fn prepare(run: &mut Run) -> Result<(), String> {
+fn prepare(run: &mut Run) -> Result<(), String> {
     let mut fill = "fill -clients=1000 -conns=100";
     if run.scale.keys > SINGLE_PUTS_MAX {
         run.store.raise_quota();
@@ -76,7 +76,7 @@ fn command(run: &Run, words: &str) -> String {
     format!("{words} -keys={}", run.scale.keys)
 }
 
-pub(super) fn keys(run: &mut Run) -> Result<(), String> {
+fn keys(run: &mut Run) -> Result<(), String> {
     let server = run.store.server()?;
     let (now, peak) = (server.memory(Memory::Now)?, server.memory(Memory::Peak)?);
     let disk = bytes_on_disk(&run.store.data_dir())?;
@@ -110,12 +110,12 @@ fn restarted(run: &mut Run, [ready, cpu, memory]: [&str; 3]) -> Result<(), Strin
     run.load(&command(run, &format!("put -total={some}"))).map(drop)
 }
 
-pub(super) fn page(run: &mut Run) -> Result<(), String> {
+fn page(run: &mut Run) -> Result<(), String> {
     let seconds = run.scale.seconds;
     run.load_once(&command(run, &format!("page -clients=4 -conns=4 -seconds={seconds}"))).map(drop)
 }
 
-pub(super) fn count_only(run: &mut Run) -> Result<(), String> {
+fn count_only(run: &mut Run) -> Result<(), String> {
     let words = format!("countonly -clients=1 -conns=1 -seconds={}", run.scale.seconds);
     run.load_once(&command(run, &words)).map(drop)
 }
@@ -173,13 +173,4 @@ fn cold(run: &mut Run) -> Result<(), String> {
     run.store.start()?;
     let seconds = run.scale.seconds;
     run.load_once(&command(run, &format!("compare -rate=2000 -seconds={seconds}"))).map(drop)
-}
-
-/// Lets the server do some work, whose time has this name in the report.
-pub(super) fn beside_puts(run: &mut Run, work: &str, time: &str) -> Result<(), String> {
-    let words = format!("{work} -rate=1000 -seconds={} -deadline=1h", 3 * run.scale.seconds);
-    let report = run.load(&command(run, &words))?;
-    run.add_before_and_during(&report)?;
-    run.add("until done", "s", report.value(time)?);
-    Ok(())
 }

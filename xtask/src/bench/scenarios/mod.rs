@@ -20,14 +20,13 @@ mod history;
 mod kubernetes;
 mod large;
 mod largest;
-mod low_rates;
 mod moving;
-mod peers;
 mod progress;
 mod proxy;
+mod rest;
 mod small;
 mod start;
-mod tenfold;
+mod training;
 mod upkeep;
 
 use super::load::{self, Part, Report};
@@ -79,17 +78,15 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 22] = [
+pub(super) const GROUPS: [Group; 19] = [
     kubernetes::GROUP,
     start::GROUP,
     durability::GROUP,
     small::GROUP,
-    low_rates::GROUP,
-    peers::GROUP,
+    rest::GROUP,
     large::GROUP,
     history::GROUP,
     churn::GROUP,
-    churn::HOUR,
     upkeep::GROUP,
     cluster::GROUP,
     failover::GROUP,
@@ -99,16 +96,12 @@ pub(super) const GROUPS: [Group; 22] = [
     clients::CLUSTER,
     floods::GROUP,
     each::GROUP,
-    tenfold::GROUP,
-    tenfold::TAKEOVER,
+    training::GROUP,
     largest::GROUP,
 ];
 
-/// The groups that take so long that they run only when they are named.
-pub(super) const LONG: [&str; 3] = [floods::GROUP.name, churn::HOUR.name, largest::GROUP.name];
-
-/// The group whose scenarios also run on a server that does no work.
-pub(super) const WITH_FLOORS: &Group = &small::GROUP;
+/// The groups that run only when they are named.
+pub(super) const LONG: [&str; 3] = [floods::GROUP.name, training::GROUP.name, largest::GROUP.name];
 
 /// Whether a scenario is a load of many clients.
 pub(super) fn has_many_clients(scenario: &str) -> bool {
@@ -134,7 +127,7 @@ pub(super) struct Scale {
     pub(super) requests: u64,
     /// Keys of the large store.
     pub(super) keys: u64,
-    /// Keys that move to another member or to another directory.
+    /// Keys that move to another member.
     pub(super) moved_keys: u64,
     /// Keys of the others.
     pub(super) few_keys: u64,
@@ -316,9 +309,9 @@ mod tests {
     }
 
     #[test]
-    fn every_scenario_has_a_target_or_is_a_cross_check() {
+    fn every_scenario_has_a_target_except_the_training() {
         for scenario in all().filter(|scenario| scenario.targets.is_empty()) {
-            assert_eq!(scenario.name, "benchmark");
+            assert_eq!(scenario.name, "training");
         }
     }
 }

@@ -28,6 +28,8 @@ pub(super) const GROUP: Group = Group {
         // it takes minutes, and the store is away after it
         rounds: 1,
         targets: &[
+            target("save", RatioAtMostWhenFull(1.0)),
+            target("restore", RatioAtMostWhenFull(1.0)),
             target("peak memory of the look", AtMost(128.0)),
             target("peak memory of the way back", AtMost(128.0)),
             target("peak memory of the restore", RatioAtMostWhenFull(1.0)),
@@ -39,12 +41,13 @@ pub(super) const GROUP: Group = Group {
 /// How often a tool's memory is looked at; its peak is kept by the system.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// The directory is etcd's for both servers.
+/// The directory is etcd's for both servers. A million keys take 2 GB in it.
 fn prepare(run: &mut Run) -> Result<(), String> {
     let mut etcd = Store::new(&run.programs.servers[ETCD], run.store.folder().join("etcd"))?;
     etcd.raise_quota();
     etcd.start()?;
-    let fill = format!("fill -batch=100 -clients=20 -conns=4 -keys={}", run.scale.moved_keys);
+    let fill =
+        format!("fill -batch=100 -clients=20 -conns=4 -keys={} -value-size=1900", run.scale.keys);
     run.load_at(&etcd.server()?.endpoint, &fill)?;
     etcd.stop()?;
     std::fs::rename(etcd.data_dir(), run.store.data_dir()).map_err(|error| error.to_string())
@@ -64,7 +67,7 @@ fn moving(run: &mut Run) -> Result<(), String> {
     let (ready, peak) = (server.ready_after, server.memory(Memory::Peak)?);
     run.add("start to ready", "s", ready.as_secs_f64());
     run.add("peak memory of the start", "MiB", peak / MEBIBYTE);
-    run.holds_all(run.scale.moved_keys)?;
+    run.holds_all(run.scale.keys)?;
     save(run, &saved)?;
     run.store.stop()?;
     if !run.is_etcd {

@@ -1,10 +1,8 @@
 //! One key a request, on a store of few keys: puts, reads, transactions, leases, events.
 
 use super::super::server::bytes_on_disk;
-use super::super::store::Programs;
 use super::super::target::Target;
 use super::super::target::Want::{AtMost, RatioAtLeast, RatioAtMost};
-use super::super::{benchmark, floor};
 use super::{Group, MEBIBYTE, Run, Scenario, progress, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -15,23 +13,17 @@ pub(super) const GROUP: Group = Group {
         scenario("put-100", "Put 32 B / 256 B, 100 clients on 10 connections", PUT, put_100),
         scenario("put-1000", "Put, 1,000 clients on 100 connections", PUT, put_1000),
         scenario("put-1", "Put, 1 client", PUT_ALONE, put_1),
-        scenario(
-            "benchmark",
-            "put-100 at saturation by etcd's own benchmark: a cross-check of our generator",
-            &[],
-            by_benchmark,
-        ),
         scenario("get", "linearizable Get of one key, 100 clients", GET, |run| {
-            beside_floor(run, &command(run, "get"), run.scale.requests)
+            run.load_at_both_rates(&command(run, "get"), run.scale.requests).map(drop)
         }),
         scenario("get-serializable", "serializable Get, 100 clients", GET_SERIALIZABLE, |run| {
-            beside_floor(run, &command(run, "get -serializable"), run.scale.requests)
+            run.load_at_both_rates(&command(run, "get -serializable"), run.scale.requests).map(drop)
         }),
         scenario("txn", "Txn: if mod_revision = x then Put else Get, 100 clients", TXN, |run| {
-            beside_floor(run, &command(run, "txn"), run.scale.requests)
+            run.load_at_both_rates(&command(run, "txn"), run.scale.requests).map(drop)
         }),
         scenario("keepalive", "lease keepalive, 100 clients", KEEPALIVE, |run| {
-            beside_floor(run, "keepalive", run.scale.requests)
+            run.load_at_both_rates("keepalive", run.scale.requests).map(drop)
         }),
         scenario("watch-one", "1 writer, 1,000 watchers of its key on 100 streams", WATCH, |run| {
             watch(run, "-clients=1 -conns=10 -watchers=1000 -streams=100 -rate=20")
@@ -118,43 +110,10 @@ fn put_1(run: &mut Run) -> Result<(), String> {
 }
 
 fn put(run: &mut Run, clients: &str, total: u64) -> Result<(), String> {
-    let outcome = beside_floor(run, &command(run, &format!("put {clients}")), total);
+    let outcome = run.load_at_both_rates(&command(run, &format!("put {clients}")), total).map(drop);
     let disk = bytes_on_disk(&run.store.data_dir())?;
     run.add("on disk", "MiB", disk / MEBIBYTE);
     outcome
-}
-
-/// A load at both rates and, in etched's turn, as fast as it goes on a server that does nothing but answer.
-fn beside_floor(run: &mut Run, words: &str, total: u64) -> Result<(), String> {
-    let fastest = run.load_at_both_rates(words, total)?;
-    if run.is_etcd {
-        return Ok(());
-    }
-    let Programs { floor, load, .. } = run.programs;
-    let seconds = run.scale.seconds as f64 / 2.0;
-    let bare = floor::measure(floor, load, &format!("{words} -seconds={seconds}"))?;
-    let bare = bare.each(bare.server_cpu_seconds);
-    run.add("floor CPU per op", "us", bare);
-    let own = fastest.each(fastest.server_cpu_seconds);
-    run.add("server CPU per op / floor", "", own / bare);
-    Ok(())
-}
-
-fn by_benchmark(run: &mut Run) -> Result<(), String> {
-    let requests = run.scale.requests;
-    let server = run.store.server()?;
-    let before = server.cpu_seconds()?;
-    let arguments = benchmark::put(100, 10, requests, run.scale.few_keys);
-    let (summary, load_cpu) =
-        benchmark::generate(&run.programs.benchmark, &server.endpoint, &arguments)?;
-    let cpu = server.cpu_seconds()? - before;
-    let each = |seconds: f64| seconds / requests as f64 * 1e6;
-    run.add("throughput", "1/s", summary.per_second);
-    run.add("p50", "ms", summary.p50_milliseconds);
-    run.add("p99", "ms", summary.p99_milliseconds);
-    run.add("server CPU per op", "us", each(cpu));
-    run.add("load CPU per op", "us", each(load_cpu));
-    Ok(())
 }
 
 /// An operation is a delivered event here, and its latency from when the write was due.
