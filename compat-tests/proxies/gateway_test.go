@@ -101,8 +101,8 @@ func TestAGatewayTriesAFailedEndpointAgain(t *testing.T) {
 		if err != nil || len(answer.Kvs) != 1 {
 			t.Fatalf("%v, %v", answer, err)
 		}
-		if !strings.Contains(gateway.Log(), "activated") {
-			t.Error("the log does not say that the endpoint is used again")
-		}
+		Eventually(t, "the log says that the endpoint is used again", func() bool {
+			return strings.Contains(gateway.Log(), `"activated"`)
+		})
 	})
 }
