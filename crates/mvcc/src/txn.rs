@@ -23,8 +23,8 @@ use crate::range::{self, Selection};
 use crate::record::Revision;
 use crate::shared::{Core, Snapshot};
 
-/// A transaction that visits more keys is not small.
-const SMALL_KEYS_MAX: usize = crate::limit(128, 4);
+/// A transaction that visits more keys is not small: each one may be a wait for the disk.
+const SMALL_KEYS_MAX: usize = crate::limit(16, 4);
 
 /// The operations that run, after all compares, also those of nested transactions.
 #[derive(Debug)]

@@ -104,7 +104,7 @@ async fn answer_on_pool(
         let most = reading.memory.one_piece_max(caller);
         let (answer, revision) =
             reading.reader.answer(&request, most).map_err(|error| reading.failed(&error))?;
-        if request.range_end.is_empty() {
+        if request.range_end.is_empty() || request.revision == 0 && is_small(&reading, &request) {
             reading.slow_reads.note(started);
         }
         Ok((request, answer, revision))
@@ -344,8 +344,12 @@ async fn txn_on_pool(
     let reserved = Reserved::of(&shared, &shared.memory.reads, estimate.answer).await;
     let reading = Arc::clone(&shared);
     let (answer, reserved) = read_bytes(estimate.work, move || {
+        let started = Instant::now();
         let (answer, revision) =
             reading.reader.txn_read_only(&request).map_err(|error| reading.failed(&error))?;
+        if estimate.work <= INLINE_TXN_BYTES_MAX {
+            reading.slow_reads.note(started);
+        }
         reading.still_allowed(allowed)?;
         Ok((TxnReply { header: Some(reading.header(revision)), ..answer }, reserved))
     })
