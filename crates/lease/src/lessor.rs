@@ -32,6 +32,9 @@ const KEYS_PER_PASS: usize = 1000;
 /// It still takes the leases that expired so many nanoseconds ago. Otherwise a slow disk would make them ever later.
 const PUT_OFF_MAX: u64 = NANOS_PER_SECOND;
 
+/// With such late leases, a pass stops at this number of keys.
+const KEYS_PER_LATE_PASS: usize = 16 * KEYS_PER_PASS;
+
 /// The settings of a lessor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
@@ -410,7 +413,7 @@ impl Lessor {
         let now = nanos(now);
         let retry_at = now.saturating_add(nanos(EXPIRED_RETRY_INTERVAL));
         let (mut ids, mut keys) = (Vec::new(), 0);
-        while ids.len() < max {
+        while ids.len() < max && keys < KEYS_PER_LATE_PASS {
             let late = if keys < KEYS_PER_PASS { 0 } else { PUT_OFF_MAX };
             let Some(id) = self.expiring.pop_due(run_out.saturating_sub(late)) else { break };
             let lease = self.leases.get_mut(&id).expect("a queued lease exists");

@@ -307,7 +307,18 @@ fn a_pass_offers_at_most_what_was_asked_for_and_the_earliest_first() {
 }
 
 #[test]
-fn leases_with_many_keys_expire_in_several_passes_but_at_most_a_second_late() {
+fn a_pass_over_late_leases_has_a_limit_of_keys_too() {
+    let mut lessor = with_leases(3, 10);
+    for number in 0..24_000 {
+        lessor.attach(&number.to_string().into(), 1 + number % 3).unwrap();
+    }
+    assert_eq!(lessor.expired(START + secs(12), 10), [1, 2]);
+    assert!(lessor.has_more_expired());
+    assert_eq!(lessor.expired(START + secs(12), 10), [3]);
+}
+
+#[test]
+fn leases_with_many_keys_expire_in_small_passes_until_they_are_a_second_late() {
     let mut lessor = with_leases(7, 10);
     for number in 0..3500 {
         lessor.attach(&number.to_string().into(), 1 + number % 7).unwrap();
