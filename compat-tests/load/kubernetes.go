@@ -130,7 +130,7 @@ func (a *apiservers) update(ctx context.Context, worker int, n int64, due time.T
 
 // write replaces an object if nobody else has changed it. The value begins with the time when it was due, for watchers.
 func (a *apiservers) write(ctx context.Context, conn *clientv3.Client, number int, due time.Duration) error {
-	one, size := &a.objects[number], resources[number%len(resources)].bytes*a.sizes/100
+	one, size := &a.objects[number], resources[number%len(resources)].bytes
 	from := int(a.mixed(one.revision+int64(number)) % uint64(len(a.text)-size))
 	value := string(binary.LittleEndian.AppendUint64(nil, uint64(due))) + string(a.text[from+8:from+size])
 	answer, err := conn.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(one.key), "=", one.revision)).

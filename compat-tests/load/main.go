@@ -57,7 +57,7 @@ type settings struct {
 	pids                                processes
 	clients, connections, batch         int
 	total, keys, first, seed            int64
-	keySize, valueSize, sizes           int
+	keySize, valueSize                  int
 	rate, seconds                       float64
 	serializable, distinct              bool
 	limit, pageEvery, watchers, streams int
@@ -163,7 +163,6 @@ func parse(command string, words []string) (*settings, error) {
 	f.StringVar(&s.prefix, "prefix", "key", "what the keys begin with")
 	f.IntVar(&s.keySize, "key-size", 32, "bytes of a key")
 	f.IntVar(&s.valueSize, "value-size", 256, "bytes of a value")
-	f.IntVar(&s.sizes, "sizes", 100, "kubernetes: size of the objects, in percent of the usual one")
 	f.Int64Var(&s.seed, "seed", 1, "of the order of the keys and of the values")
 	f.IntVar(&s.batch, "batch", 1, "fill: puts in one transaction")
 	f.BoolVar(&s.serializable, "serializable", false, "read what the server has, without asking for a quorum")

@@ -80,7 +80,7 @@ func runDefragment(ctx context.Context, b *bench) error {
 		return err
 	}
 	size := func(name string) error {
-		status, err := b.conns[0].Status(ctx, b.endpoints[0])
+		status, err := b.conns[0].Status(ctx, b.endpoint)
 		if err == nil {
 			b.report.Values[name] = float64(status.DbSize)
 		}
@@ -90,7 +90,7 @@ func runDefragment(ctx context.Context, b *bench) error {
 		return err
 	}
 	return b.besideAction(ctx, "seconds to defragment", func() error {
-		if _, err := b.conns[0].Defragment(ctx, b.endpoints[0]); err != nil {
+		if _, err := b.conns[0].Defragment(ctx, b.endpoint); err != nil {
 			return err
 		}
 		if err := size("file after, bytes"); err != nil {

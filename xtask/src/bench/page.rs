@@ -196,7 +196,7 @@ const GRIDS: [Grid; 7] = [
             ("growth of memory, MiB", "memory growth"),
         ],
         rows: &[
-            ("a page of 500 keys, with the count", "page"),
+            ("a page of 500 keys, with the count", "one-page"),
             ("all keys in one Range", "all"),
             ("only the count", "count-only"),
         ],

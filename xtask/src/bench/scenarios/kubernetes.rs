@@ -33,16 +33,12 @@ const RATES: [(u64, &str, f64); 3] =
 
 /// Creates the objects. The writes after that are not measured: the servers still store what was created.
 fn prepare(run: &mut Run) -> Result<(), String> {
-    start(run)?;
-    offer(run, 500, 1.0).map(drop)
-}
-
-pub(super) fn start(run: &mut Run) -> Result<(), String> {
     let mut make = Command::new(&run.programs.load);
     make.arg("certificates").arg(run.store.folder());
     tools::run(make)?;
     run.store.use_tls();
-    run.store.start_cluster(MEMBERS)
+    run.store.start_cluster(MEMBERS)?;
+    offer(run, 500, 1.0).map(drop)
 }
 
 fn writes(run: &mut Run) -> Result<(), String> {

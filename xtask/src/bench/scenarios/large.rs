@@ -11,7 +11,7 @@ pub(super) const GROUP: Group = Group {
     prepare,
     scenarios: &[
         scenario("keys", "many keys, 32 B / 256 B: memory, disk, restart", KEYS, keys),
-        scenario("page", "a page of 500 with the count, linearizable, 4 clients", PAGE, page),
+        scenario("one-page", "a page of 500 with the count, linearizable, 4 clients", PAGE, page),
         scenario("pages", "pages of 500 at one revision beside 1,000 Puts/s", PAGES, |run| {
             pages(run, 0)
         }),

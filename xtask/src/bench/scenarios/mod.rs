@@ -26,7 +26,6 @@ mod proxy;
 mod rest;
 mod small;
 mod start;
-mod training;
 mod upkeep;
 
 use super::load::{self, Part, Report};
@@ -78,7 +77,7 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 19] = [
+pub(super) const GROUPS: [Group; 18] = [
     kubernetes::GROUP,
     start::GROUP,
     durability::GROUP,
@@ -96,12 +95,11 @@ pub(super) const GROUPS: [Group; 19] = [
     clients::CLUSTER,
     floods::GROUP,
     each::GROUP,
-    training::GROUP,
     largest::GROUP,
 ];
 
-/// The groups that run only when they are named.
-pub(super) const LONG: [&str; 3] = [floods::GROUP.name, training::GROUP.name, largest::GROUP.name];
+/// The groups that take so long that they run only when they are named.
+pub(super) const LONG: [&str; 2] = [floods::GROUP.name, largest::GROUP.name];
 
 /// Whether a scenario is a load of many clients.
 pub(super) fn has_many_clients(scenario: &str) -> bool {
@@ -309,9 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scenario_has_a_target_except_the_training() {
-        for scenario in all().filter(|scenario| scenario.targets.is_empty()) {
-            assert_eq!(scenario.name, "training");
-        }
+    fn every_scenario_has_a_target() {
+        assert!(all().all(|scenario| !scenario.targets.is_empty()));
     }
 }
