@@ -195,11 +195,7 @@ const GRIDS: [Grid; 7] = [
             ("server CPU, us", "server CPU per op"),
             ("growth of memory, MiB", "memory growth"),
         ],
-        rows: &[
-            ("a page of 500 keys, with the count", "one-page"),
-            ("all keys in one Range", "all"),
-            ("only the count", "count-only"),
-        ],
+        rows: &[("all keys in one Range", "all"), ("only the count", "count-only")],
     },
     Grid {
         name: "background",
