@@ -2423,7 +2423,7 @@ pub struct HashKvResponse {
 /// Ask for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotRequest {}
-/// A part of a snapshot file: the database in parts of 32 KiB, then its SHA-256.
+/// A part of a snapshot file: the database in parts of at most 32 KiB, then its SHA-256.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotResponse {
     /// Not set.
