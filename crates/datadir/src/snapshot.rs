@@ -3,14 +3,15 @@
 //! ```text
 //! View (one index, fixed) ──measure──> size ──write──> parts of 28 KiB ──> receiver
 //! ```
-//! The view is read twice. So the file needs no space on the disk, and memory only for one page of each level. Writes
-//! continue at the same time; the pages of the view are not used again before it is dropped.
+//! The file is measured with the key index if possible, and otherwise by reading the view twice. So it needs no space on the
+//! disk. Writes continue at the same time; the pages of the view are not used again before it is dropped.
 
 use std::io;
 
 use etched_bolt::snapshot::{HASH_BYTES, Hashed};
 use etched_bolt::{Builder, Layout};
 use etched_cluster::state::BadRow;
+use etched_mvcc::{Reader, RecordSize};
 use etched_storage::View;
 
 use crate::buckets::{self, Sink};
@@ -52,8 +53,39 @@ pub struct Part {
 ///
 /// # Errors
 /// [`Error`], also that of `send`.
-pub fn write(view: &View, mut send: impl FnMut(Part) -> io::Result<()>) -> Result<u64, Error> {
+pub fn write(view: &View, send: impl FnMut(Part) -> io::Result<()>) -> Result<u64, Error> {
     let (layout, _) = filled(view, Release::OWN, &|| true, Builder::measure())?;
+    write_measured(view, layout, send)
+}
+
+/// As [`write()`], for a view of the store of `reader`. It is measured with the key index, unless that would need more than
+/// `memory_max` bytes, or a compaction is under way.
+///
+/// # Errors
+/// As [`write()`].
+pub fn write_with_index(
+    view: &View,
+    reader: &Reader,
+    memory_max: usize,
+    send: impl FnMut(Part) -> io::Result<()>,
+) -> Result<u64, Error> {
+    let count = view.counts().records as usize;
+    let last = view.last()?.filter(|_| count <= memory_max / size_of::<RecordSize>());
+    let Some(sizes) = last.and_then(|last| reader.record_sizes(last, count)) else {
+        return write(view, send);
+    };
+    let mut measuring = DatabaseWriter { builder: Builder::measure(), goes_on: &|| true, pairs: 0 };
+    buckets::write_blanks_to(view, &sizes, &mut measuring)?;
+    drop(sizes);
+    write_measured(view, measuring.builder.finish()?.0, send)
+}
+
+/// Fails before the hash is sent if the file does not have this layout.
+fn write_measured(
+    view: &View,
+    layout: Layout,
+    mut send: impl FnMut(Part) -> io::Result<()>,
+) -> Result<u64, Error> {
     let parts = Parts { remaining: layout.size(), bytes: Vec::new(), send: &mut send };
     let (_, hashed) =
         filled(view, Release::OWN, &|| true, Builder::write(layout, Hashed::new(parts))?)?;
@@ -63,8 +95,8 @@ pub fn write(view: &View, mut send: impl FnMut(Part) -> io::Result<()>) -> Resul
     Ok(layout.size())
 }
 
-/// The same without a hash. `begin` gets the size of the database and returns the function that receives the parts.
-/// Stops when `goes_on` returns false.
+/// As [`write()`], without a hash. `begin` gets the size of the database and returns the function that receives the
+/// parts. Stops when `goes_on` returns false.
 ///
 /// # Errors
 /// As [`write()`].

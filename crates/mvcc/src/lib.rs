@@ -29,6 +29,7 @@ mod pins;
 mod range;
 mod reader;
 mod record;
+mod record_sizes;
 mod sections;
 mod shared;
 mod store;
@@ -47,6 +48,7 @@ pub use leases::Leases;
 pub use memory::Flushed;
 pub use reader::Reader;
 pub use record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
+pub use record_sizes::RecordSize;
 pub use store::{Attachment, Changes, CompactState, IndexLoader, ReplyMode, Store, Sweep};
 pub use stream::{Chunk, FIRST_CHUNK_KEYS, RangeStream};
 

@@ -18,6 +18,7 @@ use crate::large::{LargeRange, RangeAnswer};
 use crate::pins::RevisionPin;
 use crate::range::{self, RangeSize};
 use crate::record::{Record, RecordsError, Revision};
+use crate::record_sizes::{self, RecordSize};
 use crate::shared::Core;
 use crate::stream::RangeStream;
 use crate::txn;
@@ -39,6 +40,12 @@ impl Reader {
     /// Begins to encode the changes up to `through`, all of which must be in storage.
     pub fn encode_index(&self, through: Revision) -> IndexEncoder {
         IndexEncoder::new(Arc::clone(&self.core), through)
+    }
+
+    /// The sizes of the `count` records that storage had at an earlier moment, in ascending order. `through` is the last
+    /// of them. None if they have to be read instead, as while a compaction removes records.
+    pub fn record_sizes(&self, through: Revision, count: usize) -> Option<Vec<RecordSize>> {
+        record_sizes::of(&self.core, through, count)
     }
 
     /// Answers a range. Also returns the current revision, for the header that the server makes.

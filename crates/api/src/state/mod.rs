@@ -27,7 +27,7 @@ use held_keys::HeldKeys;
 use memory::Memory;
 
 /// Most snapshots that are made at the same time, because each has a thread. Further ones wait until their deadline.
-const SNAPSHOTS_MAX: usize = 8;
+pub(super) const SNAPSHOTS_MAX: usize = 8;
 
 /// The state of the services, and the member behind them.
 pub struct Api {

@@ -22,13 +22,17 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::Status;
 
 use super::call::Call;
-use crate::state::Api;
+use crate::state::{Api, SNAPSHOTS_MAX};
 use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_frame};
 
 /// Bytes of messages in one chunk, so that not every message wakes a thread.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Chunks that may wait for the client.
 const CHUNKS: usize = 2;
+/// Most memory for measuring a snapshot with the key index. A store with more records is read twice.
+const MEASURING_BYTES_MAX: usize = 64 << 20;
+/// All snapshots together take at most this part of a memory limit for that.
+const MEASURING_PART: usize = 16;
 /// How long a client may read nothing. During a snapshot, the store's file cannot reuse its pages.
 const IDLE: Duration = Duration::from_secs(60);
 /// Total time for which a client may let the snapshot wait. Each chunk that it reads gives time back ([`RATE`]), but
@@ -96,7 +100,10 @@ fn send(shared: &Api, view: &View, to: &mpsc::Sender<Messages>) -> Result<(), St
     let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let (mut chunk, mut messages) = (empty(), 0);
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let written = snapshot::write(view, |part| {
+    let memory_max = shared.budgets().limit.map_or(MEASURING_BYTES_MAX, |limit| {
+        MEASURING_BYTES_MAX.min(limit / MEASURING_PART / SNAPSHOTS_MAX)
+    });
+    let written = snapshot::write_with_index(view, &shared.reader, memory_max, |part| {
         let (remaining_bytes, blob) = (part.remaining, part.bytes.into());
         let version = version.clone();
         push_frame(

@@ -10,6 +10,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use etched_bolt::etcd::{self, Revision};
+use etched_mvcc::RecordSize;
 use etched_proto::raftpb::ConfState;
 use etched_storage::{Error, Table, View};
 
@@ -32,10 +33,34 @@ pub trait Sink {
 /// # Errors
 /// The store's file cannot be read, or `sink` fails.
 pub fn write_to<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
+    write_buckets(view, sink, |sink| write_records(view, sink))
+}
+
+/// As [`write_to`], with zeros of these `sizes` in the place of the records. That is enough to measure a file.
+pub(crate) fn write_blanks_to<S: Sink>(
+    view: &View,
+    sizes: &[RecordSize],
+    sink: &mut S,
+) -> Result<(), S::Error> {
+    let zeros = vec![0; sizes.iter().map(|size| size.bytes as usize).max().unwrap_or(0)];
+    write_buckets(view, sink, |sink| {
+        let mut key = [0; Revision::BYTES_MAX];
+        sizes.iter().try_for_each(|&RecordSize { revision, tombstone, bytes }| {
+            let revision = Revision { main: revision.main, sub: revision.sub, tombstone };
+            sink.pair(revision.bytes(&mut key), &zeros[..bytes as usize])
+        })
+    })
+}
+
+fn write_buckets<S: Sink>(
+    view: &View,
+    sink: &mut S,
+    records: impl Fn(&mut S) -> Result<(), S::Error>,
+) -> Result<(), S::Error> {
     for name in etcd::BUCKETS {
         sink.bucket(name)?;
         let Some(table) = Table::ALL.into_iter().find(|table| table.name() == name) else {
-            write_records(view, sink)?;
+            records(sink)?;
             continue;
         };
         let mut rows = view.rows(table)?;

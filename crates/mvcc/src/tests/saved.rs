@@ -1,4 +1,4 @@
-//! The saved index. The random histories of `replay` open stores from it too.
+//! The saved index, and the sizes of records. The random histories of `replay` open stores from a saved index too.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
 use super::fake::{FakeIndex, Rig, whole_index};
-use crate::{Attachment, Error, ReplyMode, Revision, Store};
+use crate::{Attachment, Error, Record, RecordSize, ReplyMode, Revision, Store};
 
 fn put(rig: &mut Rig, key: &'static str, lease: i64) {
     let request =
@@ -95,4 +95,48 @@ fn a_block_with_any_wrong_byte_causes_no_panic() {
         }
     }
     assert!(refused > 50, "{refused}");
+}
+
+fn stored_sizes(rig: &Rig) -> Vec<RecordSize> {
+    let size = |(revision, record): (&Revision, &Record)| RecordSize {
+        revision: *revision,
+        tombstone: record.tombstone,
+        bytes: record.bytes.len() as u32,
+    };
+    rig.records.rows.lock().iter().map(size).collect()
+}
+
+fn sizes_from_index(store: &Store, stored: &[RecordSize]) -> Option<Vec<RecordSize>> {
+    store.reader().record_sizes(stored.last().unwrap().revision, stored.len())
+}
+
+#[test]
+fn the_index_has_the_sizes_of_stored_records_until_a_compaction_drops_one() {
+    let mut rig = filled();
+    let before = stored_sizes(&rig);
+    put(&mut rig, "a", 0);
+    assert_eq!(sizes_from_index(&rig.store, &before).unwrap(), before);
+    drop(rig.store.compact(5).unwrap());
+    rig.sweep(100).unwrap();
+    assert_eq!(sizes_from_index(&rig.store, &before), None);
+    rig.remove(100);
+    let after = stored_sizes(&rig);
+    assert_eq!(sizes_from_index(&rig.store, &after).unwrap(), after);
+    rig.records.rows.lock().remove(&Revision::start_of(5)).expect("the tombstone");
+    assert_eq!(sizes_from_index(&rig.store, &after), None);
+}
+
+#[test]
+fn unusual_records_of_a_restore_have_their_stored_sizes() {
+    let rig = filled();
+    let with_a_revision =
+        Record { tombstone: true, bytes: Bytes::from_static(b"\x0a\x01b\x18\x07") };
+    let empty = Record { tombstone: false, bytes: Bytes::new() };
+    rig.records
+        .rows
+        .lock()
+        .extend([7, 900].map(Revision::start_of).into_iter().zip([with_a_revision, empty]));
+    let (store, _) = Store::open(Arc::clone(&rig.records) as _, rig.compact).unwrap();
+    let stored = stored_sizes(&rig);
+    assert_eq!(sizes_from_index(&store, &stored).unwrap(), stored);
 }

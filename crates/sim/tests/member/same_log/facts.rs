@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_bolt::etcd;
 use etched_datadir::buckets::{self, Sink};
+use etched_datadir::snapshot;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::RangeRequest;
 
@@ -27,6 +28,7 @@ pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
     buckets::write_to(&shared.store_view(), &mut rows).expect("a whole file");
     let mut facts = rows.facts;
     of_keys(shared, &mut facts);
+    check_snapshot(shared);
     let lessor = shared.lessor();
     for id in lessor.leases() {
         let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
@@ -38,6 +40,20 @@ pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
     let auth = (shared.auth.is_enabled(), shared.auth.revision());
     facts.insert("auth".to_owned(), format!("{auth:?}").into());
     facts
+}
+
+/// A snapshot is the same whether the index or the file measures it. Its last part is its hash.
+fn check_snapshot(shared: &MemberState) {
+    let view = shared.store_view();
+    let [by_file, by_index] = [0, usize::MAX].map(|memory_max| {
+        let mut last = Vec::new();
+        let written = snapshot::write_with_index(&view, &shared.reader, memory_max, |part| {
+            last = part.bytes;
+            Ok(())
+        });
+        (written.expect("a whole file"), last)
+    });
+    assert_eq!(by_index, by_file);
 }
 
 /// What is read and hashed now, and at some of the older revisions that can be read.

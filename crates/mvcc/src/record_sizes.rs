@@ -1,0 +1,58 @@
+//! The size of each stored record, from the index. With them, the layout of a snapshot is known without reading the store.
+
+use std::ops::ControlFlow;
+
+use crate::range::key_only;
+use crate::record::Revision;
+use crate::shared::Core;
+
+/// Storage is asked for at most so many records at a time.
+const BATCH: usize = crate::limit(4096, 2);
+
+/// A record without its bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordSize {
+    /// The revision of the record.
+    pub revision: Revision,
+    /// Whether it is a deletion.
+    pub tombstone: bool,
+    /// The length of its bytes.
+    pub bytes: u32,
+}
+
+/// See [`Reader::record_sizes`](crate::Reader::record_sizes).
+pub(crate) fn of(core: &Core, through: Revision, count: usize) -> Option<Vec<RecordSize>> {
+    let tree = core.shared.read().tree.clone();
+    let mut sizes = Vec::with_capacity(count);
+    tree.visit_changes(&[], Revision::default(), |key, entry| {
+        let (revision, tombstone) = (entry.revision(), !entry.is_live());
+        // The index has no size for a tombstone, or for the empty record with which a restore raises the revision.
+        let is_known = !tombstone && !key.is_empty();
+        let bytes =
+            if is_known { key_only(key, entry).encoded_len() as u32 + entry.tail() } else { 0 };
+        if revision <= through {
+            sizes.push(RecordSize { revision, tombstone, bytes });
+        }
+        ControlFlow::Continue(())
+    });
+    drop(tree);
+    // Storage loses a record only after the index has. So with the same number, both have the same records.
+    if sizes.len() != count {
+        return None;
+    }
+    sizes.sort_unstable_by_key(|size| size.revision);
+    let is_complete = sizes.chunks_mut(BATCH).all(|batch| read_unknown(core, batch));
+    is_complete.then_some(sizes)
+}
+
+/// Takes the sizes that are 0 from storage. Returns false if a record is damaged, or has been removed in the meantime.
+fn read_unknown(core: &Core, sizes: &mut [RecordSize]) -> bool {
+    let mut unknown: Vec<_> = sizes.iter_mut().filter(|size| size.bytes == 0).collect();
+    let revisions: Vec<_> = unknown.iter().map(|size| size.revision).collect();
+    let mut found = 0;
+    let read = core.records.visit_sorted(&revisions, &mut |nth, record| {
+        unknown[nth].bytes = record.len() as u32;
+        found += 1;
+    });
+    read.is_ok() && found == revisions.len()
+}
