@@ -15,7 +15,7 @@ use etched_bolt::etcd::{self, Revision};
 use etched_bolt::{Bucket, Database, Source};
 use etched_cluster::version::{self, OWN, Version};
 use etched_mvcc::{IndexLoader, Record, RecordsError};
-use etched_storage::{Applied, Commit, Durability, Options, Storage, Table};
+use etched_storage::{Applied, Commit, Durability, EncodedCommit, Options, Storage, Table};
 
 use crate::known_versions::known;
 
@@ -284,20 +284,21 @@ impl Import<'_, '_> {
         self.row(Table::Meta, etcd::meta::SCHEDULED_COMPACT_REV.as_bytes(), compacted.into())
     }
 
-    /// Waits for the previous commit, and then starts to write the present one.
+    /// Encodes the present commit, and starts to write it when the previous one is written.
     ///
     /// # Errors
     /// [`ImportError::Storage`].
     pub fn commit(&mut self, durability: Durability) -> Result<(), ImportError> {
-        self.written()?;
-        let commit = Arc::new(std::mem::take(&mut self.commit));
+        let commit = std::mem::take(&mut self.commit);
         if let Some(storage) = self.storage {
+            let commit = Arc::new(EncodedCommit::new(commit));
+            self.written()?;
             let of_thread = Arc::clone(&commit);
-            let write = move || storage.commit(&of_thread, durability);
+            let write = move || storage.commit_encoded(&of_thread, durability);
             match Builder::new().name("filler".to_owned()).spawn_scoped(self.scope, write) {
                 Ok(thread) => self.written = Some(thread),
                 // The system may not be able to start a thread.
-                Err(_) => storage.commit(&commit, durability)?,
+                Err(_) => storage.commit_encoded(&commit, durability)?,
             }
         }
         self.read += std::mem::take(&mut self.bytes) as u64;

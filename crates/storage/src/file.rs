@@ -17,6 +17,7 @@ use redb::{
 
 use crate::{
     codec::{self, FORMAT_KEY, INDEX_KEY, OWN_TABLE, RevisionKey, STATE_KEY, State},
+    encoded::NewRecord,
     error::{Error, Result},
     guard::Guard,
     index_state::IndexState,
@@ -329,7 +330,7 @@ pub(crate) fn put_state(
 pub(crate) fn append_records<'a>(
     writing: &WriteTransaction,
     state: &mut State,
-    records: impl Iterator<Item = (Revision, bool, &'a [u8])>,
+    records: impl Iterator<Item = (Revision, NewRecord<'a>)>,
 ) -> std::result::Result<(), redb::Error> {
     let mut table = writing.open_table(RECORDS)?;
     let mut end = table.upper_bound_mut(Unbounded::<Revision>)?;
@@ -340,16 +341,16 @@ pub(crate) fn append_records<'a>(
     };
     let (mut records, mut stored, mut part_bytes) = (records.peekable(), Vec::new(), 0);
     // Most commits need no parts, and do not open their table.
-    let is_small = |(_, _, bytes): &(_, _, &[u8])| bytes.len() <= parts::ROW_BYTES_MAX / 2;
-    while let Some((revision, tombstone, bytes)) = records.next_if(is_small) {
-        codec::put_record(&mut stored, revision, tombstone, bytes);
+    let is_small = |(_, record): &(_, NewRecord<'_>)| record.len() <= parts::ROW_BYTES_MAX / 2;
+    while let Some((revision, record)) = records.next_if(is_small) {
+        record.encode(revision, &mut stored);
         append(revision, &stored)?;
     }
     if records.peek().is_some() {
         let mut table = writing.open_table(PARTS)?;
         let mut end = table.upper_bound_mut(Unbounded::<parts::PartKey>)?;
-        for (revision, tombstone, bytes) in records {
-            codec::put_record(&mut stored, revision, tombstone, bytes);
+        for (revision, record) in records {
+            record.encode(revision, &mut stored);
             if stored.len() > parts::ROW_BYTES_MAX {
                 let append = |key: &_, part: &[u8]| Ok(end.insert_before(key, part)?);
                 part_bytes += parts::split(revision, &mut stored, append)?;

@@ -28,6 +28,7 @@
 //! | `file` | one open redb file and its write transactions |
 //! | `removal` | removes records, and leaves full pages |
 //! | `codec` | keys, values, checksums |
+//! | `encoded` | records that are encoded before their commit |
 //! | `packed` | large records in less space |
 //! | `parts` | records that are larger than a page |
 //! | `storage/space` | is there space for a commit |
@@ -45,6 +46,7 @@
 //! | `guard` | errors and panics of redb as one line |
 
 mod codec;
+mod encoded;
 mod error;
 mod file;
 #[cfg(test)]
@@ -72,6 +74,7 @@ mod trees;
 mod types;
 mod view;
 
+pub use encoded::EncodedCommit;
 pub use error::{Error, Result};
 pub use guard::panic_line;
 pub use margin::release_margin;

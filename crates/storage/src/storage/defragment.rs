@@ -26,6 +26,7 @@ use etched_mvcc::Revision;
 use super::{Storage, Writer, space};
 use crate::{
     codec::State,
+    encoded::NewRecord,
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_state},
     guard::Guard,
@@ -389,8 +390,10 @@ impl Slice {
         self.places.last().map(|(last, ..)| Revision { sub: last.sub + 1, ..*last })
     }
 
-    fn records(&self) -> impl Iterator<Item = (Revision, bool, &[u8])> {
-        self.places.iter().map(|(at, dead, place)| (*at, *dead, &self.bytes[place.clone()]))
+    fn records(&self) -> impl Iterator<Item = (Revision, NewRecord<'_>)> {
+        self.places.iter().map(|(at, dead, place)| {
+            (*at, NewRecord::Plain { tombstone: *dead, bytes: &self.bytes[place.clone()] })
+        })
     }
 }
 

@@ -16,6 +16,7 @@ use etched_mvcc::{Record, Records, RecordsError, Revision, VisitPart};
 
 use crate::{
     codec::State,
+    encoded::{EncodedCommit, NewRecord},
     error::{Error, Result},
     file::{OpenFile, append_records, change_rows, put_format, put_state},
     guard::Guard,
@@ -145,6 +146,27 @@ impl Storage {
     /// also one of an earlier read, this handle writes nothing more ([`Error::Stopped`]). Then the next start brings
     /// the file up to date from the log.
     pub fn commit(&self, commit: &Commit, durability: Durability) -> Result<()> {
+        let records = commit.records.iter().map(|(revision, Record { tombstone, bytes })| {
+            (*revision, NewRecord::Plain { tombstone: *tombstone, bytes })
+        });
+        self.write(commit, records, durability)
+    }
+
+    /// As [`commit`](Self::commit).
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    pub fn commit_encoded(&self, encoded: &EncodedCommit, durability: Durability) -> Result<()> {
+        self.write(&encoded.commit, encoded.records(), durability)
+    }
+
+    /// `records` are those of `commit`.
+    fn write<'a>(
+        &self,
+        commit: &Commit,
+        records: impl Iterator<Item = (Revision, NewRecord<'a>)>,
+        durability: Durability,
+    ) -> Result<()> {
         let mut writer = self.writer();
         let file = Arc::clone(&writer.file);
         file.guard.check()?;
@@ -159,9 +181,6 @@ impl Storage {
         let write = || {
             file.write(durability, |writing| {
                 if !commit.records.is_empty() {
-                    let records = commit.records.iter();
-                    let records =
-                        records.map(|(at, record)| (*at, record.tombstone, &*record.bytes));
                     append_records(writing, &mut state, records)?;
                 }
                 let most = state.record_bytes;
