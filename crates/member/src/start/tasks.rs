@@ -46,16 +46,17 @@ pub fn spawn<D: Disk>(
 async fn run_jobs(member: &Arc<MemberState>) {
     let MemberState { config, store, reader, raft, metrics, peers, lifecycle, .. } = &**member;
     let (proposer, threads) = (Proposer::of(member), &lifecycle.threads);
+    let rounds = member.rounds();
     let rank = || member.cluster().members.range(..member.member_id).count();
     let defragment = async || defragment::run_unasked(Arc::clone(member)).await;
     let upkeep = async {
         // The member has applied its log by then.
         let _ = member.published().wait_for(|published| *published).await;
         tokio::join!(
-            upkeep::alarm::run(config, store, threads, proposer),
-            upkeep::shrink::run(config, store, reader, threads, rank, defragment),
-            upkeep::history::run(config, store, reader, proposer),
-            upkeep::index::run(store, reader, raft, threads),
+            upkeep::alarm::run(rounds, config, store, threads, proposer),
+            upkeep::shrink::run(rounds, config, store, reader, threads, rank, defragment),
+            upkeep::history::run(rounds, config, store, reader, proposer),
+            upkeep::index::run(rounds, store, reader, raft, threads),
             upkeep::check::run(store, raft, metrics, threads)
         );
     };

@@ -14,3 +14,43 @@ pub fn now() -> Instant {
 pub fn since(earlier: Instant) -> Duration {
     now().saturating_duration_since(earlier)
 }
+
+/// The moments at which periodic jobs look at the member. They share them, so that an idle thread wakes up once for all.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rounds {
+    pub(crate) first: Instant,
+}
+
+impl Rounds {
+    const INTERVAL: Duration = Duration::from_millis(400);
+
+    /// The time of the next round.
+    pub(crate) fn next(self) -> tokio::time::Instant {
+        self.within(Self::INTERVAL)
+    }
+
+    /// The last round that is at most `longest` from now. Without such a round, the end of that time.
+    pub(crate) fn within(self, longest: Duration) -> tokio::time::Instant {
+        let latest = now() + longest;
+        let after_round = (latest - self.first).as_nanos() % Self::INTERVAL.as_nanos();
+        let after_round = Duration::from_nanos(after_round as u64);
+        let latest = tokio::time::Instant::from(latest);
+        if after_round < longest { latest - after_round } else { latest }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_wakes_up_in_a_round_but_neither_late_nor_at_once() {
+        let rounds = Rounds { first: now() };
+        for (longest, wakes_at) in
+            [(400, 400), (100, 500), (400, 800), (1000, 1600), (399, 1999), (100, 2000)]
+        {
+            tokio::time::sleep_until(rounds.within(Duration::from_millis(longest))).await;
+            assert_eq!(since(rounds.first), Duration::from_millis(wakes_at));
+        }
+    }
+}

@@ -129,6 +129,10 @@ impl MemberState {
         self.lifecycle.now()
     }
 
+    pub(crate) fn rounds(&self) -> clock::Rounds {
+        clock::Rounds { first: self.lifecycle.started }
+    }
+
     /// The mailbox of this network thread.
     pub fn mailbox(&self) -> &Mailbox {
         &self.raft.mailboxes[network_thread::current()]

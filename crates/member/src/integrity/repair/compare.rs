@@ -33,7 +33,7 @@ use crate::state::repair::protocol::{
 use crate::state::repair::refusal::Refusal;
 use crate::state::repair::repair_state::RepairState;
 
-/// The pause between two comparisons of new entries.
+/// The pause before a comparison is tried again.
 const INTERVAL: Duration = Duration::from_millis(400);
 /// A member that is behind waits for so long before it answers, in steps of a tenth.
 const BEHIND_WAIT: Duration = Duration::from_millis(200);
@@ -140,7 +140,7 @@ impl Comparison {
                 tokio::time::sleep(INTERVAL).await;
             }
             from = to;
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep_until(shared.rounds().next()).await;
         }
     }
 

@@ -8,7 +8,7 @@ use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_wal::disk::Disk;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
 use crate::state::config::Config;
 use crate::state::gate::Gate;
@@ -20,7 +20,7 @@ use crate::state::repair::history::{EMPTY, History, UNRECORDED};
 use crate::state::repair::protocol::StatusRequest;
 use crate::state::repair::survey::Survey;
 
-/// The pause between two looks at the store's file and at the members.
+/// The pause between two looks at the store's file during a write, and the shortest one between two surveys.
 const INTERVAL: Duration = Duration::from_millis(400);
 /// The longest pause between two attempts to learn the origin. Beside members of etcd, none succeeds.
 const LEARN_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -71,7 +71,7 @@ async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
                 .threads
                 .spawn("peers-file", move || drop((files.set_peers(&peers), done)));
         }
-        let _ = timeout(INTERVAL, shared.repair.changed.notified()).await;
+        let _ = timeout_at(shared.rounds().next(), shared.repair.changed.notified()).await;
     }
 }
 
@@ -101,7 +101,7 @@ async fn watch_histories(shared: &MemberState) {
             others.extend(urls_of_others(shared));
         }
         if others.is_empty() {
-            sleep(config.election_timeout).await;
+            sleep_until(shared.rounds().within(config.election_timeout)).await;
             continue;
         }
         let (before, survey) =

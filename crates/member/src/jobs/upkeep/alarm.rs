@@ -11,10 +11,10 @@ use etched_datadir::paths::Paths;
 use etched_proto::etcdserverpb::AlarmType;
 use etched_storage::Margin;
 
-use super::{TICK, on_thread};
+use super::on_thread;
 use crate::requests::proposer::Proposer;
 use crate::state::background::Threads;
-use crate::state::clock;
+use crate::state::clock::{self, Rounds};
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::store::Store;
@@ -63,6 +63,7 @@ impl Countdown {
 }
 
 pub(crate) async fn run(
+    rounds: Rounds,
     config: &Config,
     store: &Arc<Store>,
     threads: &Threads,
@@ -86,7 +87,7 @@ pub(crate) async fn run(
         let raised = proposer.alarm_raised();
         let is_own = store.own_alarm.is_own(is_active(), clock::now());
         if is_own != is_noted {
-            // After an error, the next tick tries again.
+            // After an error, the next round tries again.
             is_noted ^= note_own(threads, &paths, is_own).await;
         }
         if !std::mem::replace(&mut was_own, is_own) && is_own {
@@ -98,7 +99,7 @@ pub(crate) async fn run(
                 disarm_own(config, store, threads, proposer, &mut countdown).await;
             }
         }
-        let _ = tokio::time::timeout(TICK, raised).await;
+        let _ = tokio::time::timeout_at(rounds.next(), raised).await;
     }
 }
 

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
 
-use super::TICK;
 use crate::requests::proposer::Proposer;
-use crate::state::clock;
+use crate::state::clock::{self, Rounds};
 use crate::state::config::{AutoCompaction, Config};
 use crate::state::gate::Gate;
 use crate::state::store::Store;
@@ -61,7 +60,13 @@ impl Growth {
     }
 }
 
-pub(crate) async fn run(config: &Config, store: &Store, reader: &Reader, proposer: Proposer<'_>) {
+pub(crate) async fn run(
+    rounds: Rounds,
+    config: &Config,
+    store: &Store,
+    reader: &Reader,
+    proposer: Proposer<'_>,
+) {
     let Some(quota) = config.quota_bytes else { return };
     let compacts = config.has(GATE);
     let warns = !compacts && config.auto_compaction == AutoCompaction::Off;
@@ -70,7 +75,7 @@ pub(crate) async fn run(config: &Config, store: &Store, reader: &Reader, propose
         return;
     }
     loop {
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep_until(rounds.next()).await;
         let (in_use, compacted) = (store.live_bytes(), reader.compact_revision());
         if warns && let Some(left) = growth.warning(clock::now(), in_use, quota, compacted) {
             tracing::warn!(

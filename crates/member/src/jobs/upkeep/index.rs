@@ -8,9 +8,9 @@ use std::time::Duration;
 use etched_mvcc::Reader;
 use etched_storage::{IndexStatus, IndexWriter};
 
-use super::{TICK, on_thread};
+use super::on_thread;
 use crate::state::background::{Pace, Threads};
-use crate::state::clock;
+use crate::state::clock::{self, Rounds};
 use crate::state::raft::handle::RaftHandle;
 use crate::state::store::Store;
 
@@ -57,6 +57,7 @@ fn due(
 }
 
 pub(crate) async fn run(
+    rounds: Rounds,
     store: &Arc<Store>,
     reader: &Reader,
     raft: &Arc<RaftHandle>,
@@ -64,7 +65,7 @@ pub(crate) async fn run(
 ) {
     let mut has_given_up = false;
     loop {
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep_until(rounds.next()).await;
         // A compaction would make a new index stale at once.
         if store.flush.is_removing() || must_yield(store) {
             continue;

@@ -16,12 +16,7 @@ pub(crate) mod history;
 pub(crate) mod index;
 pub(crate) mod shrink;
 
-use std::time::Duration;
-
 use crate::state::background::Threads;
-
-/// Time between two looks of a job at the member.
-const TICK: Duration = Duration::from_millis(500);
 
 /// Runs `work`, which may wait for the disk, on another thread with a copy of `handle`. None if there is no thread for it.
 async fn on_thread<H: Clone + Send + 'static, T: Send + 'static>(

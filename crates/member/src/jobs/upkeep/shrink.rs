@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use etched_mvcc::Reader;
 
-use super::{TICK, on_thread};
+use super::on_thread;
 use crate::pipeline::flush::defragment::Error;
 use crate::state::background::Threads;
-use crate::state::clock;
+use crate::state::clock::{self, Rounds};
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::store::Store;
@@ -78,6 +78,7 @@ impl Schedule {
 
 /// `rank` counts the members whose turn comes earlier.
 pub(crate) async fn run(
+    rounds: Rounds,
     config: &Config,
     store: &Arc<Store>,
     reader: &Reader,
@@ -87,7 +88,7 @@ pub(crate) async fn run(
 ) {
     let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), RETRY, false);
     while config.has(GATE) {
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep_until(rounds.next()).await;
         // A copy would also get the records that a compaction is about to remove.
         let before = sample(store, reader, rank());
         let is_due = !store.flush.is_removing() && schedule.is_due(clock::now(), before);

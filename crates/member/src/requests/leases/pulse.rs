@@ -34,7 +34,11 @@ pub async fn run(shared: Arc<MemberState>, number: usize) {
             has_leases
         };
         last = has_leases.then_some(now);
-        // A new lease lasts longer than this pause.
-        tokio::time::sleep(if has_leases { INTERVAL } else { EXPIRY_PASS_INTERVAL }).await;
+        if has_leases {
+            tokio::time::sleep(INTERVAL).await;
+        } else {
+            // A new lease lasts longer than this pause.
+            tokio::time::sleep_until(shared.rounds().within(EXPIRY_PASS_INTERVAL)).await;
+        }
     }
 }
