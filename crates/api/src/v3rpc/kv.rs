@@ -104,7 +104,11 @@ async fn answer_on_pool(
         let most = reading.memory.one_piece_max(caller);
         let (answer, revision) =
             reading.reader.answer(&request, most).map_err(|error| reading.failed(&error))?;
-        if request.range_end.is_empty() || request.revision == 0 && is_small(&reading, &request) {
+        // Only a read that could have run on the network thread shows that such reads are slow.
+        if matches!(answer, RangeAnswer::Reply(_))
+            && (request.range_end.is_empty()
+                || request.revision == 0 && is_small(&reading, &request))
+        {
             reading.slow_reads.note(started);
         }
         Ok((request, answer, revision))
