@@ -98,8 +98,9 @@ impl Group {
         }
         let lease = |(id, ttl)| Lease { id, ttl, remaining_ttl: 0 };
         self.content.leases = ttls.into_iter().map(lease).collect();
-        let (content, fingerprint) =
-            (self.content.encode_to_vec(), self.content.fingerprint.as_ref());
+        let content = self.content.encode_to_vec();
+        drop(self.content.batches);
+        let fingerprint = self.content.fingerprint.as_ref();
         merged.checksum =
             repository.put(&name(timeline, merged), &content, fingerprint).await?.checksum;
         for piece in self.pieces.into_iter().filter(|piece| *piece != merged) {
