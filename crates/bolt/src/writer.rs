@@ -2,7 +2,7 @@
 //!
 //! The meta pages come first and name the root page, which is written last. So the caller gives the contents twice:
 //! once to measure them, once to write them. The same code numbers the pages both times, and the second run fails if
-//! the numbers differ.
+//! the numbers differ. The numbers depend only on keys and on the lengths of values, so the first run may get other values.
 //!
 //! ```text
 //! Builder::measure() ── bucket, put, put, ... ──> Layout ──> Builder::write() ── bucket, put, put, ... ──> bytes

@@ -4,8 +4,8 @@
 //! Database ──every bucket──> Import ──commits of 2 MiB──> thread ──> Storage, at no index yet
 //! ```
 //! Copies all buckets, without the position in the old log and, for a new cluster, without its members.
-//! [`Import::said`] has that position. One commit is filled while the other is written. The caller makes the last,
-//! durable commit. Without a store, only the database is checked.
+//! [`Import::said`] has that position. One commit is filled and encoded while the other is written. The caller makes the
+//! last, durable commit. Without a store, only the database is checked.
 
 use std::sync::Arc;
 use std::thread::{Builder, Scope, ScopedJoinHandle};

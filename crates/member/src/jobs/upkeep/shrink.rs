@@ -31,7 +31,7 @@ const COPY_BYTES_A_SECOND: u64 = 10 << 20;
 const RETRY: Duration = Duration::from_secs(60);
 const RETRY_MAX: Duration = Duration::from_hours(24);
 
-/// The sizes at one tick.
+/// The sizes at one round.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     file_bytes: u64,

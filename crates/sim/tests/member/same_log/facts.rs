@@ -28,7 +28,7 @@ pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
     buckets::write_to(&shared.store_view(), &mut rows).expect("a whole file");
     let mut facts = rows.facts;
     of_keys(shared, &mut facts);
-    check_snapshot(shared);
+    check_snapshot(shared, is_swept);
     let lessor = shared.lessor();
     for id in lessor.leases() {
         let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
@@ -43,8 +43,11 @@ pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
 }
 
 /// A snapshot is the same whether the index or the file measures it. Its last part is its hash.
-fn check_snapshot(shared: &MemberState) {
+fn check_snapshot(shared: &MemberState, is_swept: bool) {
     let view = shared.store_view();
+    if is_swept && let Some(last) = view.last().expect("a whole file") {
+        assert!(shared.reader.record_sizes(last, view.counts().records as usize).is_some());
+    }
     let [by_file, by_index] = [0, usize::MAX].map(|memory_max| {
         let mut last = Vec::new();
         let written = snapshot::write_with_index(&view, &shared.reader, memory_max, |part| {
