@@ -54,6 +54,8 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     let Timeline { mut notes, mut pieces, .. } = Timeline::list(repository, timeline.name).await?;
     notes.retain(|note| !note.is_stored());
     notes.extend(timeline.notes.iter().filter(|note| note.is_stored()));
+    // A base must be in the list only if its note was there both before and after.
+    notes.retain(|note| note.base().is_none() || timeline.notes.contains(note));
     // A list that is made during a merge can lack pieces.
     pieces.extend(&timeline.pieces);
     pieces.sort_unstable();
@@ -68,6 +70,8 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     if let Some((first, last)) = timeline.missing() {
         gaps.extend(explained(&notes, first, last, GapKind::Lost));
     }
+    // A base says nothing about the pieces below it.
+    notes.retain(|note| note.base().is_none());
     let begin = timeline.bases.first().map_or(0, |base| base.revision + 1);
     for (first, last) in spans.iter().flat_map(|span| holes(&pieces, span.first, span.last)) {
         for gap in explained(&notes, first, last, GapKind::WithoutTimes) {
@@ -121,7 +125,9 @@ fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
         note.revisions().is_some_and(|(first, last)| (first..=last).contains(&revision))
     };
     let about = || notes.iter().filter(is_about);
-    if about().any(|note| matches!(note, Note::Pruned(_))) {
+    if about().any(|note| note.base().is_some()) {
+        Some(GapKind::Lost)
+    } else if about().any(|note| matches!(note, Note::Pruned(_))) {
         Some(GapKind::Pruned)
     } else if about().any(|note| note.is_stored()) {
         // The next writer skips lost revisions that the cluster has compacted. They are still a loss.

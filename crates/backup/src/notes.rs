@@ -5,7 +5,7 @@
 use std::fmt;
 
 use crate::error::Error;
-use crate::names::{Millis, TimelineName, main_revision};
+use crate::names::{Base, Millis, TimelineName, main_revision};
 use crate::repository::Repository;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub(crate) enum Note {
     Previous { time: Millis, timeline: TimelineName },
     /// Pieces with all these revisions were stored before the note.
     Stored { first: i64, last: i64 },
+    /// This base was stored before the note. `prune` removes the note before it.
+    Base(Base),
 }
 
 impl fmt::Display for Note {
@@ -30,6 +32,7 @@ impl fmt::Display for Note {
             Self::Next { time, timeline } => write!(f, "next-{time}-{timeline}.zst"),
             Self::Previous { time, timeline } => write!(f, "previous-{time}-{timeline}.zst"),
             Self::Stored { first, last } => write!(f, "stored-{first}-{last}.zst"),
+            Self::Base(base) => write!(f, "base-{base}"),
         }
     }
 }
@@ -51,6 +54,7 @@ impl Note {
             ("stored", Some((first, last))) => {
                 Self::Stored { first: first.parse().ok()?, last: main_revision(last)? }
             }
+            ("base", _) => Self::Base(name.strip_prefix("base-")?.parse().ok()?),
             _ => return None,
         })
     }
@@ -60,8 +64,13 @@ impl Note {
         match self {
             Self::Pruned(last) => Some((0, last)),
             Self::Skipped { first, last } | Self::Stored { first, last } => Some((first, last)),
+            Self::Base(base) => Some((base.floor.max(1), base.revision)),
             Self::Next { .. } | Self::Previous { .. } => None,
         }
+    }
+
+    pub(crate) fn base(self) -> Option<Base> {
+        if let Self::Base(base) = self { Some(base) } else { None }
     }
 
     pub(crate) fn is_stored(self) -> bool {
@@ -124,6 +133,10 @@ mod tests {
             ("skipped-3-9.zst", Note::Skipped { first: 3, last: 9 }),
             ("next-5-0000000000000abc-0002.zst", Note::Next { time: 5, timeline }),
             ("previous-5-0000000000000abc-0002.zst", Note::Previous { time: 5, timeline }),
+            (
+                "base-0000000000000000009-0000000000000000003-1800000000000-0000000a.zst",
+                Note::Base(Base { revision: 9, floor: 3, time: 1_800_000_000_000, id: 10 }),
+            ),
             ("stored-3-9.zst", Note::Stored { first: 3, last: 9 }),
         ] {
             assert_eq!((Note::read(name), &*note.to_string()), (Some(note), name));

@@ -102,6 +102,7 @@ pub(crate) async fn prune_at(
             pruned.objects.extend(forget(backup, timeline.name, is_dry_run).await?);
         }
         let Pruned { bases, objects, bytes } = old_objects(repository, timeline, &old, now).await?;
+        let objects = [old_base_notes(timeline, &old, is_last, keep, now), objects].concat();
         if !is_dry_run {
             remove(repository, timeline, &old, &objects).await?;
         }
@@ -216,6 +217,23 @@ fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
     }
 }
 
+/// The paths of the notes of the `removed` bases, and of lost bases that would be too old by now.
+fn old_base_notes(
+    timeline: &Timeline,
+    removed: &Old,
+    is_last: bool,
+    keep: Keep,
+    now: Millis,
+) -> Vec<String> {
+    let noted = || timeline.notes.iter().filter_map(|note| note.base());
+    let mut with_lost = timeline.clone();
+    with_lost.bases.extend(noted().filter(|base| !timeline.bases.contains(base)));
+    with_lost.bases.sort_unstable();
+    let too_old = old(&with_lost, is_last, keep, now).bases;
+    let is_old = |base: &Base| removed.bases.contains(base) || too_old.contains(base);
+    noted().filter(is_old).map(|base| Note::Base(base).path(timeline.name)).collect()
+}
+
 /// The bases whose pieces end before a gap or with the timeline, later than `since`; each with the end of these pieces.
 fn ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
     let spans = timeline.spans_of_bases().into_iter().zip(&timeline.bases).enumerate();
@@ -253,7 +271,9 @@ async fn old_objects(
     let mut names: Vec<String> = bases.chain(pieces).chain(states).collect();
     if let Some(revision) = old.last_revision() {
         let is_old = |note: &Note| {
-            old.has_all_bases(timeline) || note.revisions().is_some_and(|(_, last)| last < revision)
+            old.has_all_bases(timeline)
+                || note.base().is_none()
+                    && note.revisions().is_some_and(|(_, last)| last < revision)
         };
         let notes = Note::list(repository, name).await?;
         names.extend(notes.into_iter().filter(is_old).map(|note| note.path(name)));

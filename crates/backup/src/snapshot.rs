@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::format::{Auth, BaseContent, Fingerprint};
 use crate::held::{Held, Pages};
 use crate::names::{Base, Millis, TimelineName, with_checksum};
+use crate::notes::Note;
 use crate::repository::Repository;
 use crate::timeline::names;
 
@@ -116,6 +117,8 @@ impl BaseWriter {
         self.repository
             .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())
             .await?;
+        // The base is whole without its note, and an error would make the caller discard its parts.
+        let _ = Note::Base(base).store(&self.repository, self.timeline).await;
         Ok(base)
     }
 }

@@ -98,7 +98,8 @@ fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
         write_changes(&mut next, &cluster, 40, 2).await.unwrap();
         note(&repository, &next).await;
         assert_eq!(found(&repository).await, [(26, 30, WithoutTimes)]);
-        assert_eq!(open(&repository).await.1.notes.len(), 2, "one for each writer");
+        let notes = open(&repository).await.1.notes;
+        assert_eq!(notes.iter().filter(|note| note.is_stored()).count(), 2, "one for each writer");
     });
 }
 
@@ -175,4 +176,25 @@ fn a_pruned_timeline_is_not_lost_wherever_prune_is_killed() {
         }
         assert_eq!(open(&repository).await.0.timelines.len(), 1);
     });
+}
+
+#[test]
+fn a_lost_base_among_skipped_or_pruned_revisions_is_a_loss_until_it_is_too_old() {
+    for (note, kind) in
+        [(Note::Skipped { first: 11, last: 40 }, Skipped), (Note::Pruned(40), Pruned)]
+    {
+        let ((folder, repository), cluster) = (folder(), Cluster::new(50));
+        run(async {
+            for revision in [10, 25, 40] {
+                write_base(&repository, &cluster, revision, revision - 1).await.unwrap();
+            }
+            note.store(&repository, NAME).await.unwrap();
+            assert_eq!(found(&repository).await, [(11, 23, kind), (26, 38, kind)]);
+            remove_file(&objects(folder.path(), "bases")[1]).unwrap();
+            prune(&repository, Keep { hours: 1, days: 0 }).await;
+            assert_eq!(found(&repository).await, [(11, 23, kind), (24, 25, Lost), (26, 38, kind)]);
+            prune(&repository, NOTHING).await;
+            assert_eq!(found(&repository).await, [(9, 38, Pruned)]);
+        });
+    }
 }
