@@ -129,6 +129,29 @@ func TestABackupFailsVerifyAllWithoutATimelineBetweenTwoOthers(t *testing.T) {
 	b.must(t, "verify", "--all")
 }
 
+func TestABackupFailsVerifyAllForALostNewestTimelineAlsoAfterItsNextStart(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := inFolder(t)
+	var urls []string
+	for number := range 2 {
+		from := sourceOf(t, harness.Etched)
+		from.Put("a", fmt.Sprint(number))
+		urls = append(urls, from.Server.URL())
+		stop(t, b.started(t, from.Server.URL()))
+	}
+	require.NoError(t, os.RemoveAll(filepath.Join(b.place, b.timelines(t)[1].Timeline)))
+	// The first cluster continues its timeline, and the second one begins a third.
+	for _, url := range urls {
+		again := b.copied(t)
+		stop(t, again.started(t, url))
+		again.must(t, "verify")
+		again.failsVerifyAll(t, "-0002 is missing")
+		again.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
+		again.must(t, "verify", "--all")
+	}
+}
+
 func (b backups) copied(t *testing.T) backups {
 	t.Helper()
 	other := inFolder(t)

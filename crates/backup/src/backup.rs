@@ -86,17 +86,35 @@ impl Backup {
     /// Notes that a timeline begins at this time, so that a reader notices its loss, and that of the ones before it.
     pub(crate) async fn note_begin(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
         let ends = || self.timelines.iter().filter_map(|old| Some((old.times()?.1, old.name)));
-        if let Some((until, old)) = ends().max() {
-            Note::Next { time: until.max(time), timeline: name }
-                .store(&self.repository, old)
-                .await?;
-        }
         // No `prune` is removing these now: each is the last one of its cluster.
         let last: BTreeMap<_, _> = ends().map(|end| (end.1.cluster, end)).collect();
         for (time, timeline) in last.into_values() {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
         }
+        // Last, so that this note never names a timeline that has had no object.
+        if let Some((until, old)) = ends().max() {
+            Note::Next { time: until.max(time), timeline: name }
+                .store(&self.repository, old)
+                .await?;
+        }
         Ok(())
+    }
+
+    /// Notes in the timeline `name` which newest timelines are missing. Later writes would hide that.
+    pub(crate) async fn note_missing(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
+        for &(_, timeline) in self.orphans.iter().filter(|(_, next)| !self.lost.contains_key(next))
+        {
+            Note::Previous { time, timeline }.store(&self.repository, name).await?;
+        }
+        Ok(())
+    }
+
+    /// The name for a new timeline of a cluster. It is not that of a lost one.
+    pub(crate) fn next_name(&self, cluster: u64) -> TimelineName {
+        let missing = self.orphans.iter().map(|(_, next)| next).chain(self.lost.keys());
+        let names = self.timelines.iter().map(|timeline| &timeline.name).chain(missing);
+        let last = names.filter(|name| name.cluster == cluster).map(|name| name.serial).max();
+        TimelineName { cluster, serial: last.unwrap_or(0).saturating_add(1) }
     }
 
     /// The paths of the notes which say that a timeline must be there.

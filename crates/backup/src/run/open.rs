@@ -70,6 +70,12 @@ pub(super) struct Report<'r> {
 }
 
 impl Report<'_> {
+    fn unless_noted(&mut self, noted: Result<(), Error>) {
+        if let Err(error) = noted {
+            (self.tell)(&format!("{error}; the loss of a whole timeline may not be noticed"));
+        }
+    }
+
     /// Reports damage, and returns None for it. A damaged object must not end all later backups.
     fn unless_damaged<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
         match read {
@@ -103,9 +109,9 @@ pub(super) async fn open(
             check_encryption(&backup, report).await?;
             if let Some(timeline) = last {
                 if let Some(writing) = continued(&backup, timeline, session, now, report).await? {
+                    report.unless_noted(backup.note_missing(timeline.name, now.time).await);
                     return Ok(writing);
                 }
-                name.serial = timeline.name.serial + 1;
                 (report.tell)(
                     "the cluster was restored from a snapshot or replaced; a new timeline begins",
                 );
@@ -114,9 +120,9 @@ pub(super) async fn open(
                     "this place has the backup of another cluster; a new timeline begins beside it",
                 );
             }
-            if let Err(error) = backup.note_begin(name, now.time).await {
-                (report.tell)(&format!("{error}; the loss of a whole timeline may not be noticed"));
-            }
+            name = backup.next_name(name.cluster);
+            report.unless_noted(backup.note_missing(name, now.time).await);
+            report.unless_noted(backup.note_begin(name, now.time).await);
         }
     }
     let writer =
