@@ -3,6 +3,7 @@
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use url::Url;
 
+use super::profile::read_file;
 use super::variables::{Variables, check_name, endpoint, settings};
 
 const CONNECTION: &str = "AZURE_STORAGE_CONNECTION_STRING";
@@ -82,6 +83,25 @@ fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), S
         Some(name) => {
             Err(format!("{name} is not supported: set AZURE_CLIENT_SECRET or AZURE_STORAGE_KEY"))
         }
+        None => check_file(env),
+    }
+}
+
+/// Refuses a login that is only in the file of Azure's tools.
+fn check_file(env: &Variables) -> Result<(), String> {
+    let usual = env.get("HOME").map(|home| format!("{home}/.azure"));
+    let Some(folder) = env.get("AZURE_CONFIG_DIR").or(usual.as_ref()) else { return Ok(()) };
+    let path = format!("{folder}/config");
+    let storage =
+        read_file(path.as_ref()).unwrap_or_default().remove("storage").unwrap_or_default();
+    match ["connection_string", "key", "sas_token"]
+        .into_iter()
+        .find(|name| storage.contains_key(*name))
+    {
+        Some(name) => Err(format!(
+            "{name} in {path} is not supported: set AZURE_STORAGE_{}",
+            name.to_uppercase()
+        )),
         None => Ok(()),
     }
 }

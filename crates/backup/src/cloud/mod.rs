@@ -10,6 +10,7 @@ mod profile;
 mod tests;
 mod variables;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +70,21 @@ pub(crate) fn open(
 }
 
 fn check_google(env: &Variables) -> Result<(), String> {
+    // `object_store` looks for this file only in the usual folder.
+    let usual = env.get("HOME").map(|home| Path::new(home).join(".config/gcloud"));
+    if let Some(folder) =
+        env.get("CLOUDSDK_CONFIG").map(Path::new).filter(|folder| Some(*folder) != usual.as_deref())
+        && let login = folder.join("application_default_credentials.json")
+        && login.exists()
+        && !env.keys().any(|name| {
+            name == "GOOGLE_APPLICATION_CREDENTIALS" || name.starts_with("GOOGLE_SERVICE_ACCOUNT")
+        })
+    {
+        return Err(format!(
+            "CLOUDSDK_CONFIG is not supported: set GOOGLE_APPLICATION_CREDENTIALS={}",
+            login.display()
+        ));
+    }
     match OF_GOOGLE
         .iter()
         .find(|(name, instead)| env.contains_key(*name) && !env.contains_key(*instead))

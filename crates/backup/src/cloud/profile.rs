@@ -29,13 +29,19 @@ pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), Strin
     ];
     let (mut profile, mut others) = (None::<Variables>, Sections::new());
     for path in &files {
+        if path.contains('$') && !Path::new(path).exists() {
+            return Err(format!(
+                "cannot read the profile {name:?}: {path}: variables in a path are not supported"
+            ));
+        }
         let mut sections = read_file(Path::new(path))
             .map_err(|reason| format!("cannot read the profile {name:?}: {path}: {reason}"))?;
+        let inherited = sections.get("DEFAULT").cloned().unwrap_or_default();
         for found in [name, &format!("profile {name}")]
             .into_iter()
             .filter_map(|title| sections.remove(title))
         {
-            profile.get_or_insert_default().extend(found);
+            profile.get_or_insert_default().extend(inherited.clone().into_iter().chain(found));
         }
         others.extend(sections);
     }
@@ -52,7 +58,8 @@ pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), Strin
     Ok((name.to_owned(), profile))
 }
 
-fn read_file(path: &Path) -> Result<Sections, String> {
+/// Azure's tools have the same syntax.
+pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
     // A service may not even look into its home folder. For the tools of AWS, there is no file then.
     let Some(file) = path.metadata().ok().filter(std::fs::Metadata::is_file) else {
         return Ok(Sections::new());

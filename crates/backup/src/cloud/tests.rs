@@ -179,3 +179,36 @@ fn another_place_or_login_for_googles_tools_is_not_ignored() {
         check_google(&env(&[(name, "a"), (instead, "a")])).unwrap();
     }
 }
+
+#[test]
+fn a_profile_inherits_from_the_section_default_and_its_path_has_no_variables() {
+    for (own, region) in [("", "eu-1"), ("region = eu-2", "eu-2")] {
+        let text = format!("[DEFAULT]\nregion = eu-1\n[default]\n{own}");
+        assert_eq!(with_file(&text, &[], "region").unwrap(), region);
+    }
+    let said = with_file("", &[("AWS_CONFIG_FILE", "$HOME/aws")], "region").unwrap_err();
+    assert!(said.contains("$HOME/aws: variables"), "{said}");
+}
+
+#[test]
+fn a_login_in_a_file_of_azure_or_google_is_not_replaced_by_that_of_the_machine() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().to_str().unwrap();
+    let mut env = env(&[
+        ("AZURE_CONFIG_DIR", path),
+        ("AZURE_STORAGE_ACCOUNT", "one"),
+        ("CLOUDSDK_CONFIG", path),
+    ]);
+    let refusals = |env: &Variables| [azure(env.clone(), "az://c").err(), check_google(env).err()];
+    assert_eq!(refusals(&env), [None, None]);
+    std::fs::write(folder.path().join("config"), "[storage]\nsas_token = sig=x").unwrap();
+    std::fs::write(folder.path().join("application_default_credentials.json"), "{}").unwrap();
+    for (said, instead) in refusals(&env)
+        .into_iter()
+        .zip(["AZURE_STORAGE_SAS_TOKEN", "GOOGLE_APPLICATION_CREDENTIALS"])
+    {
+        assert!(said.unwrap().contains(instead));
+        env.insert(instead.to_owned(), "x".to_owned());
+    }
+    assert_eq!(refusals(&env), [None, None]);
+}
