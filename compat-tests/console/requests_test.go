@@ -68,11 +68,13 @@ func TestTheConsoleShowsLocksOfBothKindsAndBringsNoneBack(t *testing.T) {
 	c := startConsole(t)
 	c.put("/locks/report", "owner", c.lease)
 	c.put("/queue/7", "", c.lease)
+	held := c.put("/jobLock", "owner", c.lease)
+	require.Contains(t, c.ask("change", fields{"key": []byte("/jobLock"), "seen": held, "to": fields{"revision": held}}), "looks like a lock")
 	c.put("/any", strings.Repeat("\x9c", 16), c.lease)
 	c.put("/locks/readme", "text", 0)
 	revision := c.put("/services/clock", "address", c.lease)
 	holders := func(wanted fields) int { return strings.Count(c.ask("locks", wanted), "create_revision") }
-	require.Equal(t, 2, holders(fields{}))
+	require.Equal(t, 3, holders(fields{}))
 	for name, count := range map[string]int{"report": 1, "/locks/report": 1, "/queue": 1, "/any": 1, "readme": 0} {
 		require.Equal(t, count, holders(fields{"name": []byte(name)}), name)
 	}

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use etched_proto::mvccpb::KeyValue;
 
 /// Words in the key of a lock without a queue.
-const LOCK_WORDS: [&[u8]; 5] = [b"lock", b"locks", b"mutex", b"leader", b"election"];
+const LOCK_WORDS: [&[u8]; 6] =
+    [b"lock", b"locks", b"mutex", b"leader", b"election", b"leaderelection"];
 
 /// The name of the lock, if the key is that of `lease` in one.
 pub fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
@@ -19,8 +20,12 @@ pub fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
 /// Whether a key is named like a lock without a queue.
 pub fn has_lock_word(key: &[u8]) -> bool {
     let is_of_lock = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known));
+    let is_same_word = |one: &u8, next: &u8| one.is_ascii_uppercase() || next.is_ascii_lowercase();
+    let mut words = key
+        .split(|byte| !byte.is_ascii_alphabetic())
+        .flat_map(|letters| letters.chunk_by(is_same_word));
     // Events of Kubernetes have leases, and the names of any objects.
-    !key.starts_with(b"/registry/") && key.split(|byte| !byte.is_ascii_alphabetic()).any(is_of_lock)
+    !key.starts_with(b"/registry/") && words.any(is_of_lock)
 }
 
 /// Whether a key may be a part of a lock of either kind. A lock with any name has no value, or the bytes of a UUID.

@@ -64,10 +64,15 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
         Target::Revision(revision) => {
             let kv = store.get(&change.key.0, *revision).await?;
             let kv = kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?;
-            if change.seen == 0 && may_be_lock(&kv) {
-                return Err(StoreError::BadRequest(
-                    "this key looks like a lock, which nobody would release: if it is no lock, create it as a new key",
-                ));
+            if may_be_lock(&kv) {
+                return Err(StoreError::BadRequest(match change.seen {
+                    0 => {
+                        "this key looks like a lock, which nobody would release: if it is no lock, create it as a new key"
+                    }
+                    _ => {
+                        "this key looks like a lock, whose holder would lose it: if it is no lock, edit its value"
+                    }
+                }));
             }
             Some(kv.value)
         }
