@@ -97,6 +97,10 @@ func TestTheConsoleHidesASecretThatItCannotDecode(t *testing.T) {
 		"/registry/secrets/a/binary":    "\x00hunter",
 		"/registry/secrets/a/damaged":   `{"apiVersion":"v1","kind":"Secret","dbta":"hunter"}`,
 		"/kubernetes.io/secrets/a/kind": `{"apiVersion":"v1","kind":"Sedret","data":{"password":"hunter"}}`,
+		"/copies/marked":                "\ufeffkind: Secret # of the database\r\ndata:\r\n  password: hunter\r\n",
+		"/copies/spaced":                `{"kind" : "Secret", "data" : {"password" : "hunter"`,
+		"/copies/list":                  `{"kind":"List","items":[{"kind":"Secret","data":{"password":"hunter"}}]}`,
+		"/copies/yaml-list":             "items:\n- data:\n    password: hunter\n  kind: Secret\nkind: List\n",
 		"/copies/yaml":                  "data:\n  password: hunter\nkind: Secret\n",
 	} {
 		revision := c.put(key, value, 0)
@@ -114,7 +118,7 @@ func TestTheConsoleHidesASecretThatItCannotDecode(t *testing.T) {
 	}
 	c.put("/registry/configmaps/secrets/plain", "source:\n  kind: Secret\n  name: hunter\n", 0)
 	found := c.ask("search", fields{"prefix": "", "text": []byte("hunt"), "in_values": true})
-	require.Equal(t, []int{6, 1}, []int{strings.Count(found, "excerpt"), strings.Count(found, "hunter")}, found)
+	require.Equal(t, []int{10, 1}, []int{strings.Count(found, "excerpt"), strings.Count(found, "hunter")}, found)
 }
 
 func TestTheConsoleSearchesATextAsItIsWrittenAndAsBytes(t *testing.T) {

@@ -1,6 +1,6 @@
 //! Recognises a Secret of Kubernetes, also one that cannot be decoded, and hides its data.
 
-use memchr::memmem::find;
+use memchr::memmem::{find, find_iter};
 
 use crate::tree::Tree;
 
@@ -20,16 +20,41 @@ pub(crate) fn is_object(tree: &Tree<'_>) -> bool {
     (text("apiVersion"), text("kind")) == (Some("v1"), Some("Secret"))
 }
 
+/// Whether a value is a Secret, also without its version, or a list with one.
+pub(crate) fn is_in(tree: &Tree<'_>) -> bool {
+    let has_data = tree.get("data").or(tree.get("stringData")).is_some();
+    match (tree.get("kind").and_then(Tree::text), tree.get("items").unwrap_or(tree)) {
+        // A reference to a Secret has the same kind.
+        (Some("Secret"), _) => has_data || is_object(tree),
+        (Some("SecretList"), _) => true,
+        (_, Tree::List(items)) => items.iter().any(is_in),
+        _ => false,
+    }
+}
+
 /// Whether a value that cannot be decoded has the kind of a Secret, in protobuf, JSON or YAML.
 pub(crate) fn has_kind(value: &[u8]) -> bool {
-    let marks: [&[u8]; 3] =
-        [b"\x02v1\x12\x06Secret", br#""kind":"Secret""#, br#""kind": "Secret""#];
-    let is_kind = |line: &[u8]| {
-        let kind = line.strip_prefix(b"kind:").map(<[u8]>::trim_ascii);
-        matches!(kind, Some(b"Secret" | b"\"Secret\"" | b"'Secret'"))
+    const JSON_FIELD: &[u8] = br#""kind""#;
+    let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
+    let is_in_json = |at: usize| {
+        let rest = value[at + JSON_FIELD.len()..].trim_ascii_start().strip_prefix(b":");
+        rest.is_some_and(|rest| rest.trim_ascii_start().starts_with(br#""Secret""#))
     };
-    marks.iter().any(|mark| find(value, mark).is_some())
-        || value.split(|byte| *byte == b'\n').any(is_kind)
+    let lines = || value.split(|byte| *byte == b'\n');
+    let has = |kind: &[u8]| lines().any(|line| yaml_kind(line) == Some(kind));
+    let is_item = |line: &[u8]| line.get(2..).and_then(yaml_kind) == Some(b"Secret");
+    find(value, b"\x02v1\x12\x06Secret").is_some()
+        || find_iter(value, JSON_FIELD).any(is_in_json)
+        || has(b"Secret")
+        || has(b"SecretList")
+        || has(b"List") && lines().any(is_item)
+}
+
+/// The value of a line `kind:`, without quotes and comments.
+fn yaml_kind(line: &[u8]) -> Option<&[u8]> {
+    let rest = line.strip_prefix(b"kind")?.trim_ascii_start().strip_prefix(b":")?;
+    rest.split(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte))
+        .find(|word| !word.is_empty())
 }
 
 /// Hides the data of a decoded Secret. `kubectl apply` keeps a copy of it in an annotation.

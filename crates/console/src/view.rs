@@ -116,7 +116,7 @@ impl<'a> Content<'a> {
 impl Content<'_> {
     fn is_secret(&self, value: &[u8], has_secret_key: bool) -> bool {
         match self {
-            Self::Tree { tree, .. } => has_secret_key || secret::is_object(tree),
+            Self::Tree { tree, .. } => has_secret_key || secret::is_in(tree),
             _ if value.is_empty() || value.starts_with(ENCRYPTED) => false,
             _ => has_secret_key || secret::has_kind(value),
         }
