@@ -46,12 +46,12 @@ pub fn logging(values: &Values) -> Result<Logging, Refused> {
 /// `taken` are the outputs of the server's log.
 fn audit(values: &Values, taken: &[Output]) -> Result<Option<AuditOptions>, String> {
     let given = |flag| {
-        // An item of a list in a config file is exact. In a text, a space may follow a comma.
+        // An item of a list in a config file is exact. A text may have spaces after its commas, or be a whole file.
         let is_exact = values.source(flag) == ValueOrigin::File;
-        let items = values
-            .texts(flag)
-            .iter()
-            .map(|text| if is_exact { text.as_str() } else { text.trim() });
+        let items = values.texts(flag).iter().flat_map(|text| match is_exact {
+            true => vec![text.as_str()],
+            false => text.trim_start_matches('\u{feff}').lines().map(str::trim).collect(),
+        });
         Vec::from_iter(items.filter(|text| !text.is_empty()).map(str::to_owned))
     };
     let (mut names, excluded) = (given("audit-log-outputs"), given("audit-log-exclude-prefixes"));

@@ -127,6 +127,7 @@ fn spaces_in_a_list_and_a_byte_order_mark_are_no_part_of_a_value() {
             .logging
             .audit
     };
+    assert_eq!(audit("\u{feff}stdout\r\n", "\u{feff}/a/\r\n/b/"), audit("stdout", "/a/,/b/"));
     assert_eq!(audit("a.log, stdout, /dev/null", "/b/, /a/, "), audit("a.log,stdout", "/a/,/b/"));
     let file = tempfile::NamedTempFile::new().unwrap();
     for bytes in [&b"\xef\xbb\xbf p\r\n"[..], b"\xff\xfe \0p\0\r\0\n\0"] {
