@@ -1,19 +1,22 @@
-"""Power cuts and bad sectors. Each check runs on ext4, xfs and btrfs in one guest, which boots only once."""
+"""Power cuts, bad sectors and full volumes. Each check runs on ext4, xfs and btrfs in one guest, which boots only once."""
 
 import contextlib
+import itertools
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import build
-from client import Client, encoded
+from client import LARGE, Client, Refused, below, encoded
 from common import RUN, SERVER, Failure, expect, running, until
 from guest import HOST, Guest
 from load import Work, cut_under_load, large, shrink, small
 from volume import DISK_MIB, KINDS, SETUP, Volume, empty_disk
 
 NEEDS = ("cc",)
+# xfs allows no smaller volume. Another file takes a part of it, because the emulated server writes slowly.
+SMALL_MIB, TAKEN_MIB = 300, 128
 
 
 def files() -> list[Path]:
@@ -182,4 +185,41 @@ def value(client: Client, key: str) -> str | None:
     return client.call("kv/range", key=encoded(key)).get("kvs", [{}])[0].get("value")
 
 
-CHECKS = (power_control, power_load, power_log_change, power_shrink, bad_sectors)
+def full_volume(guest: Guest) -> str:
+    """A server fills its volume, and loses the power. Then "The disk is full" of docs/TROUBLESHOOTING.md must help."""
+    content = os.urandom(LARGE)
+    with new_volumes(guest, SMALL_MIB) as volumes:
+        for volume in volumes:
+            guest.sh(f"fallocate --length {TAKEN_MIB}M /run/{volume.kind}/other; sync")
+        start(volumes)
+        counts = {volume: fill(volume, content) for volume in volumes}
+        guest.cut()
+        restore_power(volumes)
+        for volume, count in counts.items():
+            make_space(volume, content, count)
+        return "writes work again after " + ", ".join(f"{count} MB on {volume.kind}" for volume, count in counts.items())
+
+
+def make_space(volume: Volume, content: bytes, count: int) -> None:
+    """Deletes the values of `fill`, which must all be there. The server must then take writes again by itself."""
+    client = volume.client()
+    expect(value(client, f"fill/{count - 1}") == encoded(content), f"the last write on {volume.kind} is lost")
+    answer = client.call("kv/deleterange", **below("fill"))
+    expect(int(answer["deleted"]) >= count, f"{volume.kind} had {answer['deleted']} of {count} large values")
+    client.call("kv/compaction", revision=answer["header"]["revision"], physical=True)
+    until(f"the alarm on {volume.kind} to be cleared", lambda: not client.call("maintenance/alarm").get("alarms"))
+    volume.ledger.verify(client, f"on the full {volume.kind}")
+
+
+def fill(volume: Volume, content: bytes) -> int:
+    """Writes until the server refuses for lack of space, and returns how many values it has taken."""
+    client, count = volume.client(), 0
+    try:
+        for count in itertools.count():
+            client.put(f"fill/{count}", content)
+    except Refused as error:
+        expect("database space exceeded" in str(error), f"after {count} MB on {volume.kind}: {error}")
+    return count
+
+
+CHECKS = (power_control, power_load, power_log_change, power_shrink, bad_sectors, full_volume)

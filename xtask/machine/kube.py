@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from client import Client, Ledger, Refused, encoded
-from common import ROOT, expect, until
+from common import RELEASE, ROOT, RUN, expect, run, until
 from plane import CORE, PAUSE, Plane, image_name, node_files, started
 
 NEEDS = ("cargo", "go", "micromamba", "openssl")
@@ -56,6 +56,11 @@ def member(plane: Plane, number: int) -> Client:
 def voters(plane: Plane) -> dict[str, str]:
     """The id of each voting member, by its name."""
     return {one["name"]: one["ID"] for one in member(plane, 0).call("cluster/member/list")["members"] if not one.get("isLearner")}
+
+
+def pod_ids(plane: Plane) -> set[str]:
+    """What tells the ready pods from earlier ones with the same names."""
+    return {pod["metadata"]["uid"] for pod in plane.ready_pods().values()}
 
 
 def settled(plane: Plane) -> int:
@@ -176,4 +181,19 @@ def chart_restore(plane: Plane) -> str:
     return f"{seen} up to the chosen revision"
 
 
-CHECKS = (control_plane, chart_install, chart_grow, chart_shrink, chart_lost_volume, chart_restore)
+def chart_upgrade(plane: Plane) -> str:
+    """A store of the last release's chart moves to this chart. Both run the image under test."""
+    run("git", "archive", f"--output={RUN}/earlier.tar", RELEASE, "packaging")
+    run("tar", "-xf", "earlier.tar", folder=RUN)
+    install(plane, RUN / CHART.relative_to(ROOT), f"--set=image.tag={image_name('image').split(':')[1]}")
+    until("the StatefulSet", lambda: plane.get(SET))
+    ledger = written(plane)
+    ids, pods = voters(plane), pod_ids(plane)
+    plane.helm("upgrade", "store", CHART, "--reuse-values")
+    seen = verified(plane, ledger)
+    expect(not pods & pod_ids(plane), "a pod of the earlier chart still runs")
+    expect(voters(plane) == ids, "a member has not kept its id")
+    return f"{seen}, and their ids"
+
+
+CHECKS = (control_plane, chart_install, chart_grow, chart_shrink, chart_lost_volume, chart_restore, chart_upgrade)
