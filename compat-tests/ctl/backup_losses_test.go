@@ -147,6 +147,10 @@ func TestABackupFailsVerifyAllForALostNewestTimelineAlsoAfterItsNextStart(t *tes
 		stop(t, again.started(t, url))
 		again.must(t, "verify")
 		again.failsVerifyAll(t, "-0002 is missing")
+		accepted := again.copied(t)
+		accepted.remove(t, "notes/previous-*-0002.zst")
+		stop(t, accepted.started(t, url))
+		accepted.must(t, "verify", "--all")
 		again.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
 		again.must(t, "verify", "--all")
 	}

@@ -83,16 +83,20 @@ impl Backup {
         Ok(Self { repository, timelines, orphans, lost })
     }
 
+    /// The timelines that have a base, each after its last time.
+    fn ends(&self) -> impl Iterator<Item = (Millis, TimelineName)> {
+        self.timelines.iter().filter_map(|timeline| Some((timeline.times()?.1, timeline.name)))
+    }
+
     /// Notes that a timeline begins at this time, so that a reader notices its loss, and that of the ones before it.
     pub(crate) async fn note_begin(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
-        let ends = || self.timelines.iter().filter_map(|old| Some((old.times()?.1, old.name)));
         // No `prune` is removing these now: each is the last one of its cluster.
-        let last: BTreeMap<_, _> = ends().map(|end| (end.1.cluster, end)).collect();
+        let last: BTreeMap<_, _> = self.ends().map(|end| (end.1.cluster, end)).collect();
         for (time, timeline) in last.into_values() {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
         }
         // Last, so that this note never names a timeline that has had no object.
-        if let Some((until, old)) = ends().max() {
+        if let Some((until, old)) = self.ends().max() {
             Note::Next { time: until.max(time), timeline: name }
                 .store(&self.repository, old)
                 .await?;
@@ -102,8 +106,9 @@ impl Backup {
 
     /// Notes in the timeline `name` which newest timelines are missing. Later writes would hide that.
     pub(crate) async fn note_missing(&self, name: TimelineName, time: Millis) -> Result<(), Error> {
-        for &(_, timeline) in self.orphans.iter().filter(|(_, next)| !self.lost.contains_key(next))
-        {
+        // The successor of an earlier one has been noted before, and may have been given up since.
+        let newest = self.ends().max().map(|(_, name)| name);
+        for &(_, timeline) in self.orphans.iter().filter(|(older, _)| Some(*older) == newest) {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
         }
         Ok(())

@@ -230,7 +230,9 @@ fn old_base_notes(
     with_lost.bases.extend(noted().filter(|base| !timeline.bases.contains(base)));
     with_lost.bases.sort_unstable();
     let too_old = old(&with_lost, is_last, keep, now).bases;
-    let is_old = |base: &Base| removed.bases.contains(base) || too_old.contains(base);
+    let is_old = |base: &Base| {
+        removed.bases.contains(base) || too_old.contains(base) && !timeline.bases.contains(base)
+    };
     noted().filter(is_old).map(|base| Note::Base(base).path(timeline.name)).collect()
 }
 

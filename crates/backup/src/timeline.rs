@@ -65,6 +65,13 @@ impl Timeline {
         self.users_at = Some(time);
     }
 
+    /// Whether `older` was the last timeline of its cluster that had a base when this one began.
+    pub fn follows(&self, older: TimelineName) -> bool {
+        self.notes
+            .iter()
+            .any(|note| matches!(note, Note::Previous { timeline, .. } if *timeline == older))
+    }
+
     /// The revisions that can be restored.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans = self.spans_of_bases();

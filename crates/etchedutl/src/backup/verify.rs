@@ -177,7 +177,10 @@ fn report_lost_timelines(backup: &Backup) -> bool {
     let mut is_lost = !backup.lost.is_empty();
     for two in backup.timelines.windows(2).filter(|two| !two[0].bases.is_empty()) {
         let (older, newer) = (two[0].name, two[1].name);
-        if older.cluster == newer.cluster && newer.serial - older.serial > 1 {
+        if older.cluster == newer.cluster
+            && newer.serial - older.serial > 1
+            && !two[1].follows(older)
+        {
             eprintln!("a timeline between {older} and {newer} is missing");
             is_lost = true;
         }
