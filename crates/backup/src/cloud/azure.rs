@@ -83,17 +83,24 @@ fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), S
         Some(name) => {
             Err(format!("{name} is not supported: set AZURE_CLIENT_SECRET or AZURE_STORAGE_KEY"))
         }
+        None if has(Key::ClientId) => Ok(()),
         None => check_file(env),
     }
 }
 
-/// Refuses a login that is only in the file of Azure's tools.
+/// Refuses a login for this account that is only in the file of Azure's tools.
 fn check_file(env: &Variables) -> Result<(), String> {
     let usual = env.get("HOME").map(|home| format!("{home}/.azure"));
     let Some(folder) = env.get("AZURE_CONFIG_DIR").or(usual.as_ref()) else { return Ok(()) };
     let path = format!("{folder}/config");
     let storage =
         read_file(path.as_ref()).unwrap_or_default().remove("storage").unwrap_or_default();
+    let connection =
+        storage.get("connection_string").and_then(|text| fields(text).ok()).unwrap_or_default();
+    let account = connection.get("accountname").or(storage.get("account"));
+    if account.zip(env.get(ACCOUNT)).is_some_and(|(one, other)| one != other) {
+        return Ok(());
+    }
     match ["connection_string", "key", "sas_token"]
         .into_iter()
         .find(|name| storage.contains_key(*name))

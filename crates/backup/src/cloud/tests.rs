@@ -200,6 +200,7 @@ fn a_login_in_a_file_of_azure_or_google_is_not_replaced_by_that_of_the_machine()
         ("CLOUDSDK_CONFIG", path),
     ]);
     let refusals = |env: &Variables| [azure(env.clone(), "az://c").err(), check_google(env).err()];
+    std::fs::write(folder.path().join("config"), "[storage]\naccount = other\nkey = x").unwrap();
     assert_eq!(refusals(&env), [None, None]);
     std::fs::write(folder.path().join("config"), "[storage]\nsas_token = sig=x").unwrap();
     std::fs::write(folder.path().join("application_default_credentials.json"), "{}").unwrap();
