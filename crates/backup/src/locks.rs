@@ -20,10 +20,11 @@ pub fn name_of(key: &Bytes, lease: i64) -> Option<Bytes> {
 /// Whether a key is named like a lock without a queue.
 pub fn has_lock_word(key: &[u8]) -> bool {
     let is_of_lock = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known));
+    // Of joined words the last one counts: a `jobLock` is a lock, but a `leaderBoard` is not.
     let is_same_word = |one: &u8, next: &u8| one.is_ascii_uppercase() || next.is_ascii_lowercase();
     let mut words = key
         .split(|byte| !byte.is_ascii_alphabetic())
-        .flat_map(|letters| letters.chunk_by(is_same_word));
+        .filter_map(|letters| letters.chunk_by(is_same_word).next_back());
     // Events of Kubernetes have leases, and the names of any objects.
     !key.starts_with(b"/registry/") && words.any(is_of_lock)
 }
