@@ -152,6 +152,12 @@ fn macos_amd64() -> Vec<Command> {
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
     let mut check = check_for(&rust, "etched", "x86_64-apple-darwin");
     check.arg("--ignore-rust-version");
+    // parking_lot needs three features that became stable one release later.
+    check.env("RUSTC_BOOTSTRAP", "1");
+    check.env(
+        "RUSTFLAGS",
+        "-Zcrate-attr=feature(atomic_try_update,cfg_select,ptr_as_ref_unchecked)",
+    );
     commands.push(check);
     commands
 }
