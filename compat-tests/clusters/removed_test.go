@@ -1,8 +1,12 @@
 package clusters
 
 import (
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/require"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -25,6 +29,35 @@ func TestAMemberThatWasRemovedWhileItWasDownEndsWithStatusZeroAtEachStart(t *tes
 			if code := third.Ended(t); code != 0 && !third.Real() {
 				t.Errorf("status %d\n%s", code, third.Log())
 			}
+		}
+	})
+}
+
+// `kubeadm reset` removes a member, and deletes its files while it runs. At the last node, it only deletes them.
+func TestTheDirectoriesOfRunningMembersStayDeletedAfterARemoval(t *testing.T) {
+	t.Parallel()
+	each(t, func(t *testing.T, kinds []Kind) {
+		members := StartCluster(t, kinds).Members
+		gone := id(t, members[2])
+		Within(t, 20*time.Second, "a removal", func() bool {
+			_, err := client(t, members[0]).MemberRemove(soon(t), gone)
+			return err == nil
+		})
+		for _, member := range members {
+			// kubeadm also tries more than once, because a file may just be written.
+			Within(t, 20*time.Second, "a deletion", func() bool { return os.RemoveAll(filepath.Join(member.DataDir, "member")) == nil })
+		}
+		// The expiry of a lease takes longer than a round of the background jobs.
+		Within(t, 20*time.Second, "a lease", func() bool {
+			_, err := client(t, members[0]).Grant(soon(t), 2)
+			return err == nil
+		})
+		Within(t, 30*time.Second, "its expiry", func() bool {
+			left, err := client(t, members[0]).Leases(soon(t))
+			return err == nil && len(left.Leases) == 0
+		})
+		for _, member := range members {
+			require.NoDirExists(t, filepath.Join(member.DataDir, "member"))
 		}
 	})
 }

@@ -44,7 +44,9 @@ func WithNames(t *testing.T, body func(names *Names)) {
 	Needs(t, "namespaces")
 	output, err := InOwnNetwork(os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v").CombinedOutput()
 	if err != nil {
-		t.Fatalf("%v\n%s", err, output)
+		// The logs of the servers may be long, so the cause comes again at the end.
+		_, cause, _ := strings.Cut(string(output), "Error Trace:")
+		t.Fatalf("%v\n%s%.1000s", err, output, cause)
 	}
 	if strings.Contains(string(output), "--- SKIP: "+t.Name()+" ") {
 		t.Skipf("%s", output)

@@ -66,14 +66,15 @@ func startKubelet(t testing.TB, number int, root, first string) {
 	})
 }
 
-// follow brings the process and the mirror pod into the state of one manifest. A process that has ended starts again.
+// follow brings the process and the mirror pod into the state of one manifest. A process that has failed starts again.
+// A removed member does not: `kubeadm reset` stops a real kubelet, but cannot stop this one.
 func (k *kubelet) follow(name string) {
 	text, _ := os.ReadFile(filepath.Join(k.root, "etc/kubernetes/manifests", name+".yaml"))
 	var pod Object
 	if yaml.Unmarshal(text, &pod) != nil {
 		return // it is being written
 	}
-	if p := k.running[name]; k.started[name] != string(text) || p != nil && !p.alive() {
+	if p := k.running[name]; k.started[name] != string(text) || p != nil && !p.alive() && !p.cmd.ProcessState.Success() {
 		k.started[name] = string(text)
 		k.replace(name, listAt(pod, "spec", "containers"))
 	}

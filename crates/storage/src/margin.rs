@@ -16,9 +16,9 @@ pub(crate) fn bytes(path: &Path) -> u64 {
 }
 
 /// Changes the file to `wanted` bytes. The blocks that stay are never free in between.
-pub(crate) fn resize(path: &Path, wanted: u64) -> io::Result<()> {
+pub(crate) fn resize(path: &Path, wanted: u64, creates: bool) -> io::Result<()> {
     let file =
-        OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        OpenOptions::new().write(true).create(creates).truncate(false).mode(0o600).open(path)?;
     let owned = bytes(path);
     if wanted < owned {
         // Only a file that gets shorter surely loses blocks. Some file systems free them only at the sync.
@@ -37,7 +37,7 @@ pub(crate) fn resize(path: &Path, wanted: u64) -> io::Result<()> {
 pub fn release_margin(path: &Path) -> bool {
     let owned = bytes(path);
     if owned > 0 {
-        let _ = resize(path, owned.saturating_sub(LOG_FILE_BYTES));
+        let _ = resize(path, owned.saturating_sub(LOG_FILE_BYTES), false);
     }
     bytes(path) < owned
 }

@@ -13,7 +13,7 @@ use std::{
     ops::Range,
     os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 use redb::{StorageBackend, backends::FileBackend};
@@ -196,14 +196,16 @@ pub(crate) struct FileMedium {
     /// The same for the file that was opened or installed last.
     current: Mutex<Option<(u64, u64)>>,
     pub(crate) margin: Option<PathBuf>,
+    /// Set when the margin's file has had blocks. It is not made again then, or `rm -r` of the directory could fail.
+    had_margin: OnceLock<()>,
 }
 
 impl FileMedium {
     pub(crate) fn new(main: &Path) -> Self {
         let mut copy = main.as_os_str().to_owned();
         copy.push(".new");
-        let (opened, current, margin) = Default::default();
-        Self { main: main.to_owned(), copy: copy.into(), opened, current, margin }
+        let (opened, current, margin, had_margin) = Default::default();
+        Self { main: main.to_owned(), copy: copy.into(), opened, current, margin, had_margin }
     }
 
     fn folder(&self) -> &Path {
@@ -312,12 +314,16 @@ impl Medium for FileMedium {
     fn reserve(&self, bytes: u64) {
         if let Some(path) = &self.margin {
             // The caller asks what it has got.
-            let _ = margin::resize(path, bytes);
+            let _ = margin::resize(path, bytes, self.had_margin.get().is_none());
         }
     }
 
     fn reserved(&self) -> u64 {
-        self.margin.as_deref().map_or(0, margin::bytes)
+        let bytes = self.margin.as_deref().map_or(0, margin::bytes);
+        if bytes > 0 {
+            self.had_margin.get_or_init(|| ());
+        }
+        bytes
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
@@ -352,5 +358,23 @@ mod tests {
         medium.install_copy().expect("in its place");
         assert!(!medium.is_main().expect("there"));
         drop(opened);
+    }
+
+    #[test]
+    fn a_deleted_margin_is_made_again_only_after_the_next_open() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let margin = folder.path().join("margin");
+        let open = || FileMedium {
+            margin: Some(margin.clone()),
+            ..FileMedium::new(&folder.path().join("db"))
+        };
+        std::fs::write(&margin, [1; 8192]).expect("written");
+        let medium = open();
+        assert!(medium.reserved() > 0);
+        std::fs::remove_file(&margin).expect("removed");
+        medium.reserve(8192);
+        assert!(!margin.exists());
+        open().reserve(8192);
+        assert!(margin.exists());
     }
 }

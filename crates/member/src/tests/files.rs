@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use super::others::damage;
 use super::stopped::{OLD_STORE, Stopped};
 use crate::state::repair::damage::{Damage, Kind};
-use crate::state::repair::files::RepairFiles;
+use crate::state::repair::files::{Peers, RepairFiles};
 
 #[test]
 fn only_errors_that_prove_damage_cause_a_repair() {
@@ -89,4 +89,11 @@ fn old_repairs_do_not_prevent_a_new_one() {
     let past = [r#"{"time":1000,"kind":"store"}"#; 5].join(",");
     files.disk.put(&files.paths.member.join("repairs"), format!("[{past}]").as_bytes()).unwrap();
     assert_eq!((files.past_repairs().len(), files.refusal()), (5, None));
+}
+
+#[test]
+fn the_list_of_peers_does_not_bring_a_deleted_directory_back() {
+    let files = Stopped::empty(&[]).files;
+    assert_eq!(files.set_peers(&Peers::default()).unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert!(files.disk.list(&files.paths.member).is_err());
 }

@@ -102,6 +102,7 @@ impl Stopped {
             ..Peers::default()
         };
         change(&mut peers);
+        self.files.disk.create_dir(&self.files.paths.member).unwrap();
         self.files.set_peers(&peers).unwrap();
     }
 

@@ -84,8 +84,9 @@ impl<D: Disk> RepairFiles<D> {
         self.read(PEERS)
     }
 
+    /// Does not make the folder. `kubeadm reset` deletes it while the member runs, and a later join needs it to stay away.
     pub(crate) fn set_peers(&self, peers: &Peers) -> io::Result<()> {
-        self.write(PEERS, peers)
+        self.replace(PEERS, peers)
     }
 
     pub fn damage(&self) -> Option<Damage> {
@@ -228,9 +229,13 @@ impl<D: Disk> RepairFiles<D> {
     }
 
     fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        self.disk.create_dir(&self.paths.member)?;
+        self.replace(name, value)
+    }
+
+    fn replace(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let path = self.paths.member.join(name);
         let unfinished = path.with_added_extension("tmp");
-        self.disk.create_dir(&self.paths.member)?;
         let file = self.disk.open(&unfinished, OpenMode::Create)?;
         file.write_at(0, &serde_json::to_vec(value)?)?;
         file.sync_data()?;
