@@ -12,7 +12,7 @@ use crate::listen::Ports;
 use crate::run::{Running, start_on};
 
 /// Starts a member, and a connection with a request that never ends.
-fn with_a_slow_client(folder: &tempfile::TempDir) -> (Running, TcpStream) {
+pub(crate) fn with_a_slow_client(folder: &tempfile::TempDir) -> (Running, TcpStream) {
     let config = Config {
         data_dir: folder.path().join("data"),
         client: vec![Listen::plain("127.0.0.1:0")],

@@ -206,7 +206,8 @@ async fn end_of(handle: &Running, stop: impl Future<Output = ()>, ready: impl Fn
                 Ok(failure) => failure.clone().unwrap_or_default(),
                 Err(_) => "the server's threads ended".to_owned(),
             }),
-            _ = removed.wait_for(|removed| *removed) => {
+            // The result holds the lock of the channel, which the peers thread needs during the delay.
+            () = async { drop(removed.wait_for(|removed| *removed).await) } => {
                 // The client that removed the member should still get its answer.
                 tokio::time::sleep(REMOVED_DELAY).await;
                 return End::Removed;
@@ -736,6 +737,23 @@ mod tests {
         drop(release);
         let ended = runtime.block_on(unless_ended(|| 7, std::future::pending()));
         assert_eq!(ended, Ok(Ok(7)));
+    }
+
+    /// The peers thread reports each refusal. If it had to wait, it could not answer the call for the removal.
+    #[test]
+    fn a_removed_member_can_be_told_so_again_before_it_ends() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (member, client) = crate::stop_tests::with_a_slow_client(&folder);
+        drop(client);
+        member.shared.leave();
+        runtime().expect("a runtime").block_on(async {
+            let mut end = std::pin::pin!(end_of(&member, std::future::pending(), || {}));
+            let _ = tokio::time::timeout(Duration::ZERO, &mut end).await;
+            let shared = Arc::clone(&member.shared);
+            let told = tokio::task::spawn_blocking(move || shared.leave());
+            assert!(tokio::time::timeout(Duration::from_secs(60), told).await.is_ok());
+        });
+        member.stop();
     }
 
     #[test]

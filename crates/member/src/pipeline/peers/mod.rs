@@ -184,6 +184,7 @@ impl Raft for TransportEvents {
             && shared.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
         {
             shared.leave();
+            self.tell(Event::Wake);
         }
     }
 

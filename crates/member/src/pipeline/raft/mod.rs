@@ -407,6 +407,8 @@ impl<D: Disk> RaftThread<D> {
             self.next_tick = now;
         } else if now >= self.next_tick {
             self.tick(now);
+        } else if !self.own_removal.calls.is_empty() {
+            self.finish_own_removal();
         }
         if now >= self.expiry.next_pass {
             self.expiry.next_pass = now + self.propose_due_leases(now);
