@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{RangeRequest, TxnRequest};
 
+use crate::compare::Threads;
 use crate::error::Error;
 use crate::index::KeyRange;
 use crate::intervals::Intervals;
@@ -21,7 +22,7 @@ pub(crate) fn of_txn(
 ) -> Result<usize, Error> {
     let (mut bytes, mut changed, mut puts) = (0, Intervals::default(), 0);
     let mut fails = false;
-    Branch::choose(core, snapshot, request)?.try_for_each(&mut |op| {
+    Branch::choose(core, snapshot, request, Threads::One)?.try_for_each(&mut |op| {
         let now = |range: &RangeRequest| {
             needed_bytes(&snapshot.tree, range, snapshot.current, |key| changed.contains(key), puts)
         };

@@ -2,9 +2,13 @@
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
+use std::panic::resume_unwind;
+use std::slice::Chunks;
+use std::thread::Builder;
 
 use etched_proto::etcdserverpb::Compare;
 use etched_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::index::{Entry, KeyRange};
@@ -15,16 +19,32 @@ use crate::shared::{Core, Snapshot};
 
 /// Number of records that are read together. A compare that is false reads no further batch.
 const BATCH: usize = limit(256, 2);
+/// From so many bytes of records on, a second thread saves much more time than its start takes.
+const TWO_THREADS_BYTES_MIN: usize = limit(4 << 20, 64);
+
+/// How many threads may read the records of a compare.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Threads {
+    /// For a read, which must leave the other cores to other callers.
+    One,
+    /// For a write, because all later writes wait for it.
+    Two,
+}
 
 /// Whether the compare is true for every key of its range. If there is no such key, the compare sees a key with all
 /// fields 0.
 ///
 /// A compare of the value is always false for a key that does not exist. Otherwise a missing key would equal an empty
 /// value.
-pub(crate) fn holds(core: &Core, snapshot: &Snapshot, compare: &Compare) -> Result<bool, Error> {
+pub(crate) fn holds(
+    core: &Core,
+    snapshot: &Snapshot,
+    compare: &Compare,
+    threads: Threads,
+) -> Result<bool, Error> {
     let keys = KeyRange::new(&compare.key, &compare.range_end);
     if reads_records(compare) {
-        return records_hold(core, snapshot, keys, compare);
+        return records_hold(core, snapshot, keys, compare, threads);
     }
     let (mut any, mut all) = (false, true);
     snapshot.tree.visit(keys, snapshot.current, |_, entry| {
@@ -45,9 +65,11 @@ fn records_hold(
     snapshot: &Snapshot,
     keys: KeyRange<'_>,
     compare: &Compare,
+    threads: Threads,
 ) -> Result<bool, Error> {
-    let mut revisions: Vec<Revision> = Vec::new();
-    snapshot.tree.visit(keys, snapshot.current, |_, entry| {
+    let (mut revisions, mut bytes) = (Vec::new(), 0);
+    snapshot.tree.visit(keys, snapshot.current, |key, entry| {
+        bytes += key.len() + entry.tail() as usize;
         revisions.push(entry.revision());
         ControlFlow::Continue(())
     });
@@ -56,14 +78,35 @@ fn records_hold(
         return Ok(!is_value && kv_holds(compare, &Kv::default()));
     }
     revisions.sort_unstable();
-    for batch in revisions.chunks(BATCH) {
+    let batches = Mutex::new(revisions.chunks(BATCH));
+    let read = || batches_hold(core, &batches, compare);
+    if threads == Threads::One || bytes < TWO_THREADS_BYTES_MIN || revisions.len() <= BATCH {
+        return read();
+    }
+    std::thread::scope(|scope| {
+        let second = Builder::new().name("compare".to_owned()).spawn_scoped(scope, read);
+        let own = read();
+        // If the system cannot start a thread, this one has read all batches.
+        let Ok(second) = second else { return own };
+        Ok(second.join().unwrap_or_else(|panic| resume_unwind(panic))? & own?)
+    })
+}
+
+/// Takes batches until none is left. Drops the remaining ones if the compare is false or a read fails.
+fn batches_hold(
+    core: &Core,
+    batches: &Mutex<Chunks<'_, Revision>>,
+    compare: &Compare,
+) -> Result<bool, Error> {
+    for batch in std::iter::from_fn(|| batches.lock().next()) {
         let mut all = true;
-        core.visit(batch, &mut |nth, bytes| {
+        let read = core.visit(batch, &mut |nth, bytes| {
             all &= kv_holds(compare, &Kv::of(batch[nth], bytes)?);
             Ok(())
-        })?;
-        if !all {
-            return Ok(false);
+        });
+        if read.is_err() || !all {
+            *batches.lock() = [].chunks(BATCH);
+            return read.map(|()| false);
         }
     }
     Ok(true)

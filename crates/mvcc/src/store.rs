@@ -22,6 +22,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::compact::Compaction;
 use crate::compaction_hashes::Hashes;
+use crate::compare::Threads;
 use crate::error::Error;
 use crate::hash::HashJob;
 use crate::index::{Builder, Built, Entry, KeyRange, SavedIndex, Tree};
@@ -233,7 +234,7 @@ impl Store {
         mode: ReplyMode,
     ) -> Result<TxnReply, Error> {
         let snapshot = self.core.snapshot();
-        let branch = Branch::choose(&self.core, &snapshot, request)?;
+        let branch = Branch::choose(&self.core, &snapshot, request, Threads::Two)?;
         branch.check(&snapshot, leases)?;
         let mut keeping = Vec::new();
         let mut deletes = 0;

@@ -14,7 +14,7 @@ use etched_proto::etcdserverpb::{
 };
 use etched_proto::raw::{DeleteRangeReply, OpReply, PutReply, RangeReply, TxnReply};
 
-use crate::compare;
+use crate::compare::{self, Threads};
 use crate::error::Error;
 use crate::index::{KeyRange, Tree};
 use crate::intervals::Intervals;
@@ -66,10 +66,11 @@ impl<'a> Branch<'a> {
         core: &Core,
         snapshot: &Snapshot,
         request: &'a TxnRequest,
+        threads: Threads,
     ) -> Result<Self, Error> {
         let mut succeeded = true;
         for compare in &request.compare {
-            succeeded = compare::holds(core, snapshot, compare)?;
+            succeeded = compare::holds(core, snapshot, compare, threads)?;
             if !succeeded {
                 break;
             }
@@ -81,7 +82,7 @@ impl<'a> Branch<'a> {
                 Some(Request::RequestPut(request)) => Op::Put(request),
                 Some(Request::RequestDeleteRange(request)) => Op::Delete(request),
                 Some(Request::RequestTxn(request)) => {
-                    Op::Txn(Self::choose(core, snapshot, request)?)
+                    Op::Txn(Self::choose(core, snapshot, request, threads)?)
                 }
                 None => Op::Empty,
             })
@@ -204,7 +205,7 @@ pub(crate) fn read_only(
     snapshot: &Snapshot,
     request: &TxnRequest,
 ) -> Result<TxnReply, Error> {
-    let branch = Branch::choose(core, snapshot, request)?;
+    let branch = Branch::choose(core, snapshot, request, Threads::One)?;
     branch.try_for_each(&mut |op| match op {
         Op::Range(request) => check_revision(snapshot, request.revision),
         _ => Err(Error::EmptyOperation),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etched_proto::etcdserverpb::compare::CompareTarget;
+use etched_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etched_proto::etcdserverpb::request_op::Request;
 use etched_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -139,4 +139,24 @@ fn only_a_small_transaction_is_answered_at_once() {
             vec![Compare { key: "a".into(), target: target as i32, ..Default::default() }];
         assert_eq!(at_once(&TxnRequest { compare, ..Default::default() }, 50), is_small);
     }
+}
+
+#[test]
+fn one_key_decides_a_large_compare_of_a_write_whichever_thread_reads_it() {
+    let mut rig = Rig::new();
+    let keys = 1000..2000;
+    keys.clone().for_each(|key| _ = rig.put(key.to_string(), key.to_string()));
+    let mut has_none = |value: i32| {
+        let compare = Compare {
+            key: "1".into(),
+            range_end: "2".into(),
+            target: CompareTarget::Value as i32,
+            result: CompareResult::NotEqual as i32,
+            target_union: Some(TargetUnion::Value(value.to_string().into())),
+        };
+        let request = TxnRequest { compare: vec![compare], ..txn(vec![delete("none")]) };
+        rig.store.txn(&request, &mut rig.leases, ReplyMode::Full).unwrap().succeeded
+    };
+    assert!(has_none(keys.end));
+    assert_eq!(keys.step_by(9).find(|value| has_none(*value)), None);
 }
