@@ -9,18 +9,38 @@ use crate::buckets::{self, Sink};
 const LEFT_OUT: [&str; 3] =
     [etcd::meta::CONSISTENT_INDEX, etcd::meta::TERM, etcd::meta::STORAGE_VERSION];
 
+/// Short pieces are joined up to this length, because the checksum of a long one is three times as fast.
+const JOINED_BYTES: usize = 8 << 10;
+
 /// CRC-32C over names, keys and values.
 #[derive(Default)]
 struct Crc {
     sum: u32,
+    /// Bytes that are not in `sum` yet.
+    joined: Vec<u8>,
     in_meta: bool,
+}
+
+impl Crc {
+    fn append(&mut self, bytes: &[u8]) {
+        if self.joined.len() + bytes.len() <= JOINED_BYTES {
+            self.joined.extend_from_slice(bytes);
+        } else {
+            self.sum = crc32c::crc32c_append(self.total(), bytes);
+            self.joined.clear();
+        }
+    }
+
+    fn total(&self) -> u32 {
+        crc32c::crc32c_append(self.sum, &self.joined)
+    }
 }
 
 impl Sink for Crc {
     type Error = Error;
 
     fn bucket(&mut self, name: &'static str) -> Result<(), Error> {
-        self.sum = crc32c::crc32c_append(self.sum, name.as_bytes());
+        self.append(name.as_bytes());
         self.in_meta = name == etcd::META;
         Ok(())
     }
@@ -29,8 +49,8 @@ impl Sink for Crc {
         if self.in_meta && LEFT_OUT.iter().any(|name| name.as_bytes() == key) {
             return Ok(());
         }
-        self.sum = crc32c::crc32c_append(self.sum, key);
-        self.sum = crc32c::crc32c_append(self.sum, value);
+        self.append(key);
+        self.append(value);
         Ok(())
     }
 }
@@ -42,5 +62,5 @@ impl Sink for Crc {
 pub fn whole_store(view: &View) -> Result<u32, Error> {
     let mut crc = Crc::default();
     buckets::write_to(view, &mut crc)?;
-    Ok(crc.sum)
+    Ok(crc.total())
 }

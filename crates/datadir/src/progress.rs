@@ -47,7 +47,7 @@ impl Records for StorageWithProgress {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
         Records::scan(&*self.storage, from, until, &mut |revision, record| {
             self.progress.add(1);

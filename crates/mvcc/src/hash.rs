@@ -14,7 +14,7 @@ pub use crate::compaction_hashes::KvHash;
 use crate::error::Error;
 use crate::index::{KeyRange, Tree};
 use crate::pins::RevisionPin;
-use crate::record::{Record, Revision};
+use crate::record::{RawRecord, Revision};
 use crate::sections::Sections;
 use crate::shared::Core;
 
@@ -182,7 +182,7 @@ impl Core {
         let mut read = |sections: &mut Sections, from: Revision, until: Revision| {
             let first = remaining.below.partition_point(|remaining| *remaining < from);
             let mut remaining = remaining.below[first..].iter().copied().peekable();
-            self.scan(from, until, &mut |at, record| {
+            self.scan_borrowed(from, until, |at, record, _| {
                 asked += 1;
                 ends |= asked % ASK_RECORDS == 0 && !goes_on();
                 if ends {
@@ -190,8 +190,7 @@ impl Core {
                 }
                 while remaining.next_if(|&remaining| remaining < at).is_some() {}
                 if at.main > compact_revision || remaining.peek() == Some(&at) {
-                    sections
-                        .push_record(at, [&name(at, &record)[..name_len(&record)], &record.bytes]);
+                    sections.push_record(at, [&name(at, record)[..name_len(record)], record.bytes]);
                 }
                 ControlFlow::Continue(())
             })
@@ -223,7 +222,7 @@ fn hash_of(sections: &Sections, revision: i64, compact_revision: i64) -> KvHash 
 }
 
 /// The key of etcd's bucket: main, `_`, sub, and `t` for a tombstone.
-fn name(revision: Revision, record: &Record) -> [u8; 18] {
+fn name(revision: Revision, record: RawRecord<'_>) -> [u8; 18] {
     let mut name = [0; 18];
     name[..8].copy_from_slice(&revision.main.to_be_bytes());
     name[8] = b'_';
@@ -232,6 +231,6 @@ fn name(revision: Revision, record: &Record) -> [u8; 18] {
     name
 }
 
-fn name_len(record: &Record) -> usize {
+fn name_len(record: RawRecord<'_>) -> usize {
     if record.tombstone { 18 } else { 17 }
 }

@@ -59,6 +59,13 @@ pub struct RawRecord<'a> {
     pub bytes: &'a [u8],
 }
 
+impl RawRecord<'_> {
+    /// The same record, with a copy of the bytes.
+    pub fn copied(self) -> Record {
+        Record { tombstone: self.tombstone, bytes: Bytes::copy_from_slice(self.bytes) }
+    }
+}
+
 /// The callback of [`Records::scan_all`] for each record of one part. If it breaks, all parts stop.
 pub type VisitPart<'a> = dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()> + Send + 'a;
 
@@ -123,7 +130,7 @@ pub trait Records: Send + Sync {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError>;
 
     /// Passes every record to one of `parts`. There must be at least one. Each part gets pieces in any order, and the
@@ -135,9 +142,7 @@ pub trait Records: Send + Sync {
     /// [`RecordsError`] when the medium fails, a checksum does not match or a record is missing.
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError> {
         let end = Revision { main: i64::MAX, sub: i64::MAX };
-        self.scan(Revision::default(), end, &mut |revision, Record { tombstone, bytes }| {
-            parts[0](revision, RawRecord { tombstone, bytes: &bytes })
-        })
+        self.scan(Revision::default(), end, &mut parts[0])
     }
 }
 

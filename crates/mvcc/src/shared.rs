@@ -19,7 +19,7 @@ use crate::index::Tree;
 use crate::limit;
 use crate::memory::MemoryTable;
 use crate::pins::{Pins, RevisionPin};
-use crate::record::{Record, Records, RecordsError, Revision};
+use crate::record::{RawRecord, Record, Records, RecordsError, Revision};
 use crate::sections::Sections;
 
 /// Number of records that are looked up without releasing the lock.
@@ -186,6 +186,18 @@ impl Core {
         until: Revision,
         visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
+        self.scan_borrowed(from, until, |revision, record, in_memory| {
+            visit(revision, in_memory.map_or_else(|| record.copied(), Record::clone))
+        })
+    }
+
+    /// As [`Self::scan`], but copies no record. `visit` also gets the owner of the bytes, if they are in the memory table.
+    pub(crate) fn scan_borrowed(
+        &self,
+        from: Revision,
+        until: Revision,
+        mut visit: impl FnMut(Revision, RawRecord<'_>, Option<&Record>) -> ControlFlow<()>,
+    ) -> Result<(), RecordsError> {
         let (chunks, first) = {
             let shared = self.shared.read();
             (shared.memory.chunks_from(from), shared.memory.first())
@@ -201,7 +213,7 @@ impl Core {
                 );
                 debug_assert!(last < Some(revision), "storage gave {revision:?} after {last:?}");
                 last = Some(revision);
-                let flow = visit(revision, record);
+                let flow = visit(revision, record, None);
                 broke = flow.is_break();
                 flow
             })?;
@@ -209,7 +221,7 @@ impl Core {
         let recent = chunks.iter().flat_map(|chunk| chunk.iter());
         let recent = recent.filter(|(revision, _)| (from..until).contains(revision));
         for (revision, record) in recent.take_while(|_| !broke) {
-            if visit(*revision, record.clone()).is_break() {
+            if visit(*revision, record.raw(), Some(record)).is_break() {
                 break;
             }
         }

@@ -12,7 +12,7 @@ use etched_datadir::import::{Import, ImportError};
 use etched_datadir::known_versions::known;
 use etched_datadir::offline::Offline;
 use etched_datadir::takeover::DiskSource;
-use etched_mvcc::{Record, Records, RecordsError, Revision};
+use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision};
 use etched_storage::{Applied, Options, Storage, Table};
 use etched_wal::disk::{DiskFile as _, RealDisk, RealFile, open_to_read};
 
@@ -146,7 +146,7 @@ impl EtcdDatabase {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), etched_bolt::Error> {
         let Some(bucket) = self.0.root().bucket(etcd::KEY.as_bytes())? else { return Ok(()) };
         let mut records = bucket.entries()?;
@@ -159,8 +159,7 @@ impl EtcdDatabase {
             if revision >= until {
                 break;
             }
-            let bytes = Bytes::copy_from_slice(entry.value);
-            let record = Record { tombstone: found.tombstone, bytes };
+            let record = RawRecord { tombstone: found.tombstone, bytes: entry.value };
             if revision >= from && visit(revision, record).is_break() {
                 break;
             }
@@ -179,7 +178,7 @@ impl Records for EtcdDatabase {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
         self.visit(from, until, visit).map_err(|error| failed(&error))
     }

@@ -141,10 +141,7 @@ impl View {
         guard.run(|| {
             let found = self.records.get(revision).map_err(|error| guard.redb("read", error))?;
             let Some(stored) = found else { return Ok(None) };
-            let mut buffers = Buffers::default();
-            let RawRecord { tombstone, bytes } =
-                self.record(revision, stored.value(), &mut buffers)?;
-            Ok(Some(Record { tombstone, bytes: Bytes::copy_from_slice(bytes) }))
+            Ok(Some(self.record(revision, stored.value(), &mut Buffers::default())?.copied()))
         })
     }
 
@@ -442,9 +439,8 @@ impl Records for View {
         let sorted: Vec<Revision> = order.iter().map(|&place| revisions[place]).collect();
         let start = found.len();
         found.resize(start + revisions.len(), None);
-        let visit = &mut |nth: usize, RawRecord { tombstone, bytes }: RawRecord<'_>| {
-            let bytes = Bytes::copy_from_slice(bytes);
-            found[start + order[nth]] = Some(Record { tombstone, bytes });
+        let visit = &mut |nth: usize, record: RawRecord<'_>| {
+            found[start + order[nth]] = Some(record.copied());
         };
         Self::visit_sorted(self, &sorted, visit).map_err(Error::into)
     }
@@ -457,12 +453,9 @@ impl Records for View {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> std::result::Result<(), RecordsError> {
-        let copied = &mut |revision, RawRecord { tombstone, bytes }: RawRecord<'_>| {
-            visit(revision, Record { tombstone, bytes: Bytes::copy_from_slice(bytes) })
-        };
-        Self::scan(self, from, until, copied).map_err(Error::into)
+        Self::scan(self, from, until, visit).map_err(Error::into)
     }
 
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> std::result::Result<(), RecordsError> {

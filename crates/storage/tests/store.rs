@@ -91,7 +91,7 @@ fn a_scan_gives_exactly_its_range_and_stops_when_told() {
     assert_eq!(scan(&storage, from, until).unwrap(), expected);
     assert_eq!(scan(&storage, until, from).unwrap(), []);
     let mut seen = 0;
-    let stop = &mut |_, _| {
+    let stop = &mut |_, _: RawRecord<'_>| {
         seen += 1;
         if seen == 3 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };

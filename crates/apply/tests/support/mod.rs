@@ -15,7 +15,7 @@ use etched_apply::users::Users;
 use etched_auth_store::Caller;
 use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
-use etched_mvcc::{CompactState, Record, Records, RecordsError, Revision, Store};
+use etched_mvcc::{CompactState, RawRecord, Record, Records, RecordsError, Revision, Store};
 use etched_proto::etcdserverpb as pb;
 use etched_storage::Applied;
 use etched_watch::Hub;
@@ -33,7 +33,7 @@ impl Records for NoRecords {
         &self,
         _: Revision,
         _: Revision,
-        _: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        _: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
         Ok(())
     }

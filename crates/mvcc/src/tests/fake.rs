@@ -37,13 +37,13 @@ impl Records for FakeRecords {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
         self.check()?;
         let rows = self.rows.lock().clone();
         for (revision, record) in rows.range(from..until) {
             *self.scanned.lock() += 1;
-            if visit(*revision, record.clone()).is_break() {
+            if visit(*revision, record.raw()).is_break() {
                 break;
             }
         }

@@ -16,8 +16,8 @@ use super::fake::{FakeRecords, Rig};
 use super::replay::PREFIX;
 use super::specs::{everything, range, txn};
 use crate::{
-    CompactState, LargeRange, Leases, RangeAnswer, Reader, Record, Records, RecordsError,
-    ReplyMode, Revision, Store,
+    CompactState, LargeRange, Leases, RangeAnswer, RawRecord, Reader, Record, Records,
+    RecordsError, ReplyMode, Revision, Store,
 };
 
 /// A store with the keys from `000` on.
@@ -121,7 +121,7 @@ impl Records for Sequential {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
         self.0.scan(from, until, visit)
     }

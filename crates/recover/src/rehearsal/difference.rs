@@ -137,7 +137,10 @@ fn records(
             }
             walk.revision(
                 at,
-                [theirs.next_if(|(other, _)| *other == at).map(|(_, other)| other), Some(record)],
+                [
+                    theirs.next_if(|(other, _)| *other == at).map(|(_, other)| other),
+                    Some(record.copied()),
+                ],
             );
             ControlFlow::Continue(())
         },

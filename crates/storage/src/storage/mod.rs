@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use etched_failpoints::{Failpoint, hit};
-use etched_mvcc::{Record, Records, RecordsError, Revision, VisitPart};
+use etched_mvcc::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 
 use crate::{
     codec::State,
@@ -461,7 +461,7 @@ impl Records for Storage {
         &self,
         from: Revision,
         until: Revision,
-        visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> std::result::Result<(), RecordsError> {
         Records::scan(&*self.view(), from, until, visit)
     }

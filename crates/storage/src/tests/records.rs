@@ -153,7 +153,7 @@ fn many_records_come_in_the_order_of_the_question_after_the_earlier_ones() {
 fn a_scan_makes_no_look_up_for_each_record() {
     let ((disk, storage), mut count) = (filled(100, 50), 0);
     disk.file().get().reads = 0;
-    let mut visit = |_, _| {
+    let mut visit = |_, _: RawRecord<'_>| {
         count += 1;
         ControlFlow::Continue(())
     };
