@@ -4,10 +4,10 @@
 //! Database ──every bucket──> Import ──commits of 2 MiB──> thread ──> Storage, at no index yet
 //! ```
 //! Copies all buckets, without the position in the old log and, for a new cluster, without its members.
-//! [`Import::said`] has that position. One commit is filled and encoded while the other is written. The caller makes the
+//! [`Import::said`] has that position. One commit is filled and encoded while earlier ones are written. The caller makes the
 //! last, durable commit. Without a store, only the database is checked.
 
-use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{Builder, Scope, ScopedJoinHandle};
 
 use bytes::Bytes;
@@ -101,7 +101,7 @@ pub fn fill(
         let mut filling = Import {
             scope,
             storage,
-            written: None,
+            filler: None,
             members,
             lowers_version: members == Members::Others,
             commit: Commit::default(),
@@ -118,12 +118,31 @@ pub fn fill(
     })
 }
 
+/// The thread that writes the commits. One more may wait for it, so that it need not keep step with the reader.
+struct Filler<'scope> {
+    commits: SyncSender<(EncodedCommit, Durability)>,
+    thread: ScopedJoinHandle<'scope, etched_storage::Result<()>>,
+}
+
+impl<'scope> Filler<'scope> {
+    /// None if the system cannot start a thread. The thread ends at its first error.
+    fn start(scope: &'scope Scope<'scope, '_>, storage: &'scope Storage) -> Option<Self> {
+        let (commits, waiting) = sync_channel(1);
+        let write = move || {
+            waiting
+                .iter()
+                .try_for_each(|(commit, durability)| storage.commit_encoded(&commit, durability))
+        };
+        let thread = Builder::new().name("filler".to_owned()).spawn_scoped(scope, write).ok()?;
+        Some(Self { commits, thread })
+    }
+}
+
 /// A store that is being filled.
 pub struct Import<'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
     storage: Option<&'scope Storage>,
-    /// The thread that writes the last commit.
-    written: Option<ScopedJoinHandle<'scope, etched_storage::Result<()>>>,
+    filler: Option<Filler<'scope>>,
     members: Members,
     /// Whether to replace a cluster version above this server's by this server's. Without a downgrade, that is correct
     /// only if no other member has the higher version: in a new cluster, or in a cluster of one member.
@@ -284,21 +303,20 @@ impl Import<'_, '_> {
         self.row(Table::Meta, etcd::meta::SCHEDULED_COMPACT_REV.as_bytes(), compacted.into())
     }
 
-    /// Encodes the present commit, and starts to write it when the previous one is written.
+    /// Encodes the present commit, and passes it on to be written.
     ///
     /// # Errors
     /// [`ImportError::Storage`].
     pub fn commit(&mut self, durability: Durability) -> Result<(), ImportError> {
         let commit = std::mem::take(&mut self.commit);
         if let Some(storage) = self.storage {
-            let commit = Arc::new(EncodedCommit::new(commit));
-            self.written()?;
-            let of_thread = Arc::clone(&commit);
-            let write = move || storage.commit_encoded(&of_thread, durability);
-            match Builder::new().name("filler".to_owned()).spawn_scoped(self.scope, write) {
-                Ok(thread) => self.written = Some(thread),
-                // The system may not be able to start a thread.
-                Err(_) => storage.commit_encoded(&commit, durability)?,
+            let commit = EncodedCommit::new(commit);
+            self.filler = self.filler.take().or_else(|| Filler::start(self.scope, storage));
+            match &self.filler {
+                Some(filler) => {
+                    filler.commits.send((commit, durability)).or_else(|_| self.written())?
+                }
+                None => storage.commit_encoded(&commit, durability)?,
             }
         }
         self.read += std::mem::take(&mut self.bytes) as u64;
@@ -307,8 +325,9 @@ impl Import<'_, '_> {
     }
 
     fn written(&mut self) -> Result<(), ImportError> {
-        let written = self.written.take().map(ScopedJoinHandle::join);
-        Ok(written.map_or(Ok(()), |written| written.expect("writing does not panic"))?)
+        let Some(Filler { commits, thread }) = self.filler.take() else { return Ok(()) };
+        drop(commits);
+        Ok(thread.join().expect("writing does not panic")?)
     }
 }
 

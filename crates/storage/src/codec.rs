@@ -6,13 +6,13 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use etched_mvcc::Revision;
+use etched_mvcc::{RawRecord, Revision};
 use etched_proto::raftpb::ConfState;
 use prost::Message;
 use redb::{Key, TypeName, Value};
 
 use crate::index_state::IndexState;
-use crate::packed;
+use crate::packed::{self, Packer};
 use crate::types::{Applied, Counts, Table};
 
 /// Bytes of a revision key: main and sub, both big endian.
@@ -89,15 +89,26 @@ pub(crate) fn record_crc(revision: Revision, flags_and_bytes: &[u8]) -> u32 {
 /// Writes the stored form of a record into `out`, which is emptied first.
 pub(crate) fn put_record(out: &mut Vec<u8>, revision: Revision, tombstone: bool, bytes: &[u8]) {
     out.clear();
+    append_record(out, revision, RawRecord { tombstone, bytes }, &mut Packer::default());
+}
+
+/// Appends the stored form of a record to `out`.
+pub(crate) fn append_record(
+    out: &mut Vec<u8>,
+    revision: Revision,
+    record: RawRecord<'_>,
+    packer: &mut Packer,
+) {
+    let start = out.len();
     out.extend_from_slice(&[0; 4]);
-    out.push(if tombstone { FLAG_TOMBSTONE } else { 0 });
-    if packed::pack(out, bytes) {
-        out[4] |= FLAG_PACKED;
+    out.push(if record.tombstone { FLAG_TOMBSTONE } else { 0 });
+    if packer.pack(out, record.bytes) {
+        out[start + 4] |= FLAG_PACKED;
     } else {
-        out.extend_from_slice(bytes);
+        out.extend_from_slice(record.bytes);
     }
-    let crc = record_crc(revision, &out[4..]);
-    out[..4].copy_from_slice(&crc.to_le_bytes());
+    let (crc, rest) = out[start..].split_at_mut(4);
+    crc.copy_from_slice(&record_crc(revision, rest).to_le_bytes());
 }
 
 /// Replaces a stored record by the row that names its `count` parts, which have its bytes up to `end`.

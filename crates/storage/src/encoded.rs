@@ -1,32 +1,40 @@
 //! Records that get their stored form before the commit that writes them. So one thread can compress the next commit while
 //! another one writes.
 
+use std::ops::Range;
+
 use etched_mvcc::Revision;
 
 use crate::codec;
+use crate::packed::Packer;
 use crate::types::Commit;
 
 /// A commit with the stored form of each of its records.
 #[derive(Debug)]
 pub struct EncodedCommit {
     pub(crate) commit: Commit,
-    rows: Vec<Vec<u8>>,
+    rows: Vec<u8>,
+    /// Where each record lies in `rows`.
+    places: Vec<(Revision, Range<usize>)>,
 }
 
 impl EncodedCommit {
     /// Compresses the records, and computes their checksums.
     pub fn new(commit: Commit) -> Self {
-        let mut row = Vec::new();
-        let rows = commit.records.iter().map(|(revision, record)| {
-            codec::put_record(&mut row, *revision, record.tombstone, &record.bytes);
-            row.clone()
+        let mut rows = Vec::with_capacity(commit.record_bytes() as usize);
+        let mut packer = Packer::default();
+        let places = commit.records.iter().map(|(revision, record)| {
+            let start = rows.len();
+            codec::append_record(&mut rows, *revision, record.raw(), &mut packer);
+            (*revision, start..rows.len())
         });
-        Self { rows: rows.collect(), commit }
+        Self { places: places.collect(), rows, commit }
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = (Revision, NewRecord<'_>)> {
-        let revisions = self.commit.records.iter().map(|(revision, _)| *revision);
-        revisions.zip(self.rows.iter().map(|row| NewRecord::Encoded(row)))
+        self.places
+            .iter()
+            .map(|(revision, place)| (*revision, NewRecord::Encoded(&self.rows[place.clone()])))
     }
 }
 

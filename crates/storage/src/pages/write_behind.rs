@@ -1,7 +1,7 @@
 //! Writes a new file in large pieces, on a thread of its own.
 //!
 //! ```text
-//! write ──> collected blocks ──a piece──> thread: writes long runs in the order of the file, then syncs
+//! write ──> collected blocks ──a piece──> thread: writes long runs in the order of the file, while the piece before is synced
 //! read <─── collected blocks, else the piece that is being written, else the file
 //! ```
 //! redb writes page by page, and not quite in order. That costs the system several times as much as long runs, both for
@@ -11,6 +11,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    panic::resume_unwind,
     sync::{Arc, PoisonError, RwLock},
     thread::{self, JoinHandle},
 };
@@ -61,6 +62,20 @@ impl Piece {
         Ok(())
     }
 
+    /// Also syncs the earlier pieces. A write needs a processor and a sync the disk, so they run at the same time.
+    fn write_while_syncing(&self, file: &dyn StorageBackend) -> io::Result<()> {
+        thread::scope(|scope| {
+            let syncing = thread::Builder::new()
+                .name("sync".to_owned())
+                .spawn_scoped(scope, || file.sync_data());
+            let written = self.write_to(file);
+            written.and(match syncing {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                Err(_) => file.sync_data(),
+            })
+        })
+    }
+
     /// Overwrites `out`, which was read at `offset`, with the newer blocks that it has.
     fn cover(&self, offset: u64, out: &mut [u8]) {
         let end = offset + out.len() as u64;
@@ -108,13 +123,13 @@ impl WriteBehind {
         done
     }
 
-    /// Starts to write the collected blocks, after the piece before them is on the disk.
+    /// Starts to write the collected blocks, after the piece before them is written.
     fn begin(&self, state: &mut State) -> io::Result<()> {
         settle(state)?;
         let spare = std::mem::take(&mut state.spare);
         let piece = Arc::new(std::mem::replace(&mut state.collected, spare));
         let (of_thread, file) = (Arc::clone(&piece), Arc::clone(&self.file));
-        let work = move || of_thread.write_to(&*file).and_then(|()| file.sync_data());
+        let work = move || of_thread.write_while_syncing(&*file);
         match thread::Builder::new().name("behind".to_owned()).spawn(work) {
             Ok(thread) => state.under_way = Some((piece, thread)),
             // The system may not be able to start a thread.

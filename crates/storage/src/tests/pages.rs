@@ -146,7 +146,8 @@ fn pages_that_are_written_behind_keep_their_place_and_are_complete_at_the_close(
     pages.write(2 * PAGE, &[3; BLOCK]).unwrap();
     assert_eq!(pages.len().unwrap(), 4 * PAGE);
     pages.close().unwrap();
-    assert_eq!(file.take_steps(), "wwwsc");
+    let steps = file.take_steps();
+    assert!(steps == "wwwsc" || steps == "wwswc", "the sync runs beside the last write: {steps}");
     assert_eq!([9, 10, BLOCK + 9, 2 * BLOCK].map(|at| file.get().bytes[at]), [1, 2, 2, 3]);
 }
 
