@@ -97,7 +97,7 @@ func (c *Case) restoredByEtcdutl(file string, flags ...string) *pb.HashKVRespons
 	return hash
 }
 
-func TestASnapshotComesInEqualPartsWithWhatIsLeftAndItsVersion(t *testing.T) {
+func TestASnapshotComesInPartsOf32KiBWithWhatIsLeftAndItsVersion(t *testing.T) {
 	onBoth(t, func(c *Case) {
 		seedEveryBucket(c)
 		stream, err := c.Maintenance.Snapshot(c.Context(), &pb.SnapshotRequest{})
@@ -111,15 +111,11 @@ func TestASnapshotComesInEqualPartsWithWhatIsLeftAndItsVersion(t *testing.T) {
 			require.NoError(c, err)
 			parts = append(parts, part)
 		}
-		size := 28 << 10
-		if c.Server.Real() {
-			size = 32 << 10
-		}
 		total := int(parts[0].RemainingBytes) + len(parts[0].Blob)
 		for i, part := range parts[:len(parts)-1] {
 			total -= len(part.Blob)
 			last := i == len(parts)-2
-			if part.RemainingBytes != uint64(total) || (len(part.Blob) != size && !last) {
+			if part.RemainingBytes != uint64(total) || (len(part.Blob) != 32<<10 && !last) {
 				c.Errorf("part %d has %d bytes, %d remain", i, len(part.Blob), part.RemainingBytes)
 			}
 			if part.Version != "3.7.0" || part.Header != nil {

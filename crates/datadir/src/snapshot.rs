@@ -1,7 +1,7 @@
 //! Writes the store as a snapshot file of etcd, while it is sent.
 //!
 //! ```text
-//! View (one index, fixed) ──measure──> size ──write──> parts of 28 KiB ──> receiver
+//! View (one index, fixed) ──measure──> size ──write──> parts of 32 KiB ──> receiver
 //! ```
 //! The file is measured with the key index if possible, and otherwise by reading the view twice. So it needs no space on the
 //! disk. Writes continue at the same time; the pages of the view are not used again before it is dropped.
@@ -17,8 +17,8 @@ use etched_storage::View;
 use crate::buckets::{self, Sink};
 use crate::release::{Lowering, Release};
 
-/// Bytes of a part: one page less than etcd sends. For each message above 32 KiB, gRPC for Go clears a buffer of 1 MiB.
-const PART_BYTES: usize = 28 << 10;
+/// Bytes of a part, as in etcd. A client writes each part to its file, and Linux syncs aligned writes a third faster.
+const PART_BYTES: usize = 32 << 10;
 
 /// Pairs between two checks whether the snapshot is still needed.
 const CANCEL_CHECK_PAIRS: u64 = 1000;
