@@ -60,8 +60,9 @@ var sessionGroups = []group{
 			return func(int) { ask(s, election.Leader, &v3electionpb.LeaderRequest{Name: []byte(s.own(0))}) }
 		}},
 		{"Proclaim, 10 Observe", 50, linear, proclaim},
-		{"Lock and Unlock, 20 wait", 100, linear, lock},
 	}},
+	// New servers, because the locks of etcd can hang after a hundred observers have left at once.
+	{"locks", alone, []call{{"Lock and Unlock, 20 wait", 100, linear, lock}}},
 }
 
 func leased(s *site) {
