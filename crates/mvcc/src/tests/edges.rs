@@ -145,7 +145,7 @@ fn only_a_small_transaction_is_answered_at_once() {
 fn one_key_decides_a_large_compare_of_a_write_whichever_thread_reads_it() {
     let mut rig = Rig::new();
     let keys = 1000..2000;
-    keys.clone().for_each(|key| _ = rig.put(key.to_string(), key.to_string()));
+    keys.clone().for_each(|key| rig.put(key.to_string(), key.to_string()));
     let mut has_none = |value: i32| {
         let compare = Compare {
             key: "1".into(),
