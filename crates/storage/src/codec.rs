@@ -12,7 +12,7 @@ use prost::Message;
 use redb::{Key, TypeName, Value};
 
 use crate::index_state::IndexState;
-use crate::packed::{self, Packer};
+use crate::packed;
 use crate::types::{Applied, Counts, Table};
 
 /// Bytes of a revision key: main and sub, both big endian.
@@ -89,20 +89,15 @@ pub(crate) fn record_crc(revision: Revision, flags_and_bytes: &[u8]) -> u32 {
 /// Writes the stored form of a record into `out`, which is emptied first.
 pub(crate) fn put_record(out: &mut Vec<u8>, revision: Revision, tombstone: bool, bytes: &[u8]) {
     out.clear();
-    append_record(out, revision, RawRecord { tombstone, bytes }, &mut Packer::default());
+    append_record(out, revision, RawRecord { tombstone, bytes });
 }
 
 /// Appends the stored form of a record to `out`.
-pub(crate) fn append_record(
-    out: &mut Vec<u8>,
-    revision: Revision,
-    record: RawRecord<'_>,
-    packer: &mut Packer,
-) {
+pub(crate) fn append_record(out: &mut Vec<u8>, revision: Revision, record: RawRecord<'_>) {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     out.push(if record.tombstone { FLAG_TOMBSTONE } else { 0 });
-    if packer.pack(out, record.bytes) {
+    if packed::pack(out, record.bytes) {
         out[start + 4] |= FLAG_PACKED;
     } else {
         out.extend_from_slice(record.bytes);

@@ -6,7 +6,6 @@ use std::ops::Range;
 use etched_mvcc::Revision;
 
 use crate::codec;
-use crate::packed::Packer;
 use crate::types::Commit;
 
 /// A commit with the stored form of each of its records.
@@ -22,10 +21,9 @@ impl EncodedCommit {
     /// Compresses the records, and computes their checksums.
     pub fn new(commit: Commit) -> Self {
         let mut rows = Vec::with_capacity(commit.record_bytes() as usize);
-        let mut packer = Packer::default();
         let places = commit.records.iter().map(|(revision, record)| {
             let start = rows.len();
-            codec::append_record(&mut rows, *revision, record.raw(), &mut packer);
+            codec::append_record(&mut rows, *revision, record.raw());
             (*revision, start..rows.len())
         });
         Self { places: places.collect(), rows, commit }

@@ -13,26 +13,6 @@ const SAVED_PART: usize = 8;
 const HEAD: usize = 4;
 /// A block of LZ4 unpacks to at most so many times its length.
 const GROWTH_MAX: usize = 255;
-/// After so many records in a row that did not shrink, only one of [`TRIED_PART`] is tried, until one shrinks again.
-const VAIN_MAX: usize = 32;
-const TRIED_PART: usize = 8;
-
-/// Packs one record after another, and spends little time on a long run of encrypted ones.
-#[derive(Default)]
-pub(crate) struct Packer {
-    /// Records since the last packed one, without the short ones.
-    vain: usize,
-}
-
-impl Packer {
-    /// As [`pack`].
-    pub(crate) fn pack(&mut self, out: &mut Vec<u8>, bytes: &[u8]) -> bool {
-        let is_tried = self.vain < VAIN_MAX || self.vain.is_multiple_of(TRIED_PART);
-        let is_packed = is_tried && pack(out, bytes);
-        self.vain = if is_packed { 0 } else { self.vain + usize::from(bytes.len() >= BYTES_MIN) };
-        is_packed
-    }
-}
 
 /// Appends the packed form to `out`. If that does not save enough, returns false and leaves `out` unchanged.
 pub(crate) fn pack(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
@@ -101,20 +81,5 @@ mod tests {
         let mut buffer = Vec::new();
         assert_eq!(unpack(&claims, &mut buffer), None);
         assert_eq!(buffer.capacity(), 0);
-    }
-
-    #[test]
-    fn only_a_long_run_of_random_records_leaves_a_few_others_unpacked() {
-        let random: Vec<u8> = (0..100_u8)
-            .flat_map(|nth| twox_hash::XxHash3_128::oneshot(&[nth]).to_le_bytes())
-            .collect();
-        let unpacked_after = |record: &[u8], times| {
-            let (mut packer, mut out) = (Packer::default(), Vec::new());
-            assert!((0..times).all(|_| !packer.pack(&mut out, record)));
-            (0..100).filter(|_| !packer.pack(&mut out, &[0; BYTES_MIN])).count()
-        };
-        assert_eq!(unpacked_after(&random, VAIN_MAX - 1), 0);
-        assert_eq!(unpacked_after(b"short", VAIN_MAX + 1), 0);
-        assert_eq!(unpacked_after(&random, VAIN_MAX + 1), TRIED_PART - 1);
     }
 }
