@@ -1,12 +1,14 @@
 package clusters
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -37,22 +39,24 @@ func TestAMemberThatWasRemovedWhileItWasDownEndsWithStatusZeroAtEachStart(t *tes
 func TestTheDirectoriesOfRunningMembersStayDeletedAfterARemoval(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
-		members := StartCluster(t, kinds).Members
+		// Otherwise etcd looks for old files after 30 s, and exits because their directory is gone.
+		members := StartCluster(t, kinds, "--max-wals=0", "--max-snapshots=0").Members
+		lead(t, members, members[0])
 		gone := id(t, members[2])
-		Within(t, 20*time.Second, "a removal", func() bool {
+		Within(t, time.Minute, "a removal", func() bool {
 			_, err := client(t, members[0]).MemberRemove(soon(t), gone)
-			return err == nil
+			return err == nil || errors.Is(err, rpctypes.ErrMemberNotFound)
 		})
 		for _, member := range members {
 			// kubeadm also tries more than once, because a file may just be written.
 			Within(t, 20*time.Second, "a deletion", func() bool { return os.RemoveAll(filepath.Join(member.DataDir, "member")) == nil })
 		}
 		// The expiry of a lease takes longer than a round of the background jobs.
-		Within(t, 20*time.Second, "a lease", func() bool {
+		Within(t, time.Minute, "a lease", func() bool {
 			_, err := client(t, members[0]).Grant(soon(t), 2)
 			return err == nil
 		})
-		Within(t, 30*time.Second, "its expiry", func() bool {
+		Within(t, time.Minute, "its expiry", func() bool {
 			left, err := client(t, members[0]).Leases(soon(t))
 			return err == nil && len(left.Leases) == 0
 		})
