@@ -20,10 +20,11 @@ const REPEATED: [&str; 3] = [HEADLINE, "start", "small"];
 pub(super) const HEADLINE: &str = "kubernetes";
 /// The rates in that table, and the titles and names of the figures of each.
 const HEADLINE_RATES: [&str; 3] = ["100", "500", "2,000"];
-const HEADLINE_FIGURES: [(&str, &str); 3] = [
+const HEADLINE_FIGURES: [(&str, &str); 4] = [
     ("CPU per write, us", "CPU per write"),
     ("p99, ms", "p99"),
     ("writes answered a second", "throughput"),
+    ("peak memory, MiB", "peak memory"),
 ];
 
 /// One figure of one load.
@@ -130,6 +131,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("median, ms", "p50"),
     ("p99, ms", "p99"),
     ("server CPU, us", "server CPU per op"),
+    ("p99 at 70 %, ms", "p99 at 70 %"),
     ("server CPU at 70 %, us", "server CPU per op at 70 %"),
 ];
 
@@ -402,6 +404,6 @@ mod tests {
         let (page, filled) = (page(), fill(&page(), &table).unwrap());
         let new: Vec<_> =
             filled.lines().filter(|line| !page.lines().any(|old| old == *line)).collect();
-        assert_eq!(new, ["| 2,000 writes a second | 300 / 1,000 = 0.30 |  |  |", "words"]);
+        assert_eq!(new, ["| 2,000 writes a second | 300 / 1,000 = 0.30 |  |  |  |", "words"]);
     }
 }
