@@ -84,9 +84,13 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     all_ranges(request, |_| true)
 }
 
-/// Whether a read-only transaction asks for no linearizable read: every range is serializable.
+/// Whether a read-only transaction asks for no linearizable read: it has ranges, and each is serializable.
+///
+/// A comparison cannot ask for that. etcd takes a transaction without operations for serializable, so that "do I still hold
+/// the lock?" can get a stale answer there.
 pub fn is_serializable(request: &TxnRequest) -> bool {
-    all_ranges(request, |range| range.serializable)
+    let has_ranges = !request.success.is_empty() || !request.failure.is_empty();
+    has_ranges && all_ranges(request, |range| range.serializable)
 }
 
 fn all_ranges(request: &TxnRequest, matches: impl Fn(&RangeRequest) -> bool) -> bool {

@@ -176,6 +176,7 @@ fn transaction_is_read_only_when_every_operation_is_a_plain_range() {
     assert!(check::is_read_only(&txn(&[range("a")], &[range("b")])));
     assert!(!check::is_read_only(&txn(&[range("a")], &[put("b")])));
     assert!(!check::is_read_only(&txn(&[nested(&[range("a")], &[])], &[])));
+    assert!(!check::is_serializable(&txn(&[], &[])));
     assert!(!check::is_serializable(&txn(&[range("a")], &[])));
     let serializable =
         RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
