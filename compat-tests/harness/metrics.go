@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"testing"
 
+	dto "github.com/prometheus/client_model/go"
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
 	"github.com/stretchr/testify/require"
@@ -13,14 +14,8 @@ import (
 // them.
 func Handled(t testing.TB, s *Server, method string) map[string]float64 {
 	t.Helper()
-	answer, err := http.Get(s.URL() + "/metrics")
-	require.NoError(t, err)
-	defer answer.Body.Close()
-	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(answer.Body)
-	require.NoError(t, err)
 	codes := map[string]float64{}
-	for _, metric := range families["grpc_server_handled_total"].GetMetric() {
+	for _, metric := range scrape(t, s)["grpc_server_handled_total"].GetMetric() {
 		labels := map[string]string{}
 		for _, label := range metric.Label {
 			labels[label.GetName()] = label.GetValue()
@@ -30,4 +25,26 @@ func Handled(t testing.TB, s *Server, method string) map[string]float64 {
 		}
 	}
 	return codes
+}
+
+// Metric is the sum of all series of a gauge or a counter.
+func Metric(t testing.TB, s *Server, name string) (sum float64) {
+	t.Helper()
+	family := scrape(t, s)[name]
+	require.NotNil(t, family, name)
+	for _, series := range family.Metric {
+		sum += series.GetGauge().GetValue() + series.GetCounter().GetValue()
+	}
+	return sum
+}
+
+func scrape(t testing.TB, s *Server) map[string]*dto.MetricFamily {
+	t.Helper()
+	answer, err := http.Get(s.URL() + "/metrics")
+	require.NoError(t, err)
+	defer answer.Body.Close()
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	families, err := parser.TextToMetricFamilies(answer.Body)
+	require.NoError(t, err)
+	return families
 }

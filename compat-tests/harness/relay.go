@@ -86,3 +86,6 @@ func (r *PeerRelay) Narrow(bytes int, ids ...uint64) {
 	}
 	r.network.Set(rules)
 }
+
+// Heal passes everything on again.
+func (r *PeerRelay) Heal() { r.network.Set(relay.Rules{}) }

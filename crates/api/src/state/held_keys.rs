@@ -9,8 +9,7 @@
 //! last of them deletes it, unless one of them keeps it. A call enters before it puts the key, so it never finds a key
 //! that is about to be deleted.
 //!
-//! This does not notice a client that puts such a key without these services. But that key has another create revision,
-//! so no call deletes it here.
+//! This knows nothing of calls at other members. The deletion compares revisions, so that it spares their keys.
 
 use std::collections::HashMap;
 
@@ -27,12 +26,19 @@ pub(crate) struct HeldKeys {
     free: Notify,
 }
 
+/// The revisions that a key has after a put.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Revisions {
+    pub(crate) created: i64,
+    pub(crate) modified: i64,
+}
+
 #[derive(Default)]
 struct Key {
     /// Number of calls that have entered and not left.
     calls: usize,
-    /// Create revision of the last put by one of them, or 0.
-    created: i64,
+    /// Zeros if none of them has put the key.
+    last_put: Revisions,
     /// Highest create revision that one of them keeps, or 0.
     kept: i64,
     withdrawn: bool,
@@ -63,9 +69,9 @@ impl HeldKeys {
     }
 
     /// Called when one of the calls has put the key.
-    pub(crate) fn put(&self, key: &Bytes, created: i64) {
+    pub(crate) fn put(&self, key: &Bytes, revisions: Revisions) {
         if let Some(place) = self.keys.lock().get_mut(key) {
-            place.created = place.created.max(created);
+            place.last_put = place.last_put.max(revisions);
         }
     }
 
@@ -76,18 +82,18 @@ impl HeldKeys {
         }
     }
 
-    /// Called when a call leaves. If it was the last one and none keeps the key, returns the create revision of the key
+    /// Called when a call leaves. If it was the last one and none keeps the key, returns the revisions of the key
     /// that it has to delete. After that it must call [`Self::withdrawn`].
-    pub(crate) fn leave(&self, key: &Bytes) -> Option<i64> {
+    pub(crate) fn leave(&self, key: &Bytes) -> Option<Revisions> {
         let mut keys = self.keys.lock();
         let place = keys.get_mut(key)?;
         place.calls -= 1;
         if place.calls > 0 {
             return None;
         }
-        if place.created > place.kept {
+        if place.last_put.created > place.kept {
             place.withdrawn = true;
-            return Some(place.created);
+            return Some(place.last_put);
         }
         keys.remove(key);
         None
@@ -106,6 +112,10 @@ mod tests {
 
     const KEY: Bytes = Bytes::from_static(b"n/1");
 
+    fn created(revision: i64) -> Revisions {
+        Revisions { created: revision, modified: revision }
+    }
+
     fn with_calls(calls: usize) -> HeldKeys {
         let held_keys = HeldKeys::default();
         for _ in 0..calls {
@@ -117,9 +127,9 @@ mod tests {
     #[test]
     fn the_last_call_that_leaves_deletes_what_any_of_them_has_put() {
         let held_keys = with_calls(2);
-        held_keys.put(&KEY, 7);
+        held_keys.put(&KEY, created(7));
         assert_eq!(held_keys.leave(&KEY), None);
-        assert_eq!(held_keys.leave(&KEY), Some(7));
+        assert_eq!(held_keys.leave(&KEY), Some(created(7)));
         assert!(!held_keys.try_enter(&KEY));
         held_keys.withdrawn(&KEY);
         assert!(held_keys.try_enter(&KEY));
@@ -131,7 +141,7 @@ mod tests {
     fn what_one_of_the_calls_keeps_stays_whatever_comes_first() {
         let held_keys = with_calls(2);
         held_keys.keep(&KEY, 7);
-        held_keys.put(&KEY, 7);
+        held_keys.put(&KEY, created(7));
         assert_eq!((held_keys.leave(&KEY), held_keys.leave(&KEY)), (None, None));
         assert!(held_keys.keys.lock().is_empty());
     }
@@ -139,9 +149,9 @@ mod tests {
     #[test]
     fn who_kept_an_earlier_creation_does_not_keep_the_later_one() {
         let held_keys = with_calls(2);
-        held_keys.put(&KEY, 7);
+        held_keys.put(&KEY, created(7));
         held_keys.keep(&KEY, 7);
-        held_keys.put(&KEY, 9);
-        assert_eq!((held_keys.leave(&KEY), held_keys.leave(&KEY)), (None, Some(9)));
+        held_keys.put(&KEY, created(9));
+        assert_eq!((held_keys.leave(&KEY), held_keys.leave(&KEY)), (None, Some(created(9))));
     }
 }

@@ -1,7 +1,7 @@
 //! The state that all services of a member share.
 
 mod clients;
-mod held_keys;
+pub(crate) mod held_keys;
 pub(crate) mod memory;
 
 use std::ops::Deref;

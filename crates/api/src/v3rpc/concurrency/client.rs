@@ -97,6 +97,15 @@ pub(super) fn op(request: request_op::Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
+/// Puts the key, if it has this create revision.
+pub(super) fn update(created: i64, put: pb::PutRequest) -> pb::TxnRequest {
+    pb::TxnRequest {
+        compare: vec![created_at(&put.key, created)],
+        success: vec![op(request_op::Request::RequestPut(put))],
+        failure: Vec::new(),
+    }
+}
+
 /// Deletes the key, if it still has this create revision.
 pub(super) fn deletion(key: &Bytes, created: i64) -> pb::TxnRequest {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };

@@ -17,16 +17,13 @@ use tonic::Status;
 use super::super::answer_stream::{self, Answers, Gone};
 use super::super::call::Call;
 use super::super::reply::reply;
-use super::client::{
-    Client, created_at, deletion, key_of, lease_of, look, op, refusal, transact, under,
-};
+use super::client::{Client, deletion, key_of, lease_of, look, refusal, transact, under, update};
 use super::queue::QueuedKey;
 use super::watching::{EventKind, KeyWatch};
 use crate::state::Api;
 use etched_net::grpc::{Body, Framed, GrpcRequestBody, Method};
 
 use pb::range_request::{SortOrder, SortTarget};
-use pb::request_op;
 
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
@@ -44,10 +41,7 @@ pub(crate) async fn campaign(
 
 async fn win(shared: Client, request: CampaignRequest) -> Result<Framed, Status> {
     let lease = lease_of(&shared, request.lease).await?;
-    let place = QueuedKey::take(&shared, &request.name, lease, request.value.clone()).await?;
-    if place.found.as_ref().is_some_and(|value| *value != request.value) {
-        announce(&shared, &place.key, place.created, lease, request.value).await?;
-    }
+    let place = QueuedKey::take(&shared, &request.name, lease, Some(request.value)).await?;
     place.wait(NOT_LEADER).await?;
     let header = Some(shared.header(place.taken));
     let (key, rev) = (place.key.clone(), place.created);
@@ -66,28 +60,15 @@ pub(crate) async fn proclaim(
     let proclaimed = async {
         let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
         let lease = lease_of(&shared, leader.lease).await?;
-        let revision = announce(&shared, &leader.key, leader.rev, lease, request.value).await?;
+        let put =
+            pb::PutRequest { key: leader.key, value: request.value, lease, ..Default::default() };
+        let (updated, revision) = transact(&shared, &update(leader.rev, put)).await?;
+        if !updated.succeeded {
+            return Err(Status::unknown(NOT_LEADER));
+        }
         reply(&ProclaimResponse { header: Some(shared.header(revision)) })
     };
     proclaimed.await.map_err(|status| refusal(&status))
-}
-
-/// Gives the key a new value, if it has this create revision. Returns the revision of the change.
-async fn announce(
-    shared: &Client,
-    key: &Bytes,
-    created: i64,
-    lease: i64,
-    value: Bytes,
-) -> Result<i64, Status> {
-    let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
-    let txn = pb::TxnRequest {
-        compare: vec![created_at(key, created)],
-        success: vec![op(request_op::Request::RequestPut(put))],
-        failure: Vec::new(),
-    };
-    let (reply, revision) = transact(shared, &txn).await?;
-    if reply.succeeded { Ok(revision) } else { Err(Status::unknown(NOT_LEADER)) }
 }
 
 pub(crate) async fn resign(

@@ -32,7 +32,7 @@ pub(crate) async fn lock(
 
 async fn acquire(shared: Client, request: LockRequest) -> Result<Framed, Status> {
     let lease = lease_of(&shared, request.lease).await?;
-    let place = QueuedKey::take(&shared, &request.name, lease, Bytes::new()).await?;
+    let place = QueuedKey::take(&shared, &request.name, lease, None).await?;
     let revision = place.wait(SESSION_EXPIRED).await?.unwrap_or(place.taken);
     let header = Some(shared.header(revision));
     let key = place.key.clone();

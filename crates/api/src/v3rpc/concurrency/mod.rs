@@ -6,6 +6,7 @@
 //! The keys are those that etcd's clients make by themselves (`concurrency` of clientv3), so both can compete for one
 //! name. Refusals have the code Unknown, as in etcd, where these services are clients of the server.
 
+mod cleanup;
 mod client;
 pub(super) mod election;
 pub(super) mod lock;

@@ -1,76 +1,52 @@
-//! A call waits for a lock or an election by putting a key below its name. This module puts that key, and deletes it if
-//! the call fails.
+//! A call waits for a lock or an election by putting a key below its name. This module puts that key, and waits.
 //!
 //! ```text
-//! Claim ──put_or_find──> QueuedKey ──> the call ──keep()──> it stays
-//!   └── see_through <──dropped: the first deletion── an error, or the client has gone
-//!           └── deletes again until a deletion is applied
+//! Claim ──enqueue──> QueuedKey ──> the call ──keep()──> the key stays
+//!   └── Cleanup <──dropped── an error, or the client has gone
 //! ```
-//! Calls with the same lease share the place. The last of them gives it up ([`crate::state::Api::held_keys`]).
-//!
-//! Apply may refuse the server's own deletion because users or roles have changed, or there may be no leader. So the
-//! deletion is repeated: a key that stays would block everybody else until its lease ends.
-
-use std::time::Duration;
+//! Calls with the same lease share the place. The last of them gives it up ([`crate::state::Api::held_keys`]). In a
+//! cluster, a call that finds its key puts it again. That voids the [`Cleanup`] of an earlier call at another member.
 
 use bytes::Bytes;
-use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
-use etched_apply::raft_request::Field;
 use etched_member::state::spans;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
-use prost::Message as _;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::client::{Client, created_at, deletion, first_of, key_of, look, op, transact, under};
+use super::cleanup::{AbandonedKey, Cleanup};
+use super::client::{Client, first_of, key_of, look, op, transact, under, update};
 use super::watching::{EventKind, KeyWatch};
+use crate::state::held_keys::Revisions;
 
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op;
-
-/// Pause before a deletion is repeated; it doubles each time.
-const REPEAT_PAUSE: Duration = Duration::from_millis(10);
-/// Longest pause. The number of repeated deletions is limited: a call that wants such a key waits, and does not add
-/// another one.
-const REPEAT_PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// A deletion, and its first attempt.
-struct Withdrawal {
-    deletion: pb::TxnRequest,
-    first: Attempt,
-}
-
-/// The outcome of a proposed deletion.
-type Attempt = oneshot::Receiver<Outcome>;
 
 /// A call that uses a key, from before it puts the key. When the last call is dropped and none keeps the key, the key
 /// is deleted.
 struct Claim {
     shared: Client,
+    prefix: Bytes,
     key: Bytes,
     /// Tells the task that repeats the deletion.
-    guard: Option<oneshot::Sender<Withdrawal>>,
+    guard: Option<oneshot::Sender<Cleanup>>,
 }
 
 /// A place in the queue. If it is dropped before [`QueuedKey::keep`], by an error or because the client has left, the
 /// key is deleted.
 pub(super) struct QueuedKey {
     claim: Claim,
-    prefix: Bytes,
     pub(super) key: Bytes,
     /// Revision that created the key.
     pub(super) created: i64,
     /// Revision at which the key was put or found.
     pub(super) taken: i64,
-    /// The value of the key, if it existed before.
-    pub(super) found: Option<Bytes>,
 }
 
 impl QueuedKey {
     /// Puts the key of `lease` under `name`, or finds it there. If an earlier key of this name and lease is being
-    /// deleted, waits for that, at most for the request timeout.
+    /// deleted, waits for that, at most for the request timeout. Without a `value`, a key that exists keeps its own.
     ///
     /// # Errors
     /// Those of a transaction.
@@ -78,29 +54,23 @@ impl QueuedKey {
         shared: &Client,
         name: &[u8],
         lease: i64,
-        value: Bytes,
+        value: Option<Bytes>,
     ) -> Result<Self, Status> {
         let (key, prefix) = key_of(name, lease);
-        let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
-        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let txn = pb::TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![op(request_op::Request::RequestPut(put))],
-            failure: vec![op(request_op::Request::RequestRange(get))],
-        };
         let entering = shared.held_keys.enter(&key);
         if tokio::time::timeout(shared.config.request_timeout(), entering).await.is_err() {
             return Err(Error::Timeout.into());
         }
-        let (guard, withdrawal) = oneshot::channel();
-        let claim = Claim { shared: shared.clone(), key: key.clone(), guard: Some(guard) };
+        let (guard, cleanup) = oneshot::channel();
+        let claim = Claim { shared: shared.clone(), prefix, key: key.clone(), guard: Some(guard) };
         let (sender, receiver) = oneshot::channel();
         let shared = shared.clone();
         // This runs in a task of its own. So if the client leaves before the answer is known, the key is still deleted.
         spans::spawn_local(async move {
-            let _ = sender.send(put_or_find(claim, prefix, txn).await);
-            if let Ok(withdrawal) = withdrawal.await {
-                see_through(&shared, withdrawal).await;
+            let queued = claim.enqueue(lease, value, || sender.is_closed()).await;
+            let _ = sender.send(queued);
+            if let Ok(cleanup) = cleanup.await {
+                cleanup.finish(&shared).await;
                 shared.held_keys.withdrawn(&key);
             }
         });
@@ -136,7 +106,7 @@ impl QueuedKey {
             sort_order: SortOrder::Descend as i32,
             sort_target: SortTarget::Create as i32,
             max_create_revision: self.created - 1,
-            ..under(&self.prefix)
+            ..under(&self.claim.prefix)
         }
     }
 
@@ -156,56 +126,83 @@ impl QueuedKey {
     }
 }
 
-async fn put_or_find(
-    claim: Claim,
-    prefix: Bytes,
-    txn: pb::TxnRequest,
-) -> Result<QueuedKey, Status> {
-    let (reply, taken) = transact(&claim.shared, &txn).await?;
-    let key = claim.key.clone();
-    let found = match reply.responses.first() {
-        Some(response) if !reply.succeeded => first_of(response)?,
-        _ => {
-            claim.shared.held_keys.put(&key, taken);
-            None
+impl Claim {
+    async fn enqueue(
+        self,
+        lease: i64,
+        value: Option<Bytes>,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<QueuedKey, Status> {
+        let key = self.key.clone();
+        let put = pb::PutRequest {
+            key: key.clone(),
+            value: value.clone().unwrap_or_default(),
+            lease,
+            ..Default::default()
+        };
+        while !is_cancelled() {
+            let (found, taken) = self.create_or_find(put.clone()).await?;
+            let created = found.as_ref().map_or(taken, |kv| kv.create_revision);
+            let is_queued = match found {
+                None => true,
+                // A call that its client has given up must not take the key from the repeated one.
+                Some(_) if is_cancelled() => false,
+                Some(kv) if value.as_ref().is_some_and(|value| *value != kv.value) => {
+                    self.put_again(created, put.clone()).await?
+                }
+                Some(_) => self.take_over(created).await?,
+            };
+            if is_queued {
+                return Ok(QueuedKey { claim: self, key, created, taken });
+            }
         }
-    };
-    let created = found.as_ref().map_or(taken, |kv| kv.create_revision);
-    let found = found.map(|kv| kv.value);
-    Ok(QueuedKey { claim, prefix, key, created, taken, found })
+        Err(Status::cancelled("context canceled"))
+    }
+
+    /// Returns the key if it has existed before, and the revision of the transaction.
+    async fn create_or_find(&self, put: pb::PutRequest) -> Result<(Option<KeyValue>, i64), Status> {
+        let get = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
+        let failure = vec![op(request_op::Request::RequestRange(get))];
+        let (reply, revision) =
+            transact(&self.shared, &pb::TxnRequest { failure, ..update(0, put) }).await?;
+        match reply.responses.first() {
+            Some(response) if !reply.succeeded => Ok((first_of(response)?, revision)),
+            _ => {
+                let revisions = Revisions { created: revision, modified: revision };
+                self.shared.held_keys.put(&self.key, revisions);
+                Ok((None, revision))
+            }
+        }
+    }
+
+    /// Voids the deletions that other members may propose. Returns false if one of them has come first.
+    async fn take_over(&self, created: i64) -> Result<bool, Status> {
+        if self.shared.cluster().members.len() == 1 {
+            return Ok(true);
+        }
+        let key = self.key.clone();
+        let put =
+            pb::PutRequest { key, ignore_value: true, ignore_lease: true, ..Default::default() };
+        self.put_again(created, put).await
+    }
+
+    /// Returns false if the key with this create revision is gone.
+    async fn put_again(&self, created: i64, put: pb::PutRequest) -> Result<bool, Status> {
+        let (reply, modified) = transact(&self.shared, &update(created, put)).await?;
+        if reply.succeeded {
+            self.shared.held_keys.put(&self.key, Revisions { created, modified });
+        }
+        Ok(reply.succeeded)
+    }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let Some(created) = self.shared.held_keys.leave(&self.key) else { return };
-        let deletion = deletion(&self.key, created);
-        // The first deletion is proposed here, and not by the other task, because that task may not run any more when
-        // the server stops.
-        let first = attempt(&self.shared, &deletion);
+        let Some(revisions) = self.shared.held_keys.leave(&self.key) else { return };
+        let key = AbandonedKey { prefix: self.prefix.clone(), key: self.key.clone(), revisions };
+        let cleanup = Cleanup::start(&self.shared, key);
         if let Some(guard) = self.guard.take() {
-            let _ = guard.send(Withdrawal { deletion, first });
+            let _ = guard.send(cleanup);
         }
-    }
-}
-
-/// Proposes a deletion in the name of the server, because the caller may have lost the permission.
-fn attempt(shared: &Client, deletion: &pb::TxnRequest) -> Attempt {
-    shared.propose_as_server(Field::Txn, &deletion.encode_to_vec())
-}
-
-/// Repeats a deletion until it is applied or the server stops.
-async fn see_through(shared: &Client, withdrawal: Withdrawal) {
-    let Withdrawal { deletion, first: mut outcome } = withdrawal;
-    let mut pause = REPEAT_PAUSE;
-    loop {
-        match tokio::time::timeout(shared.config.request_timeout(), outcome).await {
-            Ok(Ok(outcome)) if outcome.result.is_ok() => return,
-            // The raft thread has ended.
-            Ok(Err(_)) => return,
-            Ok(Ok(_)) | Err(_) => {}
-        }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(REPEAT_PAUSE_MAX);
-        outcome = attempt(shared, &deletion);
     }
 }

@@ -1,0 +1,185 @@
+package clusters
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	electionpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
+
+	. "etched.local/compat-tests/harness"
+)
+
+// separable starts a cluster that its first member leads. cutOff separates the last member from the others.
+func separable(t *testing.T, kinds ...Kind) (members []*Server, cutOff func() (reconnect func())) {
+	t.Helper()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, kinds, 0)
+	last := members[len(members)-1]
+	return members, func() func() {
+		lead(t, members, members[0])
+		lastID := id(t, last)
+		relays[last].Stop()
+		for _, s := range without(members, last) {
+			relays[s].Refuse(lastID)
+		}
+		return func() {
+			relays[last].Start(t)
+			for _, r := range relays {
+				r.Heal()
+			}
+		}
+	}
+}
+
+// lockQueue is a lock, or an election, that one lease holds and another one wants.
+type lockQueue struct {
+	*testing.T
+	observer       *clientv3.Client
+	name           string
+	holder, waiter clientv3.LeaseID
+}
+
+var queueNames = []string{"lock", "election"}
+
+func newLockQueue(t *testing.T, s *Server, name string) *lockQueue {
+	t.Helper()
+	q := &lockQueue{T: t, observer: client(t, s), name: name}
+	for _, id := range []*clientv3.LeaseID{&q.holder, &q.waiter} {
+		lease, err := q.observer.Grant(soon(t), 600)
+		require.NoError(t, err)
+		*id = lease.ID
+	}
+	won, _ := q.call(s, q.holder)
+	require.NoError(t, <-won)
+	return q
+}
+
+func (q *lockQueue) call(s *Server, lease clientv3.LeaseID) (<-chan error, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(q.Context(), time.Minute)
+	conn, done := s.Dial(q.T), make(chan error, 1)
+	go func() {
+		var err error
+		if name := []byte(q.name); q.name == "lock" {
+			_, err = lockpb.NewLockClient(conn).Lock(ctx, &lockpb.LockRequest{Name: name, Lease: int64(lease)})
+		} else {
+			_, err = electionpb.NewElectionClient(conn).Campaign(ctx, &electionpb.CampaignRequest{Name: name, Lease: int64(lease), Value: name})
+		}
+		done <- err
+	}()
+	return done, cancel
+}
+
+// version counts the puts of the waiter's key. It is 0 without that key.
+func (q *lockQueue) version() int64 {
+	found, err := q.observer.Get(soon(q.T), fmt.Sprintf("%s/%x", q.name, q.waiter))
+	require.NoError(q.T, err)
+	if len(found.Kvs) == 0 {
+		return 0
+	}
+	return found.Kvs[0].Version
+}
+
+// wait makes a call of the waiter, and returns when that watches its own key and the one before it.
+func (q *lockQueue) wait(s *Server) (<-chan error, context.CancelFunc) {
+	watchers := func() float64 { return Metric(q.T, s, "etcd_debugging_mvcc_watcher_total") }
+	before := watchers()
+	done, cancel := q.call(s, q.waiter)
+	Eventually(q.T, "a call that waits", func() bool { return watchers() == before+2 })
+	return done, cancel
+}
+
+func (q *lockQueue) release() {
+	_, err := q.observer.Revoke(soon(q.T), q.holder)
+	require.NoError(q.T, err)
+}
+
+func committedIndex(t *testing.T, s *Server) uint64 {
+	t.Helper()
+	get(t, client(t, s), "k", "v")
+	status, err := client(t, s).Status(soon(t), s.URL())
+	require.NoError(t, err)
+	return status.RaftIndex
+}
+
+func TestACancelledCallKeepsTheKeyThatItsRepetitionHasWon(t *testing.T) {
+	t.Parallel()
+	for _, second := range []Kind{Etched, Etcd} {
+		t.Run("repeated at "+string(second), func(t *testing.T) {
+			t.Parallel()
+			members, cutOff := separable(t, Etched, second, Etched)
+			put(t, client(t, members[0]), "k", "v")
+			queues := map[*lockQueue]context.CancelFunc{}
+			for _, name := range queueNames {
+				q := newLockQueue(t, members[0], name)
+				_, queues[q] = q.wait(members[2])
+			}
+			abandoned := newLockQueue(t, members[0], "abandoned")
+			_, abandon := abandoned.wait(members[2])
+			reconnect := cutOff()
+			for q, cancel := range queues {
+				cancel()
+				q.release()
+				won, _ := q.call(members[1], q.waiter)
+				require.NoError(t, <-won)
+			}
+			abandon()
+			if second == Etcd {
+				// etcd does not put the key again. So the key is safe only after a request timeout, which this call takes.
+				_, err := client(t, members[2]).Put(soon(t), "late", "v")
+				require.ErrorContains(t, err, "timed out")
+			}
+			reconnect()
+			// This deletion is proposed after the others.
+			Within(t, time.Minute, "the deletion of a key that nobody wants", func() bool { return abandoned.version() == 0 })
+			for q := range queues {
+				require.NotZero(t, q.version(), "the key of the winner of the %s", q.name)
+			}
+		})
+	}
+}
+
+func TestAKeyKeepsItsPlaceUntilTheLastOfItsCallsAtSeveralMembersIsCancelled(t *testing.T) {
+	t.Parallel()
+	members, _ := separable(t, Etched, Etched, Etched)
+	put(t, client(t, members[0]), "k", "v")
+	for _, name := range queueNames {
+		q := newLockQueue(t, members[0], name)
+		_, cancelFirst := q.wait(members[1])
+		_, cancelSecond := q.wait(members[2])
+		before := committedIndex(t, members[0])
+		cancelFirst()
+		Eventually(t, "the cleanup", func() bool { return committedIndex(t, members[0]) > before })
+		require.EqualValues(t, 2, q.version())
+		cancelSecond()
+		Eventually(t, "the deletion of the key", func() bool { return q.version() == 0 })
+	}
+}
+
+func TestATxnWithOnlyComparisonsIsLinearizable(t *testing.T) {
+	t.Parallel()
+	members, cutOff := separable(t, Etched, Etched, Etched)
+	writer, reader := client(t, members[0]), client(t, members[2])
+	put(t, reader, "k", "old")
+	reconnect := cutOff()
+	put(t, writer, "k", "new")
+	isOld := clientv3.Compare(clientv3.Value("k"), "=", "old")
+
+	local, err := reader.Txn(soon(t)).If(isOld).Then(clientv3.OpGet("k", clientv3.WithSerializable())).Commit()
+	require.NoError(t, err)
+	require.True(t, local.Succeeded, "a serializable range asks for the state of this member")
+	brief, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	_, err = reader.Txn(brief).If(isOld).Commit()
+	require.Error(t, err, "this member cannot know the answer")
+
+	reconnect()
+	get(t, reader, "k", "new")
+	current, err := reader.Txn(soon(t)).If(isOld).Commit()
+	require.NoError(t, err)
+	require.False(t, current.Succeeded)
+}

@@ -1,0 +1,116 @@
+//! Deletes the key of a Lock or Campaign that has failed or was cancelled. A key that stays would block everybody else
+//! until its lease ends.
+//!
+//! The client may have repeated its call at another member, and may have won with the same key. So apply decides:
+//!
+//! | the deletion | has an effect if |
+//! | --- | --- |
+//! | of a key that the call has created, within the request timeout | nobody has put the key since, as a repeated call does |
+//! | each other one | that is true, and an older key exists, so that no call can have won with this one |
+//!
+//! The second row also protects a call that was repeated at a member of etcd, which does not put the key again.
+//!
+//! There may be no leader, or apply may refuse the deletion because users or roles have changed. So it is repeated.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_apply::answer::Outcome;
+use etched_apply::raft_request::Field;
+use etched_proto::etcdserverpb as pb;
+use prost::Message as _;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::client::{created_at, deletion, op, under};
+use crate::state::Api;
+use crate::state::held_keys::Revisions;
+
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::request_op;
+
+/// Pause before a deletion is repeated; it doubles each time.
+const REPEAT_PAUSE: Duration = Duration::from_millis(10);
+/// Longest pause. The number of repeated deletions is limited: a call that wants such a key waits, and does not add
+/// another one.
+const REPEAT_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A key that no call of this member needs any more.
+pub(super) struct AbandonedKey {
+    pub(super) prefix: Bytes,
+    pub(super) key: Bytes,
+    /// After the last put by this member.
+    pub(super) revisions: Revisions,
+}
+
+/// A deletion that is proposed.
+pub(super) struct Cleanup {
+    key: AbandonedKey,
+    outcome: oneshot::Receiver<Outcome>,
+    /// The member drops the proposal if it has not passed it on by then.
+    deadline: Instant,
+}
+
+impl Cleanup {
+    /// Proposes the first deletion at once, because no task may run any more when the server stops.
+    pub(super) fn start(shared: &Api, key: AbandonedKey) -> Self {
+        let deadline = Instant::now() + shared.config.request_timeout();
+        Self { outcome: key.propose_deletion(shared, false), key, deadline }
+    }
+
+    /// Repeats the deletion until it is applied or the server stops.
+    pub(super) async fn finish(self, shared: &Api) {
+        let Self { key, mut outcome, mut deadline } = self;
+        let (mut pause, mut is_late) = (REPEAT_PAUSE, false);
+        loop {
+            match timeout_at(deadline, outcome).await {
+                Ok(Ok(outcome)) if outcome.result.is_ok() => return,
+                // The raft thread has ended.
+                Ok(Err(_)) => return,
+                Ok(Ok(_)) | Err(_) => {}
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(REPEAT_PAUSE_MAX);
+            if Instant::now() >= deadline {
+                (is_late, deadline) = (true, Instant::now() + shared.config.request_timeout());
+            }
+            outcome = key.propose_deletion(shared, is_late);
+        }
+    }
+}
+
+impl AbandonedKey {
+    /// Proposes in the name of the server, because the caller may have lost the permission.
+    fn propose_deletion(&self, shared: &Api, is_late: bool) -> oneshot::Receiver<Outcome> {
+        let Revisions { created, modified } = self.revisions;
+        let mut txn = deletion(&self.key, created);
+        txn.compare.push(self.is_unmodified());
+        if is_late || modified != created {
+            txn = pb::TxnRequest {
+                compare: vec![self.is_oldest()],
+                success: Vec::new(),
+                failure: vec![op(request_op::Request::RequestTxn(txn))],
+            };
+        }
+        shared.propose_as_server(Field::Txn, &txn.encode_to_vec())
+    }
+
+    fn is_unmodified(&self) -> pb::Compare {
+        pb::Compare {
+            result: CompareResult::Equal as i32,
+            target: CompareTarget::Mod as i32,
+            key: self.key.clone(),
+            target_union: Some(TargetUnion::ModRevision(self.revisions.modified)),
+            ..Default::default()
+        }
+    }
+
+    /// True if no key of the name was created before this one.
+    fn is_oldest(&self) -> pb::Compare {
+        pb::Compare {
+            result: CompareResult::Greater as i32,
+            range_end: under(&self.prefix).range_end,
+            ..created_at(&self.prefix, self.revisions.created - 1)
+        }
+    }
+}
