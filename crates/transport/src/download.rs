@@ -3,14 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::HOST;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 
-use crate::connect::send;
-use crate::request_body::RequestBody;
-use crate::url::PeerUrl;
+use crate::request::Target;
 use crate::{Dialer, Error};
 
 /// The body of such an answer. Its connection ends when it is dropped.
@@ -40,14 +37,10 @@ impl Dialer {
     pub async fn download(
         &self,
         url: &str,
-        request: Request<Bytes>,
+        mut request: Request<Bytes>,
         idle: Duration,
     ) -> Result<Response<Download>, Error> {
-        let url = PeerUrl::parse(url)?;
-        let mut request = request.map(|body| RequestBody::Full(Some(body)));
-        request.headers_mut().insert(HOST, url.authority.clone());
-        let (mut sender, connection) = self.dial(&url, idle).await?;
-        tokio::spawn(connection);
-        Ok(send(&mut sender, request).await?.map(Download))
+        let target = Target::new(url, &mut request)?;
+        Ok(self.open(&target, idle).await?.send(request).await?.map(Download))
     }
 }

@@ -30,6 +30,12 @@ pub enum Error {
     /// The peer is of another cluster.
     #[error("cluster ID mismatch")]
     ClusterIdMismatch,
+    /// The request for the member with this id has reached another one, or a copy with another history.
+    #[error("another server than the member {0:x} has its address")]
+    OtherMember(u64),
+    /// The response names no member, and the stream of the member with this id is not open at its address.
+    #[error("the server at this address is not known to be the member {0:x}")]
+    Unidentified(u64),
     /// The peer knows this member as removed.
     #[error("the member has been permanently removed from the cluster")]
     Removed,

@@ -22,7 +22,7 @@ use crate::codec::{MESSAGE_BYTES_MAX, StreamType, parse_message};
 use crate::local::Hex;
 use crate::peer::Peer;
 use crate::stream_writer::Stream;
-use crate::{MessageRefused, SnapshotRefused, Transport, probe, snapshot, wire};
+use crate::{MessageRefused, SnapshotRefused, Transport, identity, probe, snapshot, wire};
 
 /// Bytes of all messages that are being received by POST at one moment. A message that would exceed it is refused as
 /// unreadable. Small messages are not counted, so that votes always arrive.
@@ -103,6 +103,26 @@ impl Transport {
     /// Whether [`Self::serve`] answers requests for a path.
     pub fn serves(path: &str) -> bool {
         path.strip_prefix(PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
+    /// Checks the [`Recipient`](crate::Recipient) of any request at the peer port. If it has one, returns the value of
+    /// [`RESPONDER`](crate::RESPONDER) for the response.
+    ///
+    /// # Errors
+    /// The response to a request for another member.
+    pub fn check_recipient(
+        &self,
+        headers: &HeaderMap,
+    ) -> Result<Option<HeaderValue>, Response<Body>> {
+        let Some(recipient) = headers.get(identity::RECIPIENT) else { return Ok(None) };
+        let own = identity::header_value(self.local.config.cluster_id, self.local.config.id);
+        let history = wire::text(headers, &wire::HISTORY);
+        if recipient == own
+            && (history.is_empty() || self.local.raft.accepts_history(0, history, ""))
+        {
+            return Ok(Some(own));
+        }
+        Err(self.of_cluster(text(StatusCode::MISDIRECTED_REQUEST, "this is another member")))
     }
 
     /// Answers a request of a peer, which came from `remote` (for metrics). HTTP/1.1: the body of a stream's

@@ -8,19 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{HOST, HeaderName, HeaderValue};
+use http::header::{HeaderName, HeaderValue};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
-use hyper::client::conn::http1::SendRequest;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::connect::send;
+use crate::identity::Recipient;
 use crate::link::Link;
 use crate::local::Hex;
-use crate::request_body::RequestBody;
-use crate::url::PeerUrl;
+use crate::request::{Channel, Target};
 use crate::{Dialer, Error, IO_TIMEOUT, wire};
 
 /// Path of a probe.
@@ -61,8 +59,8 @@ pub(crate) async fn run(link: Arc<Link>) {
     let mut report_at = Instant::now() + REPORT_UNHEALTHY_EVERY;
     loop {
         ticks.tick().await;
-        let url = link.picker.pick();
-        if let Err(error) = probe(&link.local.config.dialer, &url, timeout, &mut results).await {
+        let target = target(&link, "", true);
+        if let Err(error) = probe(&link.local.config.dialer, &target, timeout, &mut results).await {
             (results.healthy, results.error) = (false, Some(error));
         }
         report(&link, &results, &mut report_at);
@@ -72,25 +70,20 @@ pub(crate) async fn run(link: Arc<Link>) {
 /// Probes on a connection that the dialer has kept, or else on a new one, and leaves it to the dialer.
 async fn probe(
     dialer: &Dialer,
-    url: &PeerUrl,
+    target: &Target,
     timeout: Duration,
     results: &mut ProbeResults,
 ) -> Result<(), Error> {
-    let name = url.to_string();
-    let mut sender = kept_or_new(dialer, &name, url, timeout).await?;
-    let answered = tokio::time::timeout(timeout, one(&mut sender, url, results)).await;
+    let mut channel = kept_or_new(dialer, target, timeout).await?;
+    let answered = tokio::time::timeout(timeout, one(&mut channel, results)).await;
     answered.map_err(|_| Error::Timeout("probe"))??;
-    dialer.kept.put(&name, sender);
+    dialer.keep(channel);
     Ok(())
 }
 
-async fn one(
-    sender: &mut SendRequest<RequestBody>,
-    url: &PeerUrl,
-    results: &mut ProbeResults,
-) -> Result<(), Error> {
+async fn one(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Result<(), Error> {
     let began = Instant::now();
-    let response = send(sender, request(url)).await?;
+    let response = channel.send(request()).await?;
     if response.status() != StatusCode::OK {
         return Err(Error::Status(response.status()));
     }
@@ -106,19 +99,19 @@ async fn one(
 
 /// Sends a large probe, and reports how long the answer took, or None after an error. A timeout is not reported.
 pub(crate) async fn large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
-    let (dialer, url, began) = (&link.local.config.dialer, link.picker.pick(), Instant::now());
-    // A lost packet blocks its connection for good, so no other request may need that one.
-    let (name, timeout) = (format!("{url} large"), 2 * dialer.timeout);
+    let (dialer, began) = (&link.local.config.dialer, Instant::now());
+    // A lost packet blocks its connection for good, so no other request may need that one. It ends streams too.
+    let (target, timeout) = (target(&link, "large", false), 2 * dialer.timeout);
     let probing = async {
-        let mut sender = kept_or_new(dialer, &name, &url, timeout).await?;
-        let mut request = request(&url);
+        let mut channel = kept_or_new(dialer, &target, timeout).await?;
+        let mut request = request();
         let padding = HeaderValue::from_bytes(&[b'x'; PADDING_BYTES]).expect("letters");
         request.headers_mut().insert(PADDING, padding);
         request.headers_mut().insert(wire::SERVER_FROM, link.local.headers.id.clone());
         // Each status shows that the request has arrived.
-        let body = send(&mut sender, request).await?.into_body();
+        let body = channel.send(request).await?.into_body();
         Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|_| Error::Probe)?;
-        dialer.kept.put(&name, sender);
+        dialer.keep(channel);
         Ok::<_, Error>(())
     };
     match tokio::time::timeout(timeout, probing).await {
@@ -127,25 +120,26 @@ pub(crate) async fn large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)
     }
 }
 
-async fn kept_or_new(
-    dialer: &Dialer,
-    name: &str,
-    url: &PeerUrl,
-    timeout: Duration,
-) -> Result<SendRequest<RequestBody>, Error> {
-    // Also after a pause, because it may be impossible to make another connection.
-    if let Some(sender) = dialer.kept.take(name, Duration::MAX) {
-        return Ok(sender);
-    }
-    let (sender, connection) = dialer.dial(url, timeout + IO_TIMEOUT).await?;
-    tokio::spawn(connection);
-    Ok(sender)
+fn target(link: &Link, pool: &'static str, needs_proof: bool) -> Target {
+    let (cluster_id, history) = (link.local.config.cluster_id, link.local.raft.history());
+    let recipient = Recipient { cluster_id, member_id: link.id, history, needs_proof };
+    Target { url: link.picker.pick(), recipient: Some(recipient), pool }
 }
 
-fn request(url: &PeerUrl) -> Request<RequestBody> {
-    let mut request = Request::new(RequestBody::Empty);
+async fn kept_or_new<'t>(
+    dialer: &Dialer,
+    target: &'t Target,
+    timeout: Duration,
+) -> Result<Channel<'t>, Error> {
+    match dialer.reuse(target) {
+        Some(channel) => Ok(channel),
+        None => dialer.open(target, timeout + IO_TIMEOUT).await,
+    }
+}
+
+fn request() -> Request<Bytes> {
+    let mut request = Request::default();
     *request.uri_mut() = http::Uri::from_static(PATH);
-    request.headers_mut().insert(HOST, url.authority.clone());
     request
 }
 
@@ -210,13 +204,13 @@ mod tests {
     #[tokio::test]
     async fn a_probe_measures_the_way_and_the_clocks() {
         let member = Member::start(1).await;
-        let url = PeerUrl::parse(&member.url()).unwrap();
+        let target = Target::new(&member.url(), &mut request()).unwrap();
         let dialer = &member.transport.local.config.dialer;
         let mut results = ProbeResults::default();
         for _ in 0..3 {
-            probe(dialer, &url, Duration::from_secs(10), &mut results).await.unwrap();
+            probe(dialer, &target, Duration::from_secs(10), &mut results).await.unwrap();
         }
-        let kept = std::iter::from_fn(|| dialer.kept.take(&member.url(), Duration::MAX));
+        let kept = std::iter::from_fn(|| dialer.reuse(&target));
         assert_eq!(kept.count(), 1, "one connection does for all probes, and for other requests");
         assert!(results.healthy && results.round_trip > Duration::ZERO);
         assert!(results.drift < DRIFT_MAX, "{:?}", results.drift);

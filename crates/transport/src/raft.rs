@@ -28,7 +28,8 @@ pub trait Raft: Send + Sync + 'static {
         None
     }
 
-    /// Whether to serve a request of the member `from` with this header. It is empty for etcd.
+    /// Whether to serve a request of the member `from` with this header. It is empty for etcd. `from` is 0 if the
+    /// request does not name its sender.
     fn accepts_history(&self, _from: u64, _history: &str, _peer_urls: &str) -> bool {
         true
     }

@@ -40,6 +40,8 @@ pub(crate) struct Resolver {
 struct Name {
     /// The addresses that the last successful look-up found.
     found: Vec<SocketAddr>,
+    /// Whether a later look-up has failed.
+    is_stale: bool,
     looking: Option<Looking>,
 }
 
@@ -95,6 +97,11 @@ impl Resolver {
         Ok(found)
     }
 
+    /// Whether the last look-up of `host` has failed, so that its addresses may belong to somebody else by now.
+    pub(crate) fn is_stale(&self, host: &str) -> bool {
+        self.known.lock().get(host).is_some_and(|name| name.is_stale)
+    }
+
     /// Starts the look-up of a name, or joins the one under way. Also returns the addresses that are known.
     fn begin(self: &Arc<Self>, host: &str) -> io::Result<(Vec<SocketAddr>, Looking)> {
         let mut known = self.known.lock();
@@ -125,7 +132,7 @@ impl Resolver {
     /// Remembers the addresses for later look-ups that fail.
     fn end(&self, host: &str, found: &io::Result<Vec<SocketAddr>>) {
         if let Some(name) = self.known.lock().get_mut(host) {
-            name.looking = None;
+            (name.looking, name.is_stale) = (None, found.is_err());
             if let Ok(found) = found {
                 name.found.clone_from(found);
             }

@@ -78,7 +78,9 @@ impl Refusals {
 /// One connection. An error means that there was no stream.
 async fn once(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), Error> {
     let local = &link.local;
-    let (mut sender, connection) = local.config.dialer.dial(url, local.config.read_timeout).await?;
+    let dialer = &local.config.dialer;
+    let (mut sender, connection, address) =
+        dialer.dial_at(url, None, local.config.read_timeout).await?;
     let path = format!("/raft/stream/{}/{:x}", kind.path(), local.config.id);
     let request = wire::get(local, url, &path, link.id);
     drive(connection, async {
@@ -87,6 +89,8 @@ async fn once(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), E
             return Err(wire::refusal(local, link.id, response).await);
         }
         let _open = OpenStream::new(link);
+        let _route = (kind == StreamType::Message)
+            .then(|| dialer.routes.insert(link.id, url.clone(), address));
         link.status.activate();
         let named = (kind.name(), Hex(local.config.id), Hex(link.id));
         tracing::info!(

@@ -22,7 +22,7 @@ pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// header.
 pub(crate) const ACCEPTS: HeaderName = HeaderName::from_static("x-etched-takes");
 /// See [`Raft::history`](crate::Raft::history).
-const HISTORY: HeaderName = HeaderName::from_static("x-etched-history");
+pub(crate) const HISTORY: HeaderName = HeaderName::from_static("x-etched-history");
 /// Snapshots as rows, in the format of this release. Another format gets another name.
 pub(crate) const ROWS: &str = "rows-1";
 

@@ -16,7 +16,7 @@ use etched_member::state::peers::ask::CLUSTER_ID;
 use etched_member::state::repair::protocol;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
-use etched_transport::Transport;
+use etched_transport::{RESPONDER, Transport};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -34,6 +34,23 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Answers one request of a member at `remote`. Raft messages go to the transport.
 pub(super) async fn serve(
+    shared: &Arc<Api>,
+    remote: Option<SocketAddr>,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let responder = match shared.transport() {
+        Some(transport) => match transport.check_recipient(request.headers()) {
+            Ok(responder) => responder,
+            Err(refused) => return refused.map(|body| Body::Other(Box::pin(body))),
+        },
+        None => None,
+    };
+    let mut response = route(shared, remote, request).await;
+    response.headers_mut().extend(responder.map(|ids| (RESPONDER, ids)));
+    response
+}
+
+async fn route(
     shared: &Arc<Api>,
     remote: Option<SocketAddr>,
     request: Request<Incoming>,

@@ -21,28 +21,23 @@ use etched_cluster::version::{Decision, Version, decide};
 use crate::jobs::peer_versions::versions_of;
 use crate::requests::proposer::Proposer;
 use crate::state::config::Config;
-use crate::state::peers::ask::PeerClient;
 
 /// How often the leader checks the cluster version, as in etcd.
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);
 
 /// On the leader, updates the cluster version when the versions of the members change.
-pub(crate) async fn watch_version(config: &Config, client: &PeerClient, proposer: Proposer<'_>) {
+pub(crate) async fn watch_version(config: &Config, proposer: Proposer<'_>) {
     loop {
         // A new cluster has its version as soon as it has a leader.
         let _ = tokio::time::timeout(VERSION_INTERVAL, proposer.became_leader()).await;
         if proposer.is_leader() {
-            update(proposer, member_versions(config, client, proposer).await).await;
+            update(proposer, member_versions(config, proposer).await).await;
         }
     }
 }
 
 /// The server versions of all members. None for a member that does not answer.
-async fn member_versions(
-    config: &Config,
-    client: &PeerClient,
-    proposer: Proposer<'_>,
-) -> Vec<(u64, Option<Version>)> {
+async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, Option<Version>)> {
     let members: Vec<Member> = proposer.cluster().members.values().cloned().collect();
     let wait = config.request_timeout();
     let mut found = Vec::with_capacity(members.len());
@@ -50,7 +45,7 @@ async fn member_versions(
         let version = if member.id == proposer.member_id() {
             proposer.own_version()
         } else {
-            let versions = versions_of(client, &member, wait).await;
+            let versions = versions_of(&proposer.client_for(member.id), &member, wait).await;
             versions.and_then(|versions| Version::parse(&versions.server))
         };
         if version.is_none() {
@@ -91,7 +86,7 @@ async fn update(proposer: Proposer<'_>, versions: Vec<(u64, Option<Version>)>) {
 }
 
 /// Ends a downgrade when all members have its target version.
-pub(crate) async fn watch_downgrade(config: &Config, client: &PeerClient, proposer: Proposer<'_>) {
+pub(crate) async fn watch_downgrade(config: &Config, proposer: Proposer<'_>) {
     let interval = config.downgrade_check_time;
     if interval.is_zero() {
         return;
@@ -102,7 +97,7 @@ pub(crate) async fn watch_downgrade(config: &Config, client: &PeerClient, propos
         else {
             continue;
         };
-        if !all_members_have(member_versions(config, client, proposer).await, target) {
+        if !all_members_have(member_versions(config, proposer).await, target) {
             continue;
         }
         tracing::info!("cluster-version" = %target, "the cluster has been downgraded");

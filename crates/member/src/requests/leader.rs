@@ -123,13 +123,14 @@ pub(crate) async fn ask_leader<T>(
         if leader.peer_urls.is_empty() {
             return Err(Error::NoLeader);
         }
+        let client = shared.client_for(leader.id);
         for url in &leader.peer_urls {
             let wait = deadline.saturating_duration_since(Instant::now());
             let response = tokio::select! {
                 biased;
                 // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
                 _ = leader_other_than(shared, leader.id), if question.repeatable => break,
-                response = shared.peers.client.ask(url, question.clone(), wait) => response.ok(),
+                response = client.ask(url, question.clone(), wait) => response.ok(),
             };
             if let Some(LeaderAnswer::Done(answer)) = response.map(&judge) {
                 return answer;

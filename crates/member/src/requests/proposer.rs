@@ -16,6 +16,7 @@ use tokio::sync::futures::Notified;
 use super::{compaction, downgrade};
 use crate::state::member::MemberState;
 use crate::state::own_version;
+use crate::state::peers::ask::PeerClient;
 
 /// The only way of a job to change the replicated state.
 #[derive(Clone, Copy)]
@@ -28,6 +29,10 @@ impl<'m> Proposer<'m> {
 
     pub(crate) const fn member_id(self) -> u64 {
         self.0.member_id
+    }
+
+    pub(crate) fn client_for(self, member_id: u64) -> PeerClient {
+        self.0.client_for(member_id)
     }
 
     pub(crate) fn has_leader(self) -> bool {

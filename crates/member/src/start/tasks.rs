@@ -44,7 +44,7 @@ pub fn spawn<D: Disk>(
 
 /// Gives each job its handles.
 async fn run_jobs(member: &Arc<MemberState>) {
-    let MemberState { config, store, reader, raft, metrics, peers, lifecycle, .. } = &**member;
+    let MemberState { config, store, reader, raft, metrics, lifecycle, .. } = &**member;
     let (proposer, threads) = (Proposer::of(member), &lifecycle.threads);
     let rounds = member.rounds();
     let rank = || member.cluster().members.range(..member.member_id).count();
@@ -63,7 +63,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
     tokio::join!(
         upkeep,
         auto_compaction::run(config.auto_compaction, reader, proposer),
-        version_monitor::watch_version(config, &peers.client, proposer),
-        version_monitor::watch_downgrade(config, &peers.client, proposer)
+        version_monitor::watch_version(config, proposer),
+        version_monitor::watch_downgrade(config, proposer)
     );
 }

@@ -9,7 +9,7 @@ use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, Field};
 use etched_audit::Audit;
 use etched_cluster::member::Member;
-use etched_transport::Transport;
+use etched_transport::{Recipient, Transport};
 use etched_wal::disk::Disk;
 use tokio::sync::oneshot;
 use tokio::sync::watch::Receiver;
@@ -17,6 +17,7 @@ use tokio::sync::watch::Receiver;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::state::network_thread;
+use crate::state::peers::ask::PeerClient;
 use crate::state::raft::event::{Event, Waiter};
 use crate::state::raft::lost_entries;
 use crate::state::repair::damage::{Damage, Finding, Kind};
@@ -152,6 +153,22 @@ impl MemberState {
         let served = cluster.members.values().filter(|member| !member.client_urls.is_empty());
         history.served = served.map(|member| member.id).collect();
         history
+    }
+
+    /// The header with which this member shows its history to the others.
+    pub fn history_header(&self) -> Option<String> {
+        self.config.has(Gate::SelfRepair).then(|| serde_json::to_string(&self.history()).ok())?
+    }
+
+    /// A client that believes only the responses of this member.
+    pub(crate) fn client_for(&self, member_id: u64) -> PeerClient {
+        let (cluster_id, history) = (self.cluster_id, self.history_header());
+        self.peers.client.for_recipient(Recipient {
+            cluster_id,
+            member_id,
+            history,
+            needs_proof: true,
+        })
     }
 
     /// Stops this member, because its data do not fit those of the others.

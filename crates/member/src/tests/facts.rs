@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::Response;
 
-use super::others::{Others, assert_has, history, member, removal, urls, view};
+use super::others::{CLUSTER, Others, assert_has, history, member, removal, urls, view};
 use super::running::{caller, pass};
 use crate::state::clock;
 use crate::state::peers::ask::{CLUSTER_ID, PeerClient};
@@ -39,6 +39,7 @@ async fn a_survey_describes_each_kind_of_process() {
     let all: Vec<_> = (2..=6).map(urls).collect();
     let survey = Survey::take(
         &PeerClient::new(others),
+        None,
         &all,
         &StatusRequest::default(),
         Duration::from_secs(1),
@@ -167,4 +168,39 @@ fn the_metrics_count_repairs_by_kind() {
 fn nonces_differ_and_the_secret_is_not_printed() {
     assert_ne!(ticket::nonce(), ticket::nonce());
     assert_eq!(format!("{:?}", JoinSecret::new(b"secret")), "JoinSecret(***)");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_survey_believes_only_the_owner_of_a_url() {
+    let waits_at = |id| Status::Standby(Standby { peer_urls: urls(id), ..Standby::default() });
+    let elsewhere = ClusterView { members: vec![member(7)], ..view(7) };
+    for (who, status, is_believed) in [
+        ("the member", Status::Running(view(2)), true),
+        ("the member in standby", waits_at(2), true),
+        ("the member under a new URL", Status::Running(elsewhere.clone()), true),
+        (
+            "the owner in a new cluster",
+            Status::Running(ClusterView { cluster_id: 1, ..view(2) }),
+            true,
+        ),
+        ("another member", Status::Running(view(3)), false),
+        ("another member in standby", waits_at(3), false),
+        ("a neighbour", Status::Running(ClusterView { cluster_id: 1, ..elsewhere }), false),
+    ] {
+        let others = Others::default();
+        others.answer(2, STATUS, &status);
+        let (client, request) = (PeerClient::new(others), StatusRequest::default());
+        let survey =
+            Survey::take(&client, Some(CLUSTER), &[urls(2)], &request, Duration::from_secs(1))
+                .await;
+        assert_eq!(survey.0[0].1.is_ok(), is_believed, "{who}");
+    }
+}
+
+#[test]
+fn only_verified_indexes_make_a_member_an_older_copy() {
+    for (is_applied_verified, applied) in [(true, 30), (false, 0)] {
+        let view = ClusterView { applied: [(1, 30)].into(), is_applied_verified, ..view(2) };
+        assert_eq!(survey(view).applied_by(caller(1), &history(1, 20)), applied);
+    }
 }

@@ -22,7 +22,7 @@ use crate::state::repair::ticket::{JoinSecret, Ticket};
 /// The status of a damaged process that has sent this ticket to the member `helper`.
 fn standby(ticket: Option<Ticket>, helper: u64) -> Standby {
     let digest = ticket.map(|ticket| ticket.digest(&urls(helper)));
-    Standby { damage: Some("damage".to_owned()), nonce: 5, digest, log: None }
+    Standby { damage: Some("damage".to_owned()), nonce: 5, digest, ..Standby::default() }
 }
 
 fn store_request(member: &Running, id: u64) -> StoreRequest {

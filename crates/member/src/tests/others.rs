@@ -149,6 +149,7 @@ pub(super) fn view(member_id: u64) -> ClusterView {
         is_confirmed: true,
         sends_store: true,
         admits: true,
+        is_applied_verified: true,
         history: Some(history(1, 20)),
         last_index: 20,
         ..ClusterView::default()

@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::state::lifecycle::Lifecycle;
 use crate::state::member::MemberState;
-use crate::state::peers::ask::{CLUSTER_ID, PeerRequest, PeerResponse};
+use crate::state::peers::ask::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
 use crate::state::raft::event::Event;
 
 /// Path that returns a hash.
@@ -122,7 +122,14 @@ pub(super) async fn ask_all(shared: &MemberState, revision: i64) -> Vec<PeerResu
         if id == shared.member_id || urls.is_empty() {
             continue;
         }
-        let answer = ask_member(shared, &urls, revision).await;
+        let is_published = *shared.lifecycle.published.borrow();
+        let client = match is_published {
+            true => shared.client_for(id),
+            false => {
+                shared.peers.client.before_streams(shared.cluster_id, id, shared.history_header())
+            }
+        };
+        let answer = ask_member(shared, &client, &urls, revision).await;
         results.push(PeerResult { id, urls, answer });
     }
     results
@@ -130,12 +137,13 @@ pub(super) async fn ask_all(shared: &MemberState, revision: i64) -> Vec<PeerResu
 
 async fn ask_member(
     shared: &MemberState,
+    client: &PeerClient,
     urls: &[String],
     revision: i64,
 ) -> Result<PeerHash, PeerHashError> {
     let mut last = Err(PeerHashError::Failed(String::new()));
     for url in urls {
-        last = ask(shared, url, revision).await;
+        last = ask(shared, client, url, revision).await;
         let Err(error) = &last else { break };
         tracing::warn!(
             "local-member-id" = %format!("{:x}", shared.member_id),
@@ -148,15 +156,23 @@ async fn ask_member(
     last
 }
 
-async fn ask(shared: &MemberState, url: &str, revision: i64) -> Result<PeerHash, PeerHashError> {
+async fn ask(
+    shared: &MemberState,
+    client: &PeerClient,
+    url: &str,
+    revision: i64,
+) -> Result<PeerHash, PeerHashError> {
     let body = format!(r#"{{"revision":{revision}}}"#);
     let mut question = PeerRequest::get(HASH_KV);
     question.body = Bytes::from(body);
     question.content_type = Some("application/json");
     let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
     question.headers.insert(CLUSTER_ID, id);
-    let response = shared.peers.client.ask(url, question, shared.config.request_timeout()).await;
-    read(&response.map_err(|error| PeerHashError::Failed(error.to_string()))?, revision)
+    match client.ask(url, question, shared.config.request_timeout()).await {
+        Ok(response) => read(&response, revision),
+        Err(etched_transport::Error::ClusterIdMismatch) => Err(PeerHashError::OtherCluster),
+        Err(error) => Err(PeerHashError::Failed(error.to_string())),
+    }
 }
 
 /// Reads the hash of `revision` from a response.

@@ -283,7 +283,14 @@ impl Comparison {
         let asking = members.iter().map(|member| async {
             (
                 member.id,
-                protocol::call(&shared.peers.client, &member.peer_urls, path, request, wait).await,
+                protocol::call(
+                    &shared.client_for(member.id),
+                    &member.peer_urls,
+                    path,
+                    request,
+                    wait,
+                )
+                .await,
             )
         });
         join_all(asking).await

@@ -37,7 +37,7 @@ pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
             free_bytes = free_bytes.min(files.free_bytes());
             let members = shared.members();
             let others = monitor::urls_of_others(shared);
-            let survey = monitor::ask(&shared.config, &shared.peers, &others).await;
+            let survey = monitor::ask(shared, &others).await;
             let found = FullDisk { own: shared.as_caller(), members, free_bytes };
             let is_spared = survey.can_spare(&found);
             if !is_spared && disk.holds_alarm.load(Ordering::Acquire) {

@@ -10,10 +10,8 @@ use etched_wal::disk::Disk;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
-use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
-use crate::state::peers::PeerHandles;
 use crate::state::repair::damage::Finding;
 use crate::state::repair::files::{Peers, RepairFiles};
 use crate::state::repair::history::{EMPTY, History, UNRECORDED};
@@ -104,8 +102,7 @@ async fn watch_histories(shared: &MemberState) {
             sleep_until(shared.rounds().within(config.election_timeout)).await;
             continue;
         }
-        let (before, survey) =
-            (shared.history(), ask(&shared.config, &shared.peers, &others).await);
+        let (before, survey) = (shared.history(), ask(shared, &others).await);
         // An answer is of some moment in between, and a restored member can get its first entry at any moment.
         let (own, history) = (shared.as_caller(), shared.history());
         let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
@@ -147,8 +144,7 @@ async fn learn(shared: &MemberState) {
 pub(super) async fn learn_from_others(shared: &MemberState) -> Result<(), Error> {
     shared.wait_for_linearizable_read().await?;
     let others = urls_of_others(shared);
-    let (survey, own, mut without_origin) =
-        (ask(&shared.config, &shared.peers, &others).await, shared.history(), 0);
+    let (survey, own, mut without_origin) = (ask(shared, &others).await, shared.history(), 0);
     for view in survey.of_history(shared.as_caller(), &own).filter(|view| view.has_leader) {
         shared.repair.removals.lock().merge(&view.removals);
         let mut history = shared.repair.history.lock();
@@ -172,7 +168,14 @@ pub(crate) fn urls_of_others(shared: &MemberState) -> Vec<Vec<String>> {
     others.map(|member| member.peer_urls).collect()
 }
 
-pub(crate) async fn ask(config: &Config, peers: &PeerHandles, others: &[Vec<String>]) -> Survey {
-    let wait = 2 * config.election_timeout;
-    Survey::take(&peers.client, others, &StatusRequest::default(), wait).await
+pub(crate) async fn ask(shared: &MemberState, others: &[Vec<String>]) -> Survey {
+    let wait = 2 * shared.config.election_timeout;
+    Survey::take(
+        &shared.peers.client,
+        Some(shared.cluster_id),
+        others,
+        &StatusRequest::default(),
+        wait,
+    )
+    .await
 }

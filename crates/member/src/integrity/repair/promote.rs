@@ -79,7 +79,7 @@ async fn view_of(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> 
 
 /// Has this member promoted if it is a learner, as soon as it has caught up.
 pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let (caller, client) = (shared.as_caller(), &shared.peers.client);
+    let caller = shared.as_caller();
     let (mut pause, wait) = (INTERVAL, shared.config.request_timeout());
     while shared.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
         if !*shared.lifecycle.published.borrow()
@@ -96,7 +96,8 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
         voters.sort_by_key(|member| member.id != shared.leader());
         let mut refusals = Vec::new();
         for voter in &voters {
-            match protocol::call::<()>(client, &voter.peer_urls, PROMOTE, &caller, wait).await {
+            let client = shared.client_for(voter.id);
+            match protocol::call::<()>(&client, &voter.peer_urls, PROMOTE, &caller, wait).await {
                 Ok(()) => return tracing::info!("this learner has caught up, and was promoted"),
                 Err(error) => refusals.push(format!("{}: {error}", voter.name)),
             }

@@ -109,6 +109,7 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         has_little_space: shared.store.flush.fitting_bytes() < LITTLE_FITTING_BYTES
             || shared.store.disk.lacks_space(),
         applied: repair.applied.lock().clone(),
+        is_applied_verified: true,
     })
 }
 

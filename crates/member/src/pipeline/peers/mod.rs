@@ -49,11 +49,6 @@ pub fn receive(shared: &MemberState, message: Message) -> Result<(), MessageRefu
     Ok(())
 }
 
-/// The header with which this member shows its history in raft's requests.
-pub fn history_header(shared: &MemberState) -> Option<String> {
-    shared.config.has(Gate::SelfRepair).then(|| serde_json::to_string(&shared.history()).ok())?
-}
-
 /// Whether this member talks to the member `from`, which has sent this history and these peer URLs.
 pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
     let (is_member, is_removed) = {
@@ -153,7 +148,7 @@ impl Raft for TransportEvents {
     }
 
     fn history(&self) -> Option<String> {
-        history_header(&*self.shared.upgrade()?)
+        self.shared.upgrade()?.history_header()
     }
 
     fn accepts_history(&self, from: u64, history: &str, peer_urls: &str) -> bool {

@@ -167,16 +167,17 @@ async fn is_compatible(
     let own = Situation { has_users, has_alarm: false, max_learners: config.max_learners };
     let wait = config.request_timeout();
     let others = || begins.remotes.iter().filter(|member| member.id != begins.member_id);
+    let client = |member: &Member| peer_client.before_streams(begins.cluster_id, member.id, None);
     let mut found = Vec::new();
     for member in others() {
-        if let Some(versions) = versions_of(peer_client, member, wait).await {
+        if let Some(versions) = versions_of(&client(member), member, wait).await {
             older_releases::check(&member.name, &versions.server, own)?;
             found.push(versions);
         }
     }
     let mut downgrade = false;
     for member in others() {
-        if let Some(enabled) = downgrade_enabled(peer_client, member, wait).await {
+        if let Some(enabled) = downgrade_enabled(&client(member), member, wait).await {
             downgrade = enabled;
             break;
         }

@@ -56,7 +56,8 @@ pub(super) async fn step<D: Disk>(
     etched_datadir::data_below::refuse(&round.files.disk, &config.data_dir)?;
     round.files.check_writable().map_err(io("write to the data directory"))?;
     let (request, wait) = (request(round, helper), 4 * config.request_timeout());
-    match protocol::call(round.machine.client(), helper.peer_urls(), JOIN, &request, wait).await {
+    let client = round.machine.client().before_streams(helper.cluster_id, helper.member_id, None);
+    match protocol::call(&client, helper.peer_urls(), JOIN, &request, wait).await {
         Ok(joined) => begin_again(round, joined, damage),
         Err(error) => Ok(Step::for_help(has, Some(error.to_string()))),
     }

@@ -192,8 +192,7 @@ pub fn can_wait<D: Disk>(config: &Config, files: &RepairFiles<D>, finding: &Find
 pub async fn was_replaced(shared: &MemberState) -> bool {
     let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| shared.config.has(Gate::AutoJoin)) else { return false };
-    let survey =
-        monitor::ask(&shared.config, &shared.peers, &monitor::urls_of_others(shared)).await;
+    let survey = monitor::ask(shared, &monitor::urls_of_others(shared)).await;
     survey.has_replaced(shared.as_caller(), &urls, &shared.history())
 }
 
@@ -220,7 +219,8 @@ async fn ask<D: Disk>(round: &mut Round<'_, D, impl Machine>, is_waiting: bool) 
         ),
         false => (StatusRequest::default(), config.election_timeout.min(CHECK_WAIT_MAX)),
     };
-    let survey = Survey::take(round.machine.client(), &others, &request, wait).await;
+    let cluster_id = round.saved.as_ref().map(|saved| saved.cluster_id);
+    let survey = Survey::take(round.machine.client(), cluster_id, &others, &request, wait).await;
     round.keep_callers(survey)
 }
 

@@ -188,8 +188,13 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
             others.clone_from(asked);
         }
         let metrics = metrics(&files.past_repairs(), damage.is_some());
-        let standby =
-            Standby { damage, nonce: ticket::nonce(), digest: Some(Vec::new()), log: None };
+        let standby = Standby {
+            damage,
+            nonce: ticket::nonce(),
+            digest: Some(Vec::new()),
+            log: None,
+            peer_urls: known_urls(config, saved.as_ref()),
+        };
         let pages =
             Arc::new(Pages { standby: Mutex::new(standby), metrics, callers: Callers::default() });
         Ok(Self {
@@ -285,6 +290,17 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
             damage.kind.gate().name()
         ))
     }
+}
+
+/// All URLs under which the others may know this member.
+fn known_urls(config: &Config, saved: Option<&Peers>) -> Vec<String> {
+    let configured = config.first_members().into_iter().find(|member| member.name == config.name);
+    let saved =
+        saved.and_then(|saved| saved.members.iter().find(|member| member.id == saved.member_id));
+    let mut urls = config.advertise_peer_urls.clone();
+    urls.extend(configured.into_iter().flat_map(|own| own.peer_urls));
+    urls.extend(saved.into_iter().flat_map(|own| own.peer_urls.clone()));
+    urls
 }
 
 /// Refuses to take a member for one without a log, if its files show that a setting is wrong.

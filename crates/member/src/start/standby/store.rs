@@ -11,7 +11,7 @@ use super::round::{Machine, Round, Step, io};
 use crate::integrity::repair::store::{OwnLog, Replacement};
 use crate::pipeline::peers::receive_snapshot::IncomingSnapshot;
 use crate::state::clock;
-use crate::state::peers::ask::PeerRequest;
+use crate::state::peers::ask::{PeerClient, PeerRequest};
 use crate::state::raft::lost_entries::{self, Loss};
 use crate::state::repair::damage::{Damage, Kind};
 use crate::state::repair::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
@@ -57,7 +57,10 @@ pub(super) async fn step<D: Disk>(
         {
             continue;
         }
-        match transfer(round, donor.peer_urls(), log, damage).await {
+        let history = serde_json::to_string(history).ok();
+        let client =
+            round.machine.client().before_streams(donor.cluster_id, donor.member_id, history);
+        match transfer(round, &client, donor.peer_urls(), log, damage).await {
             Ok(Ok(())) => return Ok(Step::Repaired(None)),
             Ok(Err(error)) if failures(round, donor) + 1 == TRANSFERS_MAX => return Err(error),
             Ok(Err(error)) => {
@@ -97,6 +100,7 @@ fn is_continued<D: Disk, M>(
 /// Gets the store of the member at `urls`. The outer error is a refusal, and the inner one a failure on the way.
 async fn transfer<D: Disk>(
     round: &Round<'_, D, impl Machine>,
+    client: &PeerClient,
     urls: &[String],
     log: &OwnLog,
     damage: &Damage,
@@ -104,7 +108,7 @@ async fn transfer<D: Disk>(
     let (config, machine, began) = (round.config.clone(), round.machine, clock::now());
     let request = StoreRequest { caller: log.caller, ticket: Some(round.pages.ticket_for(urls)) };
     let request = PeerRequest::post(STORE, serde_json::to_vec(&request).unwrap_or_default());
-    let opened = machine.client().download(urls, &request, 3 * config.request_timeout()).await;
+    let opened = client.download(urls, &request, 3 * config.request_timeout()).await;
     let (head, mut pieces) =
         opened.map_err(|error| CallError::Failed(error.to_string()))?.into_parts();
     let mark = head.headers.get(MARK).and_then(|header| protocol::read_mark(header.as_bytes()));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_transport::{Dialer, Error};
+use etched_transport::{Dialer, Error, Recipient};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
@@ -27,6 +27,8 @@ pub struct PeerClient {
     calls: Arc<dyn Calls>,
     /// One for each request that may wait.
     turns: Arc<Semaphore>,
+    /// None only for requests that ask who is at a URL.
+    recipient: Option<Recipient>,
 }
 
 impl Default for PeerClient {
@@ -64,13 +66,16 @@ impl PeerRequest {
         Self { method: Method::POST, body: body.into(), ..Self::get(path) }
     }
 
-    fn to_http(&self) -> Result<Request<Bytes>, Error> {
+    fn to_http(&self, recipient: Option<Recipient>) -> Result<Request<Bytes>, Error> {
         let mut request = Request::new(self.body.clone());
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.path.parse().map_err(std::io::Error::other)?;
         *request.headers_mut() = self.headers.clone();
         if let Some(content_type) = self.content_type {
             request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        }
+        if let Some(recipient) = recipient {
+            request.extensions_mut().insert(recipient);
         }
         Ok(request)
     }
@@ -86,7 +91,26 @@ pub struct PeerResponse {
 
 impl PeerClient {
     pub fn new(calls: impl Calls + 'static) -> Self {
-        Self { calls: Arc::new(calls), turns: Arc::new(Semaphore::new(WAITING_MAX)) }
+        Self {
+            calls: Arc::new(calls),
+            turns: Arc::new(Semaphore::new(WAITING_MAX)),
+            recipient: None,
+        }
+    }
+
+    /// A client that believes only the responses of this member.
+    pub(crate) fn for_recipient(&self, recipient: Recipient) -> Self {
+        Self { recipient: Some(recipient), ..self.clone() }
+    }
+
+    /// The same for a sender that has no raft streams yet; see [`Recipient::needs_proof`].
+    pub(crate) fn before_streams(
+        &self,
+        cluster_id: u64,
+        member_id: u64,
+        history: Option<String>,
+    ) -> Self {
+        self.for_recipient(Recipient { cluster_id, member_id, history, needs_proof: false })
     }
 
     /// Lets requests use at most an eighth of this many open files.
@@ -106,7 +130,7 @@ impl PeerClient {
         question: PeerRequest,
         wait: Duration,
     ) -> Result<PeerResponse, Error> {
-        let request = question.to_http()?;
+        let request = question.to_http(self.recipient.clone())?;
         let until = Instant::now() + wait;
         let _turn =
             timeout_at(until, self.turns.acquire()).await.map_err(|_| Error::Timeout("a turn"))?;
@@ -128,7 +152,8 @@ impl PeerClient {
     ) -> Result<Response<Pieces>, Error> {
         let mut response = Err(Error::Url("no valid URLs given".to_owned()));
         for url in urls {
-            response = self.calls.download(url, request.to_http()?, idle).await;
+            response =
+                self.calls.download(url, request.to_http(self.recipient.clone())?, idle).await;
             if response.is_ok() {
                 break;
             }

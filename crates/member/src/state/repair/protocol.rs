@@ -70,6 +70,8 @@ pub struct Standby {
     pub digest: Option<Vec<u8>>,
     /// The index of the last entry and the history, if it has a whole log.
     pub log: Option<(u64, History)>,
+    /// Each URL under which its settings or its files know it. etched 0.1 names none.
+    pub peer_urls: Vec<String>,
 }
 
 /// The cluster, as a running member sees it.
@@ -89,6 +91,8 @@ pub struct ClusterView {
     pub admits: bool,
     /// The highest index that each member is known to have applied.
     pub applied: BTreeMap<u64, u64>,
+    /// Whether it has checked who told it these indexes. etched 0.1 can credit those of one member to another.
+    pub is_applied_verified: bool,
     /// Whether it has asked for its own promotion.
     pub promotes_itself: bool,
     pub history: Option<History>,

@@ -32,9 +32,10 @@ pub fn others(config: &Config, known: Option<&Peers>) -> Vec<Vec<String>> {
 pub struct Survey(pub(crate) Vec<(Vec<String>, Result<Status, CallError>)>);
 
 impl Survey {
-    /// Asks all `others` at the same time.
+    /// Asks all `others` at the same time. `cluster_id` is that of the sender, if it knows its cluster.
     pub async fn take(
         client: &PeerClient,
+        cluster_id: Option<u64>,
         others: &[Vec<String>],
         request: &StatusRequest,
         wait: Duration,
@@ -44,7 +45,7 @@ impl Survey {
                 Err(CallError::Unsupported) => view_of_etcd(client, urls, wait).await,
                 status => status,
             };
-            (urls.clone(), status)
+            (urls.clone(), status.and_then(|status| check_owner(status, urls, cluster_id)))
         });
         Self(join_all(asking).await)
     }
@@ -118,8 +119,8 @@ impl Survey {
 
     /// The highest index that any member of the same history knows this one to have applied.
     pub fn applied_by(&self, own: Caller, history: &History) -> u64 {
-        let known =
-            self.of_history(own, history).filter_map(|view| view.applied.get(&own.member_id));
+        let verified = self.of_history(own, history).filter(|view| view.is_applied_verified);
+        let known = verified.filter_map(|view| view.applied.get(&own.member_id));
         known.copied().max().unwrap_or(0)
     }
 
@@ -168,6 +169,30 @@ impl ClusterView {
 /// The member that has one of these peer URLs.
 pub(crate) fn at<'m>(members: &'m [Member], urls: &[String]) -> Option<&'m Member> {
     members.iter().find(|member| member.peer_urls.iter().any(|url| urls.contains(url)))
+}
+
+/// Refuses the status of a process that does not own these URLs, but has only got their address.
+///
+/// A survey names no recipient, because it has to show an owner that has a new id, another cluster or another history.
+fn check_owner(
+    status: Status,
+    urls: &[String],
+    cluster_id: Option<u64>,
+) -> Result<Status, CallError> {
+    let is_owner = match &status {
+        Status::Running(view) => match at(&view.members, urls) {
+            // etcd does not tell its id, and a member that has just joined does not list itself.
+            Some(listed) => listed.id == view.member_id || view.peer_urls().is_empty(),
+            // The cluster may know the member under another name by now.
+            None => cluster_id.is_none_or(|id| id == view.cluster_id),
+        },
+        Status::Standby(Standby { peer_urls, .. }) => {
+            peer_urls.is_empty() || peer_urls.iter().any(|url| urls.contains(url))
+        }
+    };
+    is_owner
+        .then_some(status)
+        .ok_or_else(|| CallError::Failed("another server has its address".to_owned()))
 }
 
 /// What etcd's own protocol tells.

@@ -180,7 +180,7 @@ impl Wires {
                 _ => continue,
             };
             let accepts = |to: &MemberState, from: &MemberState| {
-                let header = peers::history_header(from).unwrap_or_default();
+                let header = from.history_header().unwrap_or_default();
                 peers::accepts_history(
                     to,
                     from.member_id,

@@ -1,0 +1,142 @@
+package clusters
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	. "etched.local/compat-tests/harness"
+)
+
+// containers are members whose names exist only while they run. They have a network of their own, so any port is free.
+type containers struct {
+	*testing.T
+	members   []*Server
+	hostsFile string
+	addresses map[*Server]int
+}
+
+func listenAt(address int) string {
+	return fmt.Sprintf("--listen-peer-urls=http://127.0.0.%d:2380", address)
+}
+
+// startContainers gives the members the addresses from 2 on.
+func startContainers(t *testing.T, kinds ...Kind) *containers {
+	t.Helper()
+	c := &containers{t, PrepareCluster(t, kinds).Members, fileWith(t, ""), map[*Server]int{}}
+	ReplaceFile(t, c.hostsFile, "/etc/hosts")
+	for number, s := range c.members {
+		c.addresses[s] = 2 + number
+	}
+	for number, s := range c.members {
+		c.launch(s, 2+number)
+	}
+	c.allWrite(c.members...)
+	return c
+}
+
+func (c *containers) identity(s *Server) []string {
+	url := func(s *Server) string { return "http://" + s.Name() + ".test:2380" }
+	var initial []string
+	for _, member := range c.members {
+		initial = append(initial, member.Name()+"="+url(member))
+	}
+	return []string{"--name=" + s.Name(), "--initial-advertise-peer-urls=" + url(s), "--initial-cluster=" + strings.Join(initial, ",")}
+}
+
+func (c *containers) publishNames() {
+	var lines string
+	for s, address := range c.addresses {
+		lines += fmt.Sprintf("127.0.0.%d %s.test\n", address, s.Name())
+	}
+	// One write of a fixed length, so that no server reads an empty file.
+	file, err := os.OpenFile(c.hostsFile, os.O_WRONLY, 0)
+	require.NoError(c.T, err)
+	defer file.Close()
+	_, err = fmt.Fprintf(file, "%-200s\n", lines)
+	require.NoError(c.T, err)
+}
+
+func (c *containers) launch(s *Server, address int) {
+	c.addresses[s] = address
+	c.publishNames()
+	s.Launch(c.T, append(c.identity(s), listenAt(address))...)
+}
+
+func (c *containers) stop(s *Server) {
+	s.Stop(c.T)
+	delete(c.addresses, s)
+	c.publishNames()
+}
+
+func (c *containers) allWrite(members ...*Server) {
+	for _, s := range members {
+		put(c.T, client(c.T, s), "k", "v")
+	}
+}
+
+// writeUntilProbed gives the members time to compare hashes with each address that they know, and to probe it.
+func (c *containers) writeUntilProbed(s *Server) {
+	writer := client(c.T, s)
+	repeatFor(c.T, 5*time.Second, func() { put(c.T, writer, "k", "v") })
+}
+
+// besideStranger lets another server take the address of the first member. That returns at a new one, and leads.
+func besideStranger(t *testing.T, kind Kind, prepare func(c *containers, stranger *Server) []string) {
+	t.Parallel()
+	NeedsEtched(t)
+	WithNames(t, func(*Names) {
+		c := startContainers(t, kind, Etched, Etched)
+		moved, stranger := c.members[0], PrepareCluster(t, []Kind{kind}).Members[0]
+		c.stop(moved)
+		stranger.Launch(t, append(prepare(c, stranger), listenAt(2))...)
+		c.allWrite(stranger)
+		c.writeUntilProbed(c.members[1])
+		c.launch(moved, 5)
+		c.allWrite(c.members...)
+		lead(t, c.members, moved)
+		renewsEverywhere(t, c.members)
+	})
+}
+
+func asOwnCluster(_ *containers, s *Server) []string {
+	return []string{"--initial-cluster=" + s.Name() + "=" + s.PeerURL()}
+}
+
+func TestRenewalsDoNotGoToAnotherClusterAtAFormerAddress(t *testing.T) {
+	besideStranger(t, Etched, asOwnCluster)
+}
+
+func TestRenewalsForALeaderOfEtcdDoNotGoToAnEtcdAtItsFormerAddress(t *testing.T) {
+	besideStranger(t, Etcd, asOwnCluster)
+}
+
+// The copy has the ids of the member and of its cluster, and says that all others were removed.
+func TestACopyAtAFormerAddressGetsNoRenewalsAndRemovesNobody(t *testing.T) {
+	besideStranger(t, Etched, func(c *containers, stranger *Server) []string {
+		require.NoError(t, exec.Command("cp", "-a", "--sparse=always", c.members[0].DataDir, filepath.Dir(stranger.DataDir)).Run())
+		return append(c.identity(c.members[0]), "--force-new-cluster")
+	})
+}
+
+func TestMembersThatSwapTheirAddressesAllServe(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	WithNames(t, func(*Names) {
+		c := startContainers(t, Etched, Etched, Etched)
+		c.stop(c.members[0])
+		c.stop(c.members[1])
+		c.launch(c.members[1], 2)
+		c.allWrite(c.members[1])
+		c.writeUntilProbed(c.members[2])
+		c.launch(c.members[0], 3)
+		c.allWrite(c.members...)
+		renewsEverywhere(t, c.members)
+	})
+}

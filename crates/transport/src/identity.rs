@@ -1,0 +1,128 @@
+//! Checks that a response comes from the member that was meant. An address can pass to another member or another cluster.
+//!
+//! ```text
+//! request: x-etched-to, and on a new connection the history ──> another member refuses it, and does nothing
+//! response ─┬─ has x-etched-member ──> believed if that is the recipient
+//!           └─ names no member ──────> believed if the connection was made where the recipient's raft stream is open
+//! ```
+//! etcd and etched 0.1 name no member. But they open a stream only if its request names their cluster and their id.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use parking_lot::Mutex;
+
+use crate::Error;
+use crate::url::PeerUrl;
+use crate::wire::{CLUSTER_ID, HISTORY, parse_id, text};
+
+/// The ids of the cluster and the member that a request is for.
+pub(crate) const RECIPIENT: HeaderName = HeaderName::from_static("x-etched-to");
+/// The same ids in the response.
+pub const RESPONDER: HeaderName = HeaderName::from_static("x-etched-member");
+
+/// The member that a request is for. The [`Dialer`](crate::Dialer) looks for it among the extensions of the request.
+#[derive(Debug, Clone)]
+pub struct Recipient {
+    /// The id of its cluster.
+    pub cluster_id: u64,
+    /// Its own id.
+    pub member_id: u64,
+    /// The sender's [history](crate::Raft::history), which tells the member from a restored copy with the same ids.
+    pub history: Option<String>,
+    /// False while the sender joins, starts or is repaired. It has no streams then, so it believes a response that names
+    /// no member and no other cluster.
+    pub needs_proof: bool,
+}
+
+/// Why a response is believed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Proof {
+    /// It names the member.
+    Named,
+    /// The stream with this [`Route::number`] was open at the same address.
+    Stream(u64),
+}
+
+impl Recipient {
+    pub(crate) fn add_headers(&self, headers: &mut HeaderMap, is_new_connection: bool) {
+        headers.insert(RECIPIENT, header_value(self.cluster_id, self.member_id));
+        if is_new_connection
+            && let Some(Ok(history)) = self.history.as_ref().map(HeaderValue::try_from)
+        {
+            headers.insert(HISTORY, history);
+        }
+    }
+
+    /// Checks a response on a connection that had the proof `known` before. Behind a proxy, each response can come
+    /// from another process, so a name counts only once.
+    pub(crate) fn verify<B>(
+        &self,
+        response: &Response<B>,
+        known: Option<Proof>,
+    ) -> Result<Option<Proof>, Error> {
+        let (headers, own) = (response.headers(), header_value(self.cluster_id, self.member_id));
+        if parse_id(text(headers, &CLUSTER_ID)).is_some_and(|id| id != self.cluster_id) {
+            return Err(Error::ClusterIdMismatch);
+        }
+        let named = headers.get(RESPONDER);
+        if response.status() == StatusCode::MISDIRECTED_REQUEST
+            || named.is_some_and(|named| named != own)
+        {
+            return Err(Error::OtherMember(self.member_id));
+        }
+        match named.map(|_| Proof::Named).or(known.filter(|known| *known != Proof::Named)) {
+            None if self.needs_proof => Err(Error::Unidentified(self.member_id)),
+            proof => Ok(proof),
+        }
+    }
+}
+
+pub(crate) fn header_value(cluster_id: u64, member_id: u64) -> HeaderValue {
+    HeaderValue::try_from(format!("{cluster_id:x}/{member_id:x}")).expect("hex digits")
+}
+
+/// Where a member's stream is open.
+pub(crate) struct Route {
+    /// Tells this stream from all others.
+    pub(crate) number: u64,
+    pub(crate) url: PeerUrl,
+    /// None for a Unix socket.
+    pub(crate) address: Option<SocketAddr>,
+}
+
+/// The routes by member id.
+#[derive(Default)]
+pub(crate) struct Routes {
+    open: Mutex<HashMap<u64, Arc<Route>>>,
+    next_number: AtomicU64,
+}
+
+/// Removes a route when its stream ends.
+pub(crate) struct RouteGuard<'r>(&'r Routes, u64);
+
+impl Routes {
+    pub(crate) fn insert(
+        &self,
+        member_id: u64,
+        url: PeerUrl,
+        address: Option<SocketAddr>,
+    ) -> RouteGuard<'_> {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        self.open.lock().insert(member_id, Arc::new(Route { number, url, address }));
+        RouteGuard(self, number)
+    }
+
+    pub(crate) fn get(&self, member_id: u64) -> Option<Arc<Route>> {
+        self.open.lock().get(&member_id).cloned()
+    }
+}
+
+impl Drop for RouteGuard<'_> {
+    fn drop(&mut self) {
+        self.0.open.lock().retain(|_, route| route.number != self.1);
+    }
+}

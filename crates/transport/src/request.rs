@@ -1,0 +1,208 @@
+//! Sends the requests that the peer port serves beside raft: `/members`, `/version`, `/leases` and others.
+//!
+//! All of them pass [`Channel::send`], which [checks who responds](crate::identity). A connection is kept for a member only
+//! if it is proven to lead there.
+//!
+//! The probes of a peer share the connections of repeatable requests, and so keep one of them open. Like raft's streams,
+//! it goes on working when no new connection can be made, for example after a certificate has expired.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http::header::HOST;
+use http::{HeaderValue, Request, Response};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::SendRequest;
+use tokio::time::{Instant, timeout_at};
+
+use crate::connect::{Dialer, send};
+use crate::identity::{Proof, Recipient};
+use crate::request_body::RequestBody;
+use crate::url::PeerUrl;
+use crate::{Error, IO_TIMEOUT};
+
+/// Bytes of an answer to [`Dialer::ask`]: as many as an answer to a client may have, because a follower passes on the
+/// keys of a lease. A larger one is an error.
+pub const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
+/// For so many bytes of an answer, its request gets one more second. So a large answer arrives over a line of a megabit.
+const ANSWER_BYTES_PER_SECOND: u32 = 100_000;
+
+/// Where a request goes.
+pub(crate) struct Target {
+    pub(crate) url: PeerUrl,
+    /// None if the request asks who is at the URL.
+    pub(crate) recipient: Option<Recipient>,
+    /// Only requests with the same pool share connections.
+    pub(crate) pool: &'static str,
+}
+
+impl Target {
+    pub(crate) fn new(url: &str, request: &mut Request<Bytes>) -> Result<Self, Error> {
+        Ok(Self {
+            url: PeerUrl::parse(url)?,
+            recipient: request.extensions_mut().remove(),
+            pool: "",
+        })
+    }
+
+    /// The key of the idle connections that have this proof.
+    fn key(&self, proof: Option<Proof>) -> String {
+        match self.recipient.as_ref().zip(proof) {
+            Some((recipient, proof)) => {
+                format!("{} {:x} {proof:?}", self.pool, recipient.member_id)
+            }
+            None => format!("{} {}", self.pool, self.url),
+        }
+    }
+}
+
+/// A connection to a target. It ends when this and the body of its last response are dropped.
+pub(crate) struct Channel<'t> {
+    target: &'t Target,
+    sender: SendRequest<RequestBody>,
+    host: HeaderValue,
+    proof: Option<Proof>,
+    is_new: bool,
+}
+
+impl Channel<'_> {
+    /// Sends a request, and waits for the head of its response.
+    pub(crate) async fn send(
+        &mut self,
+        request: Request<Bytes>,
+    ) -> Result<Response<Incoming>, Error> {
+        let mut request = request.map(|body| RequestBody::Full(Some(body)));
+        request.headers_mut().insert(HOST, self.host.clone());
+        let Some(recipient) = &self.target.recipient else {
+            return send(&mut self.sender, request).await;
+        };
+        recipient.add_headers(request.headers_mut(), self.is_new);
+        let response = send(&mut self.sender, request).await?;
+        self.proof = recipient.verify(&response, self.proof)?;
+        Ok(response)
+    }
+}
+
+impl Dialer {
+    /// Sends a request on a connection of its own. The request's URI is a path; this function adds the Host header.
+    ///
+    /// # Errors
+    /// No answer began within `timeout`, or it came too slowly, or it had more than [`ANSWER_BYTES_MAX`] bytes, or it is
+    /// not from the [`Recipient`]. The member may have carried out the request nevertheless.
+    pub async fn ask(
+        &self,
+        url: &str,
+        mut request: Request<Bytes>,
+        timeout: Duration,
+    ) -> Result<Response<Bytes>, Error> {
+        let (target, deadline) = (Target::new(url, &mut request)?, Instant::now() + timeout);
+        // `timeout` ends before the idle time of the connection does.
+        let mut channel = before(deadline, self.open(&target, timeout + IO_TIMEOUT)).await?;
+        whole(before(deadline, channel.send(request)).await?, deadline).await
+    }
+
+    /// As [`Self::ask`], but reuses a connection and keeps it for the next request. If the connection turns out to be
+    /// closed, the request is sent a second time, so it may arrive twice.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub async fn ask_again(
+        &self,
+        url: &str,
+        mut request: Request<Bytes>,
+        timeout: Duration,
+    ) -> Result<Response<Bytes>, Error> {
+        let (target, deadline) = (Target::new(url, &mut request)?, Instant::now() + timeout);
+        let asking = async {
+            if let Some(mut channel) = self.reuse(&target) {
+                // Waits no longer than connecting may take, because the host of this connection may be gone.
+                match tokio::time::timeout(self.timeout, channel.send(request.clone())).await {
+                    Ok(Ok(begun)) => return Ok((begun, channel)),
+                    Ok(Err(_)) => {}
+                    Err(_) => {
+                        // If the member is only slow, the next request has a new connection and all its time.
+                        self.kept.close(&target.key(channel.proof));
+                        return Err(Error::Timeout("request"));
+                    }
+                }
+            }
+            let mut channel = self.open(&target, timeout + IO_TIMEOUT).await?;
+            Ok((channel.send(request).await?, channel))
+        };
+        let (begun, channel) = before(deadline, asking).await?;
+        let answer = whole(begun, deadline).await?;
+        self.keep(channel);
+        Ok(answer)
+    }
+
+    /// Connects where the recipient's stream is open, or else to the URL.
+    pub(crate) async fn open<'t>(
+        &self,
+        target: &'t Target,
+        idle: Duration,
+    ) -> Result<Channel<'t>, Error> {
+        if let Some(route) = target.recipient.as_ref().and_then(|to| self.routes.get(to.member_id))
+            && let Ok((sender, connection, _)) = self.dial_at(&route.url, route.address, idle).await
+        {
+            tokio::spawn(connection);
+            let (host, proof) = (route.url.authority.clone(), Some(Proof::Stream(route.number)));
+            return Ok(Channel { target, sender, host, proof, is_new: true });
+        }
+        let (sender, connection) = self.dial(&target.url, idle).await?;
+        tokio::spawn(connection);
+        Ok(Channel {
+            target,
+            sender,
+            host: target.url.authority.clone(),
+            proof: None,
+            is_new: true,
+        })
+    }
+
+    /// Takes an idle connection, also after a long pause, because it may be impossible to make another one.
+    pub(crate) fn reuse<'t>(&self, target: &'t Target) -> Option<Channel<'t>> {
+        let take = |proof| {
+            let sender = self.kept.take(&target.key(proof), Duration::MAX)?;
+            Some(Channel {
+                target,
+                sender,
+                host: target.url.authority.clone(),
+                proof,
+                is_new: false,
+            })
+        };
+        let Some(recipient) = &target.recipient else { return take(None) };
+        take(Some(Proof::Named))
+            .or_else(|| take(Some(Proof::Stream(self.routes.get(recipient.member_id)?.number))))
+    }
+
+    /// Keeps a connection whose response has been read.
+    pub(crate) fn keep(&self, Channel { target, sender, proof, .. }: Channel<'_>) {
+        if proof.is_some() || target.recipient.is_none() {
+            self.kept.put(&target.key(proof), sender);
+        }
+    }
+}
+
+async fn before<T>(
+    deadline: Instant,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    timeout_at(deadline, work).await.map_err(|_| Error::Timeout("request"))?
+}
+
+/// Reads the body of an answer. Its bytes move the deadline.
+async fn whole(begun: Response<Incoming>, mut deadline: Instant) -> Result<Response<Bytes>, Error> {
+    let ((head, mut body), mut all) = (begun.into_parts(), BytesMut::new());
+    while let Some(frame) = before(deadline, async { Ok(body.frame().await.transpose()?) }).await? {
+        let Ok(bytes) = frame.into_data() else { continue };
+        if all.len() + bytes.len() > ANSWER_BYTES_MAX {
+            return Err(io::Error::other("the answer is too large").into());
+        }
+        all.extend_from_slice(&bytes);
+        deadline += Duration::from_secs(bytes.len() as u64) / ANSWER_BYTES_PER_SECOND;
+    }
+    Ok(Response::from_parts(head, all.freeze()))
+}

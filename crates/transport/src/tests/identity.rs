@@ -1,0 +1,66 @@
+//! Whose responses are believed. The members of these tests name nobody in their responses, as those of etcd do.
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
+
+use super::member::{CLUSTER, Event, Member, PATIENCE, cluster};
+use crate::identity::{Proof, RESPONDER, Recipient, header_value};
+use crate::{Error, wire};
+
+fn recipient(member_id: u64) -> Recipient {
+    Recipient { cluster_id: CLUSTER, member_id, history: None, needs_proof: true }
+}
+
+async fn ask(from: &Member, url: &str, to: Recipient) -> Result<Response<Bytes>, Error> {
+    let request = Request::get("/leases").extension(to).body(Bytes::new()).unwrap();
+    from.transport.local.config.dialer.ask_again(url, request, PATIENCE).await
+}
+
+#[tokio::test]
+async fn a_request_goes_where_the_stream_of_its_recipient_is_open() {
+    let ([one, mut two], neighbour) = (cluster().await, Member::start(9).await);
+    while one.transport.local.config.dialer.routes.get(2).is_none() {
+        tokio::task::yield_now().await;
+    }
+    ask(&one, &neighbour.url(), recipient(2)).await.unwrap();
+    two.wait_for(&Event::Answered("/leases".to_owned(), 404)).await;
+}
+
+#[tokio::test]
+async fn without_a_stream_only_a_sender_that_starts_believes_a_nameless_response() {
+    let (one, neighbour) = (Member::start(1).await, Member::start(9).await);
+    ask(&one, &neighbour.url(), Recipient { needs_proof: false, ..recipient(2) }).await.unwrap();
+    let refused = ask(&one, &neighbour.url(), recipient(2)).await;
+    assert!(matches!(refused, Err(Error::Unidentified(2))), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_member_serves_only_requests_that_name_it_or_nobody() {
+    let member = Member::start(2).await;
+    assert_eq!(member.transport.check_recipient(&HeaderMap::new()).unwrap(), None);
+    for (cluster_id, member_id, is_served) in
+        [(CLUSTER, 2, true), (CLUSTER, 3, false), (CLUSTER + 1, 2, false)]
+    {
+        let (to, mut headers) =
+            (Recipient { cluster_id, ..recipient(member_id) }, HeaderMap::new());
+        to.add_headers(&mut headers, true);
+        let verified = match member.transport.check_recipient(&headers) {
+            Ok(ids) => to.verify(
+                &Response::builder().header(RESPONDER, ids.unwrap()).body(()).unwrap(),
+                None,
+            ),
+            Err(refusal) => to.verify(&refusal, Some(Proof::Stream(1))),
+        };
+        assert_eq!(verified.ok(), is_served.then_some(Some(Proof::Named)), "{to:?}");
+    }
+}
+
+#[test]
+fn a_stream_does_not_outweigh_a_response_that_names_somebody_else() {
+    for (name, value) in
+        [(RESPONDER, header_value(CLUSTER, 3)), (wire::CLUSTER_ID, crate::local::hex(CLUSTER + 1))]
+    {
+        let response = Response::builder().header(name, value).body(()).unwrap();
+        assert!(recipient(2).verify(&response, Some(Proof::Stream(1))).is_err());
+    }
+}
