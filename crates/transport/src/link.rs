@@ -58,12 +58,6 @@ impl Link {
     /// Reports that a connection to `url` failed.
     pub(crate) fn failed(&self, url: &PeerUrl, source: &str, action: &str, error: &Error) {
         self.picker.unreachable(url);
-        // A copy that was started with `--force-new-cluster` says that too, and may have got a former address.
-        if matches!(error, Error::Removed)
-            && !self.local.config.dialer.resolver.is_stale(url.host())
-        {
-            self.local.raft.removed(self.id);
-        }
         self.status.deactivate(source, action, error);
     }
 

@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,8 +40,6 @@ pub(crate) struct Resolver {
 struct Name {
     /// The addresses that the last successful look-up found.
     found: Vec<SocketAddr>,
-    /// Whether a later look-up has failed.
-    is_stale: bool,
     looking: Option<Looking>,
 }
 
@@ -97,9 +95,14 @@ impl Resolver {
         Ok(found)
     }
 
-    /// Whether the last look-up of `host` has failed, so that its addresses may belong to somebody else by now.
-    pub(crate) fn is_stale(&self, host: &str) -> bool {
-        self.known.lock().get(host).is_some_and(|name| name.is_stale)
+    /// Whether `host` has this address now. Unlike [`Self::find`], this never answers from an earlier look-up.
+    pub(crate) async fn confirms(self: &Arc<Self>, host: &str, address: IpAddr) -> bool {
+        if host.parse::<IpAddr>().is_ok() {
+            return true;
+        }
+        let Ok((_, Looking { mut answer, .. })) = self.begin(host) else { return false };
+        let answer = answer.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone());
+        matches!(answer, Some(Ok(found)) if found.iter().any(|found| found.ip() == address))
     }
 
     /// Starts the look-up of a name, or joins the one under way. Also returns the addresses that are known.
@@ -132,7 +135,7 @@ impl Resolver {
     /// Remembers the addresses for later look-ups that fail.
     fn end(&self, host: &str, found: &io::Result<Vec<SocketAddr>>) {
         if let Some(name) = self.known.lock().get_mut(host) {
-            (name.looking, name.is_stale) = (None, found.is_err());
+            name.looking = None;
             if let Ok(found) = found {
                 name.found.clone_from(found);
             }

@@ -86,7 +86,17 @@ async fn once(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), E
     drive(connection, async {
         let response = sender.send_request(request).await?;
         if response.status() != StatusCode::OK {
-            return Err(wire::refusal(local, link.id, response).await);
+            let refusal = wire::refusal(local, link.id, response).await;
+            if matches!(refusal, Error::Removed) {
+                // A copy that was started with `--force-new-cluster` says that too, and may have got a former address.
+                if let Some(address) = address
+                    && !dialer.resolver.confirms(url.host(), address.ip()).await
+                {
+                    return Err(Error::Unidentified(link.id));
+                }
+                local.raft.removed(link.id);
+            }
+            return Err(refusal);
         }
         let _open = OpenStream::new(link);
         let _route = (kind == StreamType::Message)
