@@ -22,6 +22,7 @@ use etched_api::state::Api;
 use etched_api::v3rpc;
 use etched_datadir::error::StartError;
 use etched_member::state::config::{Config, Listen, ListenAddress};
+use etched_member::state::lifecycle::StopReason;
 use etched_net::grpc;
 use etched_net::http2::{self, RequestBody};
 use etched_transport::Idle;
@@ -561,7 +562,7 @@ where
 /// other members do not, and neither do requests to a member that restarts on a snapshot, because no client is served
 /// until the restart.
 fn drain_timeout(shared: &Api, is_peers: bool) -> Duration {
-    match is_peers || *shared.needs_restart().borrow() {
+    match is_peers || shared.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
         true => SHORT_DRAIN_TIMEOUT,
         false => shared.config.request_timeout(),
     }

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use etched_member::state::config::{Config, Listen};
+use etched_member::state::lifecycle::{StopReason, Transition};
 use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
 use etched_wal::disk::RealDisk;
 
@@ -45,7 +46,7 @@ fn a_member_that_starts_anew_on_a_snapshot_does_not_wait_for_slow_clients() {
     let folder = tempfile::tempdir().expect("a folder");
     let (member, _client) = with_a_slow_client(&folder);
     let patience = member.shared.config.request_timeout();
-    member.shared.request_restart();
+    member.shared.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
     let began = Instant::now();
     member.stop();
     assert!(began.elapsed() < patience - Duration::from_secs(1), "{:?}", began.elapsed());

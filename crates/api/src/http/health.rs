@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use etched_member::state::lifecycle::Impairment;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 
@@ -65,8 +66,8 @@ async fn unhealthy(shared: &Arc<Api>, query: Option<&str>) -> Option<String> {
     if !serializable && !shared.has_leader_soon().await {
         return Some("RAFT NO LEADER".to_owned());
     }
-    if !serializable && let Err(error) = shared.wait_for_raft_thread().await {
-        return Some(format!("RANGE ERROR:{}", error.status().1));
+    if !serializable && let Err(error) = reads_and_writes(shared).await {
+        return Some(format!("RANGE ERROR:{error}"));
     }
     None
 }
@@ -101,10 +102,18 @@ pub(super) async fn check(shared: &Arc<Api>, path: &str, query: Option<&str>) ->
 
 /// The port for metrics is open before a new member accepts clients.
 async fn published(shared: &Api) -> Result<(), String> {
-    let mut published = shared.published();
-    let waited = published.wait_for(|published| *published);
-    let waited = tokio::time::timeout(shared.config.request_timeout(), waited).await;
-    waited.map(drop).map_err(|_| "the member is not published yet".to_owned())
+    let waited =
+        tokio::time::timeout(shared.config.request_timeout(), shared.lifecycle.published());
+    waited.await.map_err(|_| "the member is not published yet".to_owned())
+}
+
+/// etcd's reads hang with its writes. Those of etched go on while no disk syncs, so a read alone proves too little.
+async fn reads_and_writes(shared: &Api) -> Result<(), String> {
+    let phase = shared.lifecycle.phase();
+    if phase.has(Impairment::Stalled) && shared.leader() != 0 {
+        return Err(phase.to_string());
+    }
+    shared.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())
 }
 
 fn record(shared: &Api, endpoint: &str, name: &str, ok: bool) {
@@ -119,7 +128,7 @@ async fn run(shared: &Arc<Api>, name: &str) -> Result<(), String> {
             Err("alarm activated: CORRUPT".to_owned())
         }
         "linearizable_read" => {
-            shared.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())?;
+            reads_and_writes(shared).await?;
             published(shared).await
         }
         "non_learner" if shared.is_learner() => Err("not supported for learner".to_owned()),

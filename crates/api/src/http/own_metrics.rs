@@ -3,22 +3,19 @@
 use std::fmt::Display;
 
 use etched_exposition::Family;
+use etched_member::state::repair::repair_state::{metrics, render_free_space};
 
 use crate::state::Api;
 
 pub(super) fn render(text: &mut String, shared: &Api) {
     let repairs = shared.past_repairs();
-    text.push_str(&etched_member::state::repair::repair_state::metrics(repairs, false));
+    text.push_str(&metrics(repairs, false));
     let others = shared.others_under_repair().into_iter();
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
-    let free = shared.disk_available_bytes();
-    // A volume that reports no size has no line.
-    let free = (free != u64::MAX).then(|| (String::new(), free));
-    let help =
-        "Free bytes on the volume of the store or of the write-ahead log, whichever has less.";
-    family(text, "disk_available_bytes", "gauge", help, free);
+    render_free_space(text, shared.disk_available_bytes());
+    shared.lifecycle.phase().render(text);
     certificates(text, shared);
     clients(text, shared);
     let counts = shared.audit().map(etched_audit::Audit::counts);

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use etched_apply::error::Error;
+use etched_member::state::lifecycle::{Impairment, Phase};
 use http::{Request, Response};
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
@@ -54,8 +55,8 @@ const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 const SERVICE_UNKNOWN: i32 = 3;
 
-fn status_of(serving: bool) -> i32 {
-    if serving { SERVING } else { NOT_SERVING }
+fn status_of(phase: Phase) -> i32 {
+    if phase.has(Impairment::Defragmenting) { NOT_SERVING } else { SERVING }
 }
 
 pub(super) async fn check(
@@ -64,7 +65,7 @@ pub(super) async fn check(
     _: Bytes,
 ) -> Result<Framed, Status> {
     if request.service.is_empty() {
-        return reply(&CheckResponse { status: status_of(*shared.serving().borrow()) });
+        return reply(&CheckResponse { status: status_of(shared.lifecycle.phase()) });
     }
     Err(Status::not_found("unknown service"))
 }
@@ -74,7 +75,7 @@ pub(super) async fn list(
     _: HealthListRequest,
     _: Bytes,
 ) -> Result<Framed, Status> {
-    let whole = CheckResponse { status: status_of(*shared.serving().borrow()) };
+    let whole = CheckResponse { status: status_of(shared.lifecycle.phase()) };
     let statuses = vec![ListEntry { service: String::new(), status: Some(whole) }];
     reply(&ListResponse { statuses })
 }
@@ -88,25 +89,25 @@ pub(super) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Resp
     };
     let (said, states) = mpsc::channel(1);
     let Call { shared, connection, encoding, deadline, ending, .. } = call;
-    let serving = shared.serving();
+    let phase = shared.lifecycle.subscribe();
     tokio::task::spawn_local(async move {
         tokio::select! {
             () = crate::v3rpc::call::stopped(connection) => {}
             () = said.closed() => {}
-            () = say(&said, serving, known) => {}
+            () = say(&said, phase, known) => {}
         }
     });
     ending.stream(State { shared, states }, encoding, deadline)
 }
 
 /// Sends each change of the state until the client leaves.
-async fn say(said: &mpsc::Sender<i32>, mut serving: watch::Receiver<bool>, known: bool) {
+async fn say(said: &mpsc::Sender<i32>, mut phase: watch::Receiver<Phase>, known: bool) {
     loop {
         let Ok(place) = said.reserve().await else { return };
-        let serving_now = *serving.borrow_and_update();
-        place.send(if known { status_of(serving_now) } else { SERVICE_UNKNOWN });
+        let status = status_of(*phase.borrow_and_update());
+        place.send(if known { status } else { SERVICE_UNKNOWN });
         // The state of an unknown service never changes.
-        let changed = serving.wait_for(|serving| known && *serving != serving_now);
+        let changed = phase.wait_for(|phase| known && status_of(*phase) != status);
         if changed.await.is_err() {
             return;
         }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etched_apply::error::Error;
+use etched_member::state::lifecycle::{Impairment, Transition};
 use etched_member::state::member::MemberState;
 use http::Response;
 use tokio::sync::watch;
@@ -17,7 +18,7 @@ use etched_net::grpc::{Body, ChunkSource};
 /// Streams end after so many election timeouts without a leader, as in etcd.
 const PATIENCE: u32 = 3;
 
-/// Sets [`MemberState::leaderless`] when there has been no leader for too long. Runs until the server stops.
+/// Sets [`Impairment::NoLeader`] when there has been no leader for too long. Runs until the server stops.
 pub async fn watch_leader(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     let mut without = 0;
     while etched_member::state::background::wait_unless_stopped(
@@ -27,19 +28,18 @@ pub async fn watch_leader(shared: Arc<MemberState>, mut stop: watch::Receiver<bo
     .await
     {
         without = if shared.leader() == 0 { without + 1 } else { 0 };
-        let leaderless = without >= PATIENCE;
-        shared.set_leaderless(leaderless);
+        shared.lifecycle.advance(Transition::Set(Impairment::NoLeader, without >= PATIENCE));
     }
 }
 
 /// Makes an answer end when there has been no leader for too long.
 pub(super) fn bind(shared: &MemberState, response: Response<Body>) -> Response<Body> {
-    let mut leaderless = shared.leaderless();
+    let mut phase = shared.lifecycle.subscribe();
     response.map(|body| match body {
         Body::Stream(source) => {
             let lost = Box::pin(async move {
                 // An error means that the server has stopped, which ends the stream anyway.
-                if leaderless.wait_for(|leaderless| *leaderless).await.is_err() {
+                if phase.wait_for(|phase| phase.has(Impairment::NoLeader)).await.is_err() {
                     std::future::pending::<()>().await;
                 }
             });

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::pipeline::root_user;
 use crate::state::background::wait_unless_stopped;
+use crate::state::lifecycle::Transition;
 use crate::state::member::MemberState;
 
 /// The name and the client URLs of this member.
@@ -61,5 +62,5 @@ pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
         () = root_user::create(&shared) => {}
         _ = stopped.wait_for(|stop| *stop) => return,
     }
-    shared.lifecycle.published.send_replace(true);
+    shared.lifecycle.advance(Transition::Published);
 }

@@ -2,4 +2,5 @@
 
 pub mod bootstrap;
 pub mod standby;
+pub mod supervisor;
 pub mod tasks;

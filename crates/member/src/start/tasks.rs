@@ -23,7 +23,7 @@ pub fn spawn<D: Disk>(
     stop: &watch::Receiver<bool>,
 ) {
     let member = || Arc::clone(shared);
-    if !*shared.published().borrow() {
+    if !shared.lifecycle.is_published() {
         local.spawn_local(publish::run(member(), stop.clone()));
     }
     let files = RepairFiles::new(disk, &shared.config);
@@ -51,7 +51,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
     let defragment = async || defragment::run_unasked(Arc::clone(member)).await;
     let upkeep = async {
         // The member has applied its log by then.
-        let _ = member.published().wait_for(|published| *published).await;
+        member.lifecycle.published().await;
         tokio::join!(
             upkeep::alarm::run(rounds, config, store, threads, proposer),
             upkeep::shrink::run(rounds, config, store, reader, threads, rank, defragment),

@@ -10,18 +10,16 @@ use etched_apply::raft_request::{self, Field};
 use etched_audit::Audit;
 use etched_cluster::member::Member;
 use etched_transport::{Recipient, Transport};
-use etched_wal::disk::Disk;
 use tokio::sync::oneshot;
-use tokio::sync::watch::Receiver;
 
 use crate::state::gate::Gate;
+use crate::state::lifecycle::{Cause, Failure};
 use crate::state::member::MemberState;
 use crate::state::network_thread;
 use crate::state::peers::ask::PeerClient;
 use crate::state::raft::event::{Event, Waiter};
-use crate::state::raft::lost_entries;
 use crate::state::repair::damage::{Damage, Finding, Kind};
-use crate::state::repair::files::{PastRepair, RepairFiles};
+use crate::state::repair::files::PastRepair;
 use crate::state::repair::history::History;
 use crate::state::repair::protocol::Caller;
 use crate::state::spans::Tracer;
@@ -78,44 +76,6 @@ impl MemberState {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         self.store.flush.commit_now().await.map_err(|_| Error::Stopped)
-    }
-
-    /// Whether the gRPC health service reports that this server serves.
-    pub fn serving(&self) -> Receiver<bool> {
-        self.lifecycle.serving.subscribe()
-    }
-
-    /// Whether the cluster knows this member's name and URLs.
-    pub fn published(&self) -> Receiver<bool> {
-        self.lifecycle.published.subscribe()
-    }
-
-    /// Whether this member was removed from its cluster, for good.
-    pub fn removed(&self) -> Receiver<bool> {
-        self.lifecycle.removed.subscribe()
-    }
-
-    /// Whether raft has installed a snapshot of the leader, on which the member has to restart.
-    pub fn needs_restart(&self) -> Receiver<bool> {
-        self.lifecycle.restart_on_snapshot.subscribe()
-    }
-
-    /// Acts as if raft had installed a snapshot.
-    #[cfg(feature = "testing")]
-    pub fn request_restart(&self) {
-        self.lifecycle.restart_on_snapshot.send_replace(true);
-    }
-
-    /// Whether there has been no leader for several election timeouts.
-    pub fn leaderless(&self) -> Receiver<bool> {
-        self.lifecycle.leaderless.subscribe()
-    }
-
-    /// Wakes the receivers of [`Self::leaderless`] only for a change.
-    pub fn set_leaderless(&self, leaderless: bool) {
-        self.lifecycle
-            .leaderless
-            .send_if_modified(|before| std::mem::replace(before, leaderless) != leaderless);
     }
 
     /// None unless there is an audit log.
@@ -176,18 +136,17 @@ impl MemberState {
         self.raft.fail(Fatal::Unfit(self.repair.finding.get_or_init(|| finding).to_string()));
     }
 
-    /// What is wrong with the data of this member, if that has caused its `failure`.
-    pub fn finding<D: Disk>(&self, files: &RepairFiles<D>, failure: &str) -> Option<Finding> {
-        if let Some(reason) = self.store_damage() {
-            files.verify_at_next_start();
-            return Some(Finding::Damage(Damage { kind: Kind::Store, reason }));
-        }
-        let is_older = lost_entries::is_recorded(&files.disk, &files.paths.wal);
-        self.repair
-            .finding
-            .get()
-            .cloned()
-            .or_else(|| is_older.then(|| Finding::OlderCopy(failure.to_owned())))
+    /// Called when a thread has ended that the member cannot do without. Any reader can find damage, and the store then
+    /// refuses the others too. So the store is asked for the cause first.
+    pub fn fail(&self, error: &dyn std::fmt::Display) {
+        let damage =
+            self.store_damage().map(|reason| Finding::Damage(Damage { kind: Kind::Store, reason }));
+        let cause = match damage.or_else(|| self.repair.finding.get().cloned()) {
+            Some(finding) => Cause::Data(finding),
+            None if self.has_failed_for_space() => Cause::NoSpace,
+            None => Cause::Other,
+        };
+        self.lifecycle.fail(Failure { cause, message: error.to_string() });
     }
 
     /// The repairs in the history of the data directory.

@@ -32,7 +32,7 @@ use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::disk_state::FileState;
 use crate::state::leases::Leases;
-use crate::state::lifecycle::Lifecycle;
+use crate::state::lifecycle::{Lifecycle, Phase, StopReason, Transition};
 use crate::state::network_thread::deadlines::{Elapsed, within};
 use crate::state::network_thread::wakes::StreamWakers;
 use crate::state::network_thread::{self, Mailbox};
@@ -68,7 +68,7 @@ pub struct MemberState {
     pub(crate) store: Arc<Store>,
     pub(crate) raft: Arc<RaftHandle>,
     pub(crate) peers: PeerHandles,
-    pub(crate) lifecycle: Lifecycle,
+    pub lifecycle: Lifecycle,
     pub(crate) repair: RepairState,
     pub metrics: Arc<Metrics>,
     /// None unless there is an audit log.
@@ -178,26 +178,20 @@ impl MemberState {
         if self.raft.status.is_sole_leader.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.lifecycle.serves_early.load(Ordering::Acquire)
-            && !*self.lifecycle.published.borrow()
-        {
+        let phase = self.lifecycle.phase();
+        // No client reads while the member catches up.
+        if !phase.is_published() && phase != Phase::CatchingUp {
             Box::pin(self.wait_until_published()).await?;
         }
         self.wait_for_raft_thread().await
     }
 
-    /// Called before clients are served although the member is not published.
-    pub fn serve_early(&self) {
-        self.lifecycle.serves_early.store(true, Ordering::Release);
-    }
-
     /// Only an entry of its own shows that this member's log is that of the cluster. After a restore of the others, it
     /// may be ahead of their log, and would pass each read index.
     async fn wait_until_published(&self) -> Result<(), Error> {
-        let mut published = self.lifecycle.published.subscribe();
-        let wait = published.wait_for(|published| *published);
-        let waited = tokio::time::timeout(self.config.request_timeout(), wait).await;
-        waited.map(drop).map_err(|_| Error::Timeout)
+        let waited =
+            tokio::time::timeout(self.config.request_timeout(), self.lifecycle.published()).await;
+        waited.map_err(|_| Error::Timeout)
     }
 
     /// Waits for an answer of the raft thread, even if this member is the only voter. If the thread answers, writes
@@ -388,7 +382,7 @@ impl MemberState {
 
     /// Ends this member, because it was removed from the cluster.
     pub fn leave(&self) {
-        self.lifecycle.removed.send_replace(true);
+        self.lifecycle.advance(Transition::Stop(StopReason::Removed));
     }
 
     /// Encodes an entry that has the name of its caller.
@@ -459,7 +453,7 @@ impl MemberState {
     /// has removed long ago. It leaves the verdict to the leader until it has removed them too.
     pub fn exceeds_quota(&self, cost: u64) -> bool {
         let catches_up = || {
-            !*self.lifecycle.published.borrow()
+            !self.lifecycle.is_published()
                 || self.store.flush.is_removing()
                 || self.store.flush.is_behind()
         };

@@ -11,7 +11,7 @@ pub(crate) mod file_sizes;
 pub mod flush_queue;
 pub mod gate;
 pub(crate) mod leases;
-pub(crate) mod lifecycle;
+pub mod lifecycle;
 pub mod member;
 pub mod network_thread;
 mod older_members;

@@ -11,6 +11,7 @@ use super::others::assert_has;
 use super::running::{Running, caller, pass, with_member};
 use crate::integrity::repair::compare;
 use crate::state::gate::Gate::SelfRepair;
+use crate::state::lifecycle::Transition;
 use crate::state::repair::damage::{Damage, Finding, Kind};
 use crate::state::repair::protocol::{
     Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
@@ -161,11 +162,11 @@ fn an_idle_member_asks_only_to_learn_of_an_upgrade() {
 #[test]
 fn only_a_published_member_notes_what_others_have_applied() {
     with_member(&[], async |member| {
-        let (repair, published) = (&member.shared.repair, &member.shared.lifecycle.published);
-        published.send_replace(false);
+        let (repair, lifecycle) = (&member.shared.repair, &member.shared.lifecycle);
+        lifecycle.unpublish();
         member.compare();
         pass(1000).await;
-        published.send_replace(true);
+        lifecycle.advance(Transition::Published);
         repair.hashes.lock().push(7, 1);
         member.tell([RollingHash { state: Some(1), changes: Some(7) }, RollingHash::default()], 1);
         pass(1000).await;

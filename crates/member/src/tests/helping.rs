@@ -12,6 +12,7 @@ use super::running::{Running, SECRET, caller, pass, with_member};
 use crate::integrity::repair::serve::{self, Answer};
 use crate::integrity::repair::{join, promote};
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
+use crate::state::lifecycle::Transition;
 use crate::state::repair::protocol::{
     self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
     STORE_HASH, Standby, Status, StatusRequest, StoreRequest,
@@ -259,11 +260,11 @@ fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
         with_member(gates, async |Running { shared, others, stop, .. }| {
             shared.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
             shared.update_is_learner();
-            shared.lifecycle.published.send_replace(false);
+            shared.lifecycle.unpublish();
             let task = spawn_local(promote::run(Arc::clone(shared), stop.subscribe()));
             pass(1100).await;
             assert_eq!(others.asked(PROMOTE), [0; 0]);
-            shared.lifecycle.published.send_replace(true);
+            shared.lifecycle.advance(Transition::Published);
             pass(2000).await;
             assert_eq!(others.asked(PROMOTE), [2, 3].repeat(3 * gates.len()), "the pause doubles");
             others.answer(2, PROMOTE, &());

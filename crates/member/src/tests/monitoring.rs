@@ -54,8 +54,7 @@ fn the_members_are_saved_when_they_change_unless_the_server_was_always_alone() {
 
 #[test]
 fn only_a_member_that_gets_nowhere_stops_for_another_history() {
-    let unpublish: fn(&Running) =
-        |member| _ = member.shared.lifecycle.published.send_replace(false);
+    let unpublish: fn(&Running) = |member| member.shared.lifecycle.unpublish();
     for (gates, prepare, stops) in [
         (&[][..], unpublish, true),
         (&[], Running::lose_leader, true),

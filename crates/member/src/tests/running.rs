@@ -20,6 +20,7 @@ use crate::start::bootstrap::Process;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
+use crate::state::lifecycle::Transition;
 use crate::state::member::MemberState;
 use crate::state::network_thread;
 use crate::state::peers::ask::PeerClient;
@@ -76,7 +77,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         let mut stepped = SteppedMember::new(parts).unwrap();
         let (shared, local) = (Arc::clone(&stepped.shared), LocalSet::new());
         shared.cluster.write().members.extend([1, 2, 3].map(|id| (id, member(id))));
-        shared.lifecycle.published.send_replace(true);
+        shared.lifecycle.advance(Transition::Published);
         network_thread::enter::enter(&local, &shared, 0);
         local.spawn_local(async move {
             while stepped.shared.repair.finding.get().is_none() {

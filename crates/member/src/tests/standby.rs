@@ -476,3 +476,38 @@ async fn a_waiting_member_says_why_every_ten_seconds_but_not_during_a_usual_firs
         assert_eq!(lines::take("waiting for the other members").len(), wanted, "{seconds} s");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_garbled_marker_nor_a_closed_gate_lets_different_data_be_served() {
+    for marker in ["outvoted", "damage"] {
+        let mut member = Stopped::with_data(&[]);
+        let (disk, path) = (member.files.disk.clone(), member.files.paths.member.join(marker));
+        disk.put(&path, b"\0garbled").unwrap();
+        assert_has(&member.outcome().await, "cannot be read");
+        member.config = Stopped::empty(&[SelfRepair]).config;
+        let start = || Start::new(&member.config, None, disk.clone(), None, false);
+        assert_has(&start().err().unwrap().to_string(), &format!("delete {}", path.display()));
+        disk.remove(&path).unwrap();
+        assert!(start().is_ok());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_waits_for_a_person_claims_no_repair() {
+    for (finding, reason, repairs) in [
+        (Finding::Outvoted("outvoted".to_owned()), "outvoted", 0),
+        (Finding::Damage(damage(Kind::Store)), "needs_peers", 1),
+    ] {
+        let member = Stopped::with_data(&[]);
+        member.prepare(&mut member.start(Some(finding))).await;
+        let metrics = member.pages.take().unwrap().metrics();
+        assert_has(
+            &metrics,
+            &format!("etched_member_state{{reason=\"{reason}\",state=\"waiting\"}} 1\n"),
+        );
+        assert_has(&metrics, &format!("\netched_repair_in_progress {repairs}\n"));
+        assert_has(&metrics, "\netcd_server_has_leader 0\n");
+        let asked = String::from_utf8(member.others.last_body().to_vec()).unwrap();
+        assert_eq!(asked.contains(&urls(1)[0]), repairs == 1, "{asked}");
+    }
+}

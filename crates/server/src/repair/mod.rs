@@ -28,9 +28,6 @@ pub(crate) fn prepare(
     ports: &Ports,
     gives_up: &dyn Fn() -> bool,
 ) -> Result<Briefing, StartError> {
-    if !start.needs_others() {
-        return Ok(Briefing::default());
-    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|source| StartError::Io { action: "start a runtime".to_owned(), source })?;

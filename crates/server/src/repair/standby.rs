@@ -87,13 +87,10 @@ async fn answer(
         }
         let (status, text) = match request.uri().path() {
             STATUS if is_peer => (StatusCode::OK, pages.status()),
-            "/metrics" if !is_peer => (StatusCode::OK, pages.metrics.clone()),
+            "/metrics" if !is_peer => (StatusCode::OK, pages.metrics()),
             // A restart would only begin the repair again.
             "/livez" if !is_peer => (StatusCode::OK, "ok\n".to_owned()),
-            _ => (
-                StatusCode::SERVICE_UNAVAILABLE,
-                "this member waits for a repair or for its cluster\n".to_owned(),
-            ),
+            _ => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", pages.phase())),
         };
         let response =
             Response::builder().status(status).header("content-type", "text/plain; charset=utf-8");

@@ -11,7 +11,7 @@ use etched_member::state::config::{Config, Listen, ListenAddress};
 use tokio::sync::watch;
 
 use crate::error::MemberError;
-use crate::run::{self, Exit, Extras, Phase, Supervisor};
+use crate::run::{self, Exit, Extras, Process, Progress};
 
 /// [`start`] waits for so long for other members that have to repair this one.
 const FIRST_START_WAIT: Duration = Duration::from_secs(30);
@@ -44,32 +44,32 @@ pub fn start(config: Config) -> Result<Handle, StartError> {
 pub(crate) fn start_with(config: Config, extras: Extras) -> Result<Handle, StartError> {
     let io = |action: &str, source| StartError::Io { action: action.to_owned(), source };
     let (stop, stopped) = watch::channel(false);
-    let mut supervisor =
-        Supervisor::new(config, extras, stopped).map_err(|error| io("start a runtime", error))?;
-    // The caller has no handle yet with which it could cancel the wait.
-    supervisor.deadline = Some(Instant::now() + FIRST_START_WAIT);
-    let config = supervisor.config.clone();
     let (ready, is_ready) = watch::channel(false);
     let (ended, end) = watch::channel(None);
     // Only the first message is read.
     let (started, first_start) = mpsc::channel();
+    let refused = started.clone();
+    let process = Process::new(config, extras, stopped, move |progress| match progress {
+        Progress::Restarting => {}
+        Progress::Started(running) => drop(started.send(Ok(running.addresses().to_vec()))),
+        Progress::Ready => _ = ready.send_replace(true),
+    });
+    let process = process.map_err(|error| io("start a runtime", error))?;
+    // The caller has no handle yet with which it could cancel the wait.
+    process.deadline.set(Some(Instant::now() + FIRST_START_WAIT));
+    let config = process.config.clone();
     let live = move || {
-        let exit = supervisor.live(|phase| match phase {
-            Phase::Starting => {}
-            Phase::Started(running) => drop(started.send(Ok(running.addresses().to_vec()))),
-            Phase::Ready => _ = ready.send_replace(true),
-        });
-        ended.send_replace(match exit {
+        ended.send_replace(match process.live() {
             Exit::Stopped => None,
             Exit::Removed => Some(Ok(())),
             Exit::NotStarted(error) => {
                 let failure = MemberError(error.to_string());
-                drop(started.send(Err(error)));
+                drop(refused.send(Err(error)));
                 Some(Err(failure))
             }
             Exit::Failed(running, failure) => {
                 running.abandon();
-                Some(Err(MemberError(failure)))
+                Some(Err(MemberError(failure.message)))
             }
         });
     };

@@ -15,16 +15,19 @@ use etched_audit::Audit;
 use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
-use etched_member::integrity::corruption;
 use etched_member::pipeline::peers::Links;
-use etched_member::pipeline::{publish, root_user};
+use etched_member::pipeline::{publish, root_user, watch_catch_up};
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
 use etched_member::start::bootstrap::{self, MemberParts};
 use etched_member::start::standby::{self, Briefing};
+use etched_member::start::supervisor::Exit;
 use etched_member::start::tasks;
 use etched_member::state::config::Config;
+use etched_member::state::lifecycle::{
+    Cause, Failure, Impairment, Lifecycle, Phase, StopReason, Transition,
+};
 use etched_member::state::member::MemberState;
 use etched_member::state::network_thread;
 use etched_member::state::peers::ask::PeerClient;
@@ -35,7 +38,6 @@ use etched_member::state::repair::files::RepairFiles;
 use etched_member::state::repair::ticket::JoinSecret;
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
-use etched_watch::CatchUp;
 use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::LocalSet;
@@ -49,13 +51,13 @@ use crate::{join_cluster, limits, memory_limit};
 use etched_net::systemd;
 
 mod embed;
-mod restart;
+mod process;
 mod span_exporter;
 
 pub(crate) use embed::start_with;
 pub use embed::{Handle, start};
-pub use restart::report_damage_on_panic;
-use restart::{Exit, Phase, Supervisor};
+pub use process::report_damage_on_panic;
+use process::{Process, Progress};
 use span_exporter::SpanSender;
 
 /// The reason in the log when a removed member ends, with etcd's text.
@@ -80,7 +82,6 @@ pub(crate) struct Extras {
 pub(crate) struct Running {
     pub(crate) shared: Arc<MemberState>,
     stop: watch::Sender<bool>,
-    failed: watch::Receiver<Option<String>>,
     network: Vec<JoinHandle<()>>,
     peers: JoinHandle<()>,
     /// Ends the thread `peers`. The other threads need it until their end.
@@ -107,16 +108,14 @@ pub(crate) fn run_with(config: Config, extras: Extras) -> Result<(), String> {
     let signals = runtime.block_on(async { Signals::new() });
     let mut signals = signals.map_err(|error| format!("cannot listen for signals: {error}"))?;
     let (stop, stopped) = watch::channel(false);
-    let mut supervisor =
-        Supervisor::new(config, extras, stopped).map_err(|error| error.to_string())?;
-    supervisor.own_process();
-    let (config, (starts, mut is_starting)) = (supervisor.config.clone(), watch::channel(true));
-    let live = move || {
-        supervisor.live(|phase| match phase {
-            Phase::Ready => systemd::ready(),
-            phase => _ = starts.send_replace(matches!(phase, Phase::Starting)),
-        })
-    };
+    let (starts, mut is_starting) = watch::channel(true);
+    let process = Process::new(config, extras, stopped, move |progress| match progress {
+        Progress::Ready => systemd::ready(),
+        progress => _ = starts.send_replace(matches!(progress, Progress::Restarting)),
+    });
+    let mut process = process.map_err(|error| error.to_string())?;
+    process.own_program();
+    let (config, live) = (process.config.clone(), move || process.live());
     let mut stopped_by = None;
     let interrupt = async {
         let signal = *stopped_by.insert(signals.next().await);
@@ -143,9 +142,11 @@ pub(crate) fn run_with(config: Config, extras: Extras) -> Result<(), String> {
         }
         Ok(Exit::NotStarted(error)) => Err(Damage::of_start(&error, &RealDisk, &config.paths())
             .map_or_else(|| error.to_string(), advice)),
-        Ok(Exit::Failed(running, reason)) => match running.shared.finding(&files, &reason) {
-            Some(Finding::Damage(damage)) => Err(advice(Damage { reason, ..damage })),
-            _ => Err(reason),
+        Ok(Exit::Failed(_, Failure { cause, message })) => match cause {
+            Cause::Data(Finding::Damage(damage)) => {
+                Err(advice(Damage { reason: message, ..damage }))
+            }
+            _ => Err(message),
         },
     }
 }
@@ -181,43 +182,25 @@ fn end_by(signal: i32, exit_by_signal: bool) -> Result<(), String> {
     Ok(())
 }
 
-/// Why a member ends.
-enum End {
-    /// It is told to stop.
-    Stop,
-    /// The member was removed from the cluster.
-    Removed,
-    /// A snapshot was received, and the member has to restart on it.
-    SnapshotReceived,
-    Failure(String),
-}
-
-/// Waits until the member ends, by `stop` or by itself. Calls `ready` when the member serves clients.
-async fn end_of(handle: &Running, stop: impl Future<Output = ()>, ready: impl Fn()) -> End {
-    let shared = &handle.shared;
-    let (mut failed, mut published) = (handle.failed.clone(), shared.published());
-    let (mut removed, mut received) = (shared.removed(), shared.needs_restart());
-    let mut stop = std::pin::pin!(stop);
-    let mut is_ready = false;
-    loop {
-        tokio::select! {
-            () = &mut stop => return End::Stop,
-            failure = failed.wait_for(Option::is_some) => return End::Failure(match failure {
-                Ok(failure) => failure.clone().unwrap_or_default(),
-                Err(_) => "the server's threads ended".to_owned(),
-            }),
-            // The result holds the lock of the channel, which the peers thread needs during the delay.
-            () = async { drop(removed.wait_for(|removed| *removed).await) } => {
-                // The client that removed the member should still get its answer.
-                tokio::time::sleep(REMOVED_DELAY).await;
-                return End::Removed;
-            }
-            _ = received.wait_for(|received| *received) => return End::SnapshotReceived,
-            _ = published.wait_for(|published| *published), if !is_ready => {
-                is_ready = true;
-                ready();
-            }
+/// Waits until the member is stopping, by `stop` or by itself. Calls `ready` when the member serves clients.
+async fn until_stopping(lifecycle: &Lifecycle, stop: impl Future<Output = ()>, ready: impl Fn()) {
+    let is_stopping = |phase: Phase| phase.stop_reason().is_some();
+    let by_itself = async {
+        if !is_stopping(
+            lifecycle.wait_for(|phase| phase.is_published() || is_stopping(phase)).await,
+        ) {
+            ready();
         }
+        lifecycle.wait_for(is_stopping).await
+    };
+    tokio::select! {
+        () = stop => {
+            lifecycle.advance(Transition::Stop(StopReason::Requested));
+        }
+        phase = by_itself => if phase.stop_reason() == Some(StopReason::Removed) {
+            // The client that removed the member should still get its answer.
+            tokio::time::sleep(REMOVED_DELAY).await;
+        },
     }
 }
 
@@ -325,22 +308,20 @@ pub(crate) fn start_on<D: Disk>(
         bootstrap::boot(config, initial_cluster.as_ref(), process, disk.clone(), storage, tokens)?;
     // The log is locked now.
     drop(etcd_lock);
-    let (failed_sender, failed) = watch::channel(None);
     let shared = Arc::clone(&booted.shared);
-    booted.raft_thread.check_log_reaches(&survey)?;
-    if initialized {
-        first.block_on(corruption::initial_check(&shared))?;
-    }
+    first.block_on(standby::check_opened(&booted, &survey, initialized))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
     etched_member::pipeline::peers::connect(&shared, &remotes)?;
-    let flusher = spawn_flusher(&mut booted, &failed_sender);
+    let flusher = booted.flusher.take().expect("taken once");
+    let flusher = spawn_vital("flusher", &shared, move |_| flusher.run());
     if let Err(failure) = booted.raft_thread.start() {
-        return Err(restart::after_failed_replay(booted, flusher, failure));
+        return Err(process::after_failed_replay(booted, flusher, failure));
     }
     join_cluster::warn_of_other_peer_urls(&shared);
     let MemberParts { raft_thread, catch_up, .. } = booted;
-    let catch_up = spawn_catch_up(catch_up, Arc::clone(&shared), failed_sender.clone());
-    let raft_thread = spawn_raft_thread(raft_thread, failed_sender);
+    let catch_up =
+        spawn_vital("watch-catch-up", &shared, |shared| watch_catch_up::run(catch_up, shared));
+    let raft_thread = spawn_vital("raft", &shared, move |_| raft_thread.run());
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
     let addresses = bound.iter().map(address).collect();
@@ -354,7 +335,6 @@ pub(crate) fn start_on<D: Disk>(
     Ok(Running {
         shared,
         stop,
-        failed,
         network,
         peers,
         stop_peers,
@@ -375,9 +355,7 @@ impl Running {
     /// Waits until the member serves clients.
     #[cfg(test)]
     pub(crate) async fn ready(&self) {
-        let mut published = self.shared.published();
-        // An error means that the server has stopped.
-        let _ = published.wait_for(|published| *published).await;
+        self.shared.lifecycle.published().await;
     }
 
     /// Stops the member: it hands over its leadership, ends open streams, finishes requests, and writes everything to
@@ -408,15 +386,6 @@ impl Running {
         }
     }
 
-    /// Stops the member for a restart in the same process. Returns the received snapshots.
-    fn stop_for_another(mut self) -> ReceivedSnapshots {
-        // Dropped at the end: the last spans are sent, but the next start does not wait for the collector.
-        let _spans = self.spans.take();
-        let shared = Arc::clone(&self.shared);
-        self.stop();
-        shared.take_received()
-    }
-
     /// Tells all threads to end, but waits for none, because a thread that the others need may have ended.
     fn abandon(&self) {
         let _ = self.stop.send(true);
@@ -433,7 +402,9 @@ impl Running {
     /// If this member leads and there is another voter, hands over the leadership.
     fn hand_over(&self) {
         let shared = &self.shared;
-        if !shared.is_leader() || *shared.removed().borrow() || *shared.needs_restart().borrow() {
+        let reason = shared.lifecycle.phase().stop_reason();
+        if !shared.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot))
+        {
             return;
         }
         let Some(to) = etched_member::pipeline::peers::longest_connected(shared) else { return };
@@ -476,45 +447,20 @@ fn runtime() -> std::io::Result<Runtime> {
         .build()
 }
 
-fn spawn_flusher<D: Disk>(
-    booted: &mut MemberParts<D>,
-    failed: &watch::Sender<Option<String>>,
-) -> JoinHandle<()> {
-    let (flusher, failed) = (booted.flusher.take().expect("taken once"), failed.clone());
-    spawn_vital("flusher", failed, move || flusher.run())
-}
-
-fn spawn_raft_thread<D: Disk>(
-    raft_thread: etched_member::pipeline::raft::RaftThread<D>,
-    failed: watch::Sender<Option<String>>,
-) -> JoinHandle<()> {
-    spawn_vital("raft", failed, move || raft_thread.run())
-}
-
-fn spawn_catch_up(
-    catch_up: CatchUp,
-    shared: Arc<MemberState>,
-    failed: watch::Sender<Option<String>>,
-) -> JoinHandle<()> {
-    spawn_vital("watch-catch-up", failed, move || {
-        etched_member::pipeline::watch_catch_up::run(catch_up, &shared)
-    })
-}
-
-/// Starts a thread that the member cannot do without. `failed` gets its error. A panic counts as one, because a program
-/// that embeds the member may go on after a panic.
-fn spawn_vital<E: ToString>(
+/// Starts a thread that the member cannot do without. A panic counts as a failure too, because a program that embeds the
+/// member may go on after a panic.
+fn spawn_vital<E: std::fmt::Display>(
     name: &'static str,
-    failed: watch::Sender<Option<String>>,
-    work: impl FnOnce() -> Result<(), E> + Send + 'static,
+    shared: &Arc<MemberState>,
+    work: impl FnOnce(&MemberState) -> Result<(), E> + Send + 'static,
 ) -> JoinHandle<()> {
+    let shared = Arc::clone(shared);
     spawn(name, move || {
-        let failure = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)) {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("the thread {name} panicked"),
-        };
-        let _ = failed.send(Some(failure));
+        match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&shared))) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => shared.fail(&error),
+            Err(_) => shared.fail(&format!("the thread {name} panicked")),
+        }
     })
 }
 
@@ -647,7 +593,7 @@ async fn accept_clients(
     shared: &MemberState,
     bound: Vec<Listener>,
     senders: &[mpsc::UnboundedSender<AcceptedConnection>],
-    mut stopped: watch::Receiver<bool>,
+    stopped: watch::Receiver<bool>,
     is_restart: bool,
 ) {
     let served: Vec<_> = bound.iter().map(|of| (address(of), Arc::clone(&of.endpoint))).collect();
@@ -655,25 +601,24 @@ async fn accept_clients(
     let ((metrics, clients), local) = (bound.into_iter().partition(is_metrics), LocalSet::new());
     spawn_accept(&local, metrics, senders, &stopped);
     let open = async {
-        let mut published = shared.published();
-        let is_published = tokio::select! {
-            _ = published.wait_for(|published| *published) => true,
-            () = tokio::time::sleep(QUORUM_WAIT), if is_restart && publish::may_serve_alone(shared) => false,
-            _ = stopped.wait_for(|stop| *stop) => return,
-        };
-        if !is_published {
-            shared.serve_early();
+        let (lifecycle, may_serve_alone) =
+            (&shared.lifecycle, is_restart && publish::may_serve_alone(shared));
+        let _ = tokio::time::timeout(QUORUM_WAIT, lifecycle.published()).await;
+        if may_serve_alone && lifecycle.advance(Transition::Set(Impairment::Unpublished, true)) {
             tracing::warn!(
                 "there is no quorum yet; serving serializable reads, status and snapshots"
             );
         }
+        lifecycle.wait_for(Phase::accepts_clients).await;
         spawn_accept(&local, clients, senders, &stopped);
-        tokio::select! {
-            _ = published.wait_for(|published| *published) => announce(shared, &served),
-            _ = stopped.wait_for(|stop| *stop) => {}
-        }
+        lifecycle.published().await;
+        announce(shared, &served);
     };
-    local.run_until(open).await;
+    let mut stop = stopped.clone();
+    tokio::select! {
+        () = local.run_until(open) => {}
+        _ = stop.wait_for(|stop| *stop) => {}
+    }
     local.await;
 }
 
@@ -747,7 +692,11 @@ mod tests {
         drop(client);
         member.shared.leave();
         runtime().expect("a runtime").block_on(async {
-            let mut end = std::pin::pin!(end_of(&member, std::future::pending(), || {}));
+            let mut end = std::pin::pin!(until_stopping(
+                &member.shared.lifecycle,
+                std::future::pending(),
+                || {}
+            ));
             let _ = tokio::time::timeout(Duration::ZERO, &mut end).await;
             let shared = Arc::clone(&member.shared);
             let told = tokio::task::spawn_blocking(move || shared.leave());
@@ -758,8 +707,13 @@ mod tests {
 
     #[test]
     fn a_panic_of_a_vital_thread_is_a_failure_of_the_member() {
-        let (sender, failed) = watch::channel(None);
-        join(spawn_vital::<String>("raft", sender.clone(), || panic!("a broken invariant")));
-        assert_eq!(failed.borrow().as_deref(), Some("the thread raft panicked"));
+        let folder = tempfile::tempdir().expect("a folder");
+        let (member, _) = crate::stop_tests::with_a_slow_client(&folder);
+        join(spawn_vital::<String>("raft", &member.shared, |_| panic!("a broken invariant")));
+        let failure =
+            Failure { cause: Cause::Other, message: "the thread raft panicked".to_owned() };
+        assert_eq!(member.shared.lifecycle.failure(), Some(&failure));
+        assert_eq!(member.shared.lifecycle.phase().stop_reason(), Some(StopReason::Failed));
+        member.stop();
     }
 }

@@ -466,7 +466,7 @@ fn a_member_of_a_cluster_is_taken_over_and_waits_for_the_others() {
     let booted = start(&disk).expect("a member");
     assert_eq!(booted.shared.cluster().members.keys().collect::<Vec<_>>(), [&0xabc, &OWN]);
     assert_eq!(state(&booted.shared), etcds.state);
-    assert!(!booted.shared.is_leader() && !*booted.shared.published().borrow());
+    assert!(!booted.shared.is_leader() && !booted.shared.lifecycle.is_published());
 }
 
 #[test]

@@ -171,7 +171,7 @@ impl Host {
         let (tasks, stop) = (LocalSet::new(), watch::Sender::new(false));
         network_thread::enter::enter(&tasks, &shared, 0);
         tasks.spawn_local(leases::pulse::run(Arc::clone(&shared), 0));
-        if !*shared.published().borrow() {
+        if !shared.lifecycle.is_published() {
             tasks.spawn_local(publish::run(shared, stop.subscribe()));
         }
         Ok(Running {

@@ -109,7 +109,7 @@ pub async fn watch_disputes(shared: Arc<MemberState>, mut stop: watch::Receiver<
     let checks = async {
         loop {
             shared.repair.disputed.notified().await;
-            let _ = shared.published().wait_for(|published| *published).await;
+            shared.lifecycle.published().await;
             // The second check is for members that had not applied the entry at the first one.
             for pause in [shared.config.election_timeout, DISPUTE_PAUSE] {
                 tokio::time::sleep(pause).await;

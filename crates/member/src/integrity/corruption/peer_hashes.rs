@@ -122,8 +122,7 @@ pub(super) async fn ask_all(shared: &MemberState, revision: i64) -> Vec<PeerResu
         if id == shared.member_id || urls.is_empty() {
             continue;
         }
-        let is_published = *shared.lifecycle.published.borrow();
-        let client = match is_published {
+        let client = match shared.lifecycle.is_published() {
             true => shared.client_for(id),
             false => {
                 shared.peers.client.before_streams(shared.cluster_id, id, shared.history_header())

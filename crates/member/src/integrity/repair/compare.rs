@@ -153,7 +153,7 @@ impl Comparison {
     ) -> bool {
         let shared = &self.shared;
         // Before that, a member of another history may not look like one yet.
-        let is_published = *shared.lifecycle.published.borrow();
+        let is_published = shared.lifecycle.is_published();
         let own = shared.repair.hashes.lock().get(from, to);
         let request = RollingRequest {
             caller: shared.as_caller(),
@@ -198,7 +198,7 @@ impl Comparison {
     /// Compares the whole store whenever this member has met another one.
     async fn of_stores(&self) {
         let mut meetings = self.met.subscribe();
-        let _ = self.shared.published().wait_for(|published| *published).await;
+        self.shared.lifecycle.published().await;
         while meetings.changed().await.is_ok() {
             for attempt in 1..=ATTEMPTS {
                 let met = meetings.borrow_and_update().clone();

@@ -95,7 +95,7 @@ async fn watch_histories(shared: &MemberState) {
         if !(config.has(Gate::AutoJoin) && shared.repair.history.lock().origin == Some(EMPTY)) {
             others.clear();
         }
-        if shared.leader() == 0 || !*shared.lifecycle.published.borrow() {
+        if shared.leader() == 0 || !shared.lifecycle.is_published() {
             others.extend(urls_of_others(shared));
         }
         if others.is_empty() {
@@ -127,7 +127,7 @@ async fn watch_histories(shared: &MemberState) {
 
 /// Asks the others once after each start, and then until the origin is known.
 async fn learn(shared: &MemberState) {
-    let _ = shared.published().wait_for(|published| *published).await;
+    shared.lifecycle.published().await;
     let mut pause = INTERVAL;
     while learn_from_others(shared).await.is_err() || shared.history().origin.is_none() {
         // A member that connects may just have been upgraded.

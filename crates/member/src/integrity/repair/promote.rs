@@ -82,9 +82,7 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
     let caller = shared.as_caller();
     let (mut pause, wait) = (INTERVAL, shared.config.request_timeout());
     while shared.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
-        if !*shared.lifecycle.published.borrow()
-            || shared.wait_for_linearizable_read().await.is_err()
-        {
+        if !shared.lifecycle.is_published() || shared.wait_for_linearizable_read().await.is_err() {
             continue;
         }
         if !shared.is_learner() {

@@ -97,7 +97,7 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         member_id: shared.member_id,
         members,
         is_leader: shared.is_leader(),
-        has_leader: shared.leader() != 0 && *shared.lifecycle.published.borrow(),
+        has_leader: shared.leader() != 0 && shared.lifecycle.is_published(),
         is_confirmed,
         sends_store: config.has(Gate::SelfRepair),
         admits: config.has(Gate::AutoJoin),

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 
 use crate::state::background::Pace;
 use crate::state::gate::Gate;
+use crate::state::lifecycle::{Impairment, Transition};
 use crate::state::member::MemberState;
 use crate::state::raft::handle::RaftHandle;
 use crate::state::store::Store;
@@ -101,12 +102,12 @@ fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
             reason = "defrag is active",
             "grpc service status changed"
         );
-        shared.lifecycle.serving.send_replace(false);
+        shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, true));
     }
     let result = copy_in_steps(&shared.raft, &shared.store, is_asked);
     if stops_serving {
         tracing::info!(service = "", status = "SERVING", "grpc service status changed");
-        shared.lifecycle.serving.send_replace(true);
+        shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, false));
     }
     shared.metrics.defrag_inflight.set(0.0);
     shared.metrics.defrag.observe(started.elapsed().as_secs_f64());

@@ -97,6 +97,9 @@ impl<D: Disk> RaftThread<D> {
             self.applied,
             self.last_committed
         );
+        if applied > self.applied {
+            self.clear_stall();
+        }
         let is_stored = stored != self.stored;
         self.wants_commit &= !is_stored;
         (self.stored, self.applied) = (stored, applied);

@@ -31,6 +31,7 @@ use crate::pipeline::apply::thread::{ApplyThread, Job};
 use crate::pipeline::peers::send_snapshot::SnapshotSender;
 use crate::pipeline::root_user;
 use crate::state::gate::Gate;
+use crate::state::lifecycle::Transition;
 use crate::state::member::MemberState;
 use crate::state::raft::event::{Event, Waiter};
 use crate::state::{clock, report};
@@ -164,7 +165,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     /// Applies the entries that the store does not have yet. A single member becomes the leader and publishes itself. A
-    /// member of a larger cluster is published when there is a leader, see [`MemberState::published`].
+    /// member of a larger cluster is published when there is a leader.
     ///
     /// # Errors
     /// [`Fatal`]: the member cannot start.
@@ -184,7 +185,7 @@ impl<D: Disk> RaftThread<D> {
         // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
         // for that. `publish` also creates the user root.
         if self.node.syncs_inline() && !root_user::is_missing(&self.shared) {
-            self.shared.lifecycle.published.send_replace(true);
+            self.shared.lifecycle.advance(Transition::Published);
         }
         self.starting = false;
         Ok(())

@@ -18,6 +18,7 @@ use etched_wal::disk::Disk;
 
 use super::RaftThread;
 use crate::state::clock;
+use crate::state::lifecycle::StopReason;
 
 /// The longest time for which a removed member waits until another one knows of the removal. With a long election
 /// timeout, it waits for three of them.
@@ -40,7 +41,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
     pub(super) fn finish_own_removal(&mut self) {
-        let is_known = *self.shared.lifecycle.removed.borrow();
+        let is_known = self.shared.lifecycle.phase().stop_reason() == Some(StopReason::Removed);
         let limit = UNHEARD_MAX.max(3 * self.shared.config.election_timeout);
         let is_overdue = self.own_removal.applied.is_some_and(|at| clock::since(at) >= limit);
         if !is_known && !is_overdue {

@@ -12,6 +12,7 @@ use super::dropped::Reason;
 use super::{Fatal, RaftThread};
 use crate::pipeline::peers::{receive_snapshot, send_snapshot};
 use crate::state::clock;
+use crate::state::lifecycle::{StopReason, Transition};
 use crate::state::raft::lost_entries;
 use crate::state::repair::damage::Finding;
 use crate::state::repair::survey::Survey;
@@ -73,17 +74,19 @@ impl<D: Disk> RaftThread<D> {
 
     fn lacks_entries(&self, commit: u64, last: u64) -> Fatal {
         let (shared, history) = (&self.shared, self.shared.history());
-        if history.restored.is_none() {
-            return lost_entries::record(
+        let finding = if history.restored.is_none() {
+            let dir = shared.config.paths().wal;
+            Finding::OlderCopy(lost_entries::record(
                 &self.disk,
-                &shared.config.paths().wal,
+                &dir,
                 shared.member_id,
                 commit,
                 last,
-            );
-        }
-        // This member has acknowledged nothing. The other one is not restored yet.
-        let finding = Finding::OtherHistory { history, others: Vec::new() };
+            ))
+        } else {
+            // This member has acknowledged nothing. The other one is not restored yet.
+            Finding::OtherHistory { history, others: Vec::new() }
+        };
         Fatal::Unfit(shared.repair.finding.get_or_init(|| finding).to_string())
     }
 
@@ -144,7 +147,7 @@ impl<D: Disk> RaftThread<D> {
                 // The log has the snapshot's mark, and its store is complete. So the state in memory is out of date.
                 hit(Failpoint::RaftBeforeApplySnap);
                 self.stopping = true;
-                self.shared.lifecycle.restart_on_snapshot.send_replace(true);
+                self.shared.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
                 return Ok(());
             }
             for peer in std::mem::take(&mut output.snapshots_wanted) {
@@ -200,6 +203,7 @@ impl<D: Disk> RaftThread<D> {
         if self.node.is_leader() {
             self.hand_over_if_store_hangs(now);
         }
+        self.report_stall();
         self.delay_lease_expiry(now);
         if self.leadership_check.is_some() {
             // The messages of a round can be lost, so there is another one.

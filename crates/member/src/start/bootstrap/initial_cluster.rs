@@ -244,10 +244,7 @@ mod tests {
         let with_others = Config { data_dir: "/data".into(), ..config("b") };
         let booted = testing::start_as(&disk, with_others.clone()).expect("a first start");
         assert_eq!(booted.shared.cluster.read().members.len(), 3);
-        assert!(
-            !*booted.shared.lifecycle.published.borrow(),
-            "without the others there is no leader"
-        );
+        assert!(!booted.shared.lifecycle.is_published(), "without the others there is no leader");
         let own = booted.shared.member_id;
         drop(booted);
         // What --force-new-cluster says.
@@ -256,7 +253,7 @@ mod tests {
         let shared = Arc::clone(&booted.shared);
         let members: Vec<u64> = shared.cluster.read().members.keys().copied().collect();
         assert_eq!((members, shared.cluster.read().removed.len()), (vec![own], 2));
-        assert!(*shared.lifecycle.published.borrow() && shared.is_leader());
+        assert!(shared.lifecycle.is_published() && shared.is_leader());
         drop((booted, shared));
         let again = testing::start_as(&disk, forced).expect("it may be asked for again");
         assert_eq!(again.shared.cluster.read().members.len(), 1);

@@ -6,6 +6,7 @@ use etched_wal::disk::Disk;
 
 use super::round::{Machine, Round, Step, Wait};
 use crate::state::clock;
+use crate::state::lifecycle::WaitReason;
 use crate::state::repair::damage::FullDisk;
 use crate::state::repair::survey::Survey;
 
@@ -27,6 +28,7 @@ pub(super) fn step<D: Disk>(
         return Step::Start;
     }
     Step::Wait(Wait {
+        reason: WaitReason::FullDisk,
         has: format!("a full disk, with {free} free bytes"),
         why: "the other members have space, and go on without this one".to_owned(),
         advice: "make space on the disk, and this member returns by itself; or replace the member"

@@ -12,6 +12,7 @@
 mod first_start;
 mod full_disk;
 mod join;
+mod pages;
 mod round;
 mod sound;
 mod store;
@@ -22,19 +23,23 @@ use std::time::{Duration, Instant};
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
+use crate::integrity::corruption;
 use crate::integrity::repair::monitor;
+use crate::start::bootstrap::MemberParts;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
+use crate::state::lifecycle::Transition;
 use crate::state::member::MemberState;
 use crate::state::raft::lost_entries;
 use crate::state::repair::damage::{Damage, Finding, Kind};
-use crate::state::repair::files::RepairFiles;
+use crate::state::repair::files::{DAMAGE, OUTVOTED, RepairFiles};
 use crate::state::repair::protocol::StatusRequest;
 use crate::state::repair::survey::{self, Survey};
 use crate::state::repair::ticket::JoinSecret;
-pub use round::{Machine, Pages};
+pub use pages::Pages;
+pub use round::Machine;
 use round::{Round, Step, Wait, io};
 
 /// The pause before the others are asked again.
@@ -72,7 +77,7 @@ impl<'s, D: Disk> Start<'s, D> {
     /// `finding` is what has stopped the member in this process. `has_panicked` says that a damaged store has done so.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Those of the disk; a marker of different data that the settings do not let this member resolve.
     pub fn new(
         config: &'s Config,
         secret: Option<&'s JoinSecret>,
@@ -101,10 +106,11 @@ impl<'s, D: Disk> Start<'s, D> {
             files.verify_at_next_start();
             files.clear_damage().map_err(io("remove the record of damage"))?;
         }
-        let finding = finding
-            .or(recorded.map(Finding::Damage))
-            .or(outvoted.map(Finding::Outvoted))
-            .filter(|finding| can_wait(config, &files, finding));
+        let finding = finding.or(recorded.map(Finding::Damage)).or(outvoted.map(Finding::Outvoted));
+        if let Some(finding) = finding.as_ref().filter(|finding| !finding.is_handled(config)) {
+            refuse_different_data(&files, finding)?;
+        }
+        let finding = finding.filter(|finding| can_wait(config, &files, finding));
         let recheck_after = (!has_panicked).then_some(RECHECK_FIRST);
         Ok(Self { config, secret, files, finding, recheck_after, repairs: 0 })
     }
@@ -141,6 +147,8 @@ impl<'s, D: Disk> Start<'s, D> {
                 }
                 Step::Wait(wait) => wait,
             };
+            round.pages.advance(Transition::Wait(wait.reason));
+            round.pages.set_free_bytes(self.files.free_bytes());
             if machine.gives_up() {
                 return Err(StartError::Bootstrap(format!(
                     "this member has {}, and cannot start: {}",
@@ -181,6 +189,32 @@ impl<'s, D: Disk> Start<'s, D> {
     }
 }
 
+/// Compares a member whose files are open with the others, before it takes part in raft.
+///
+/// # Errors
+/// Its log is an older copy, or its hash differs.
+pub async fn check_opened<D: Disk>(
+    parts: &MemberParts<D>,
+    survey: &Survey,
+    had_log: bool,
+) -> Result<(), StartError> {
+    parts.raft_thread.check_log_reaches(survey)?;
+    if had_log { corruption::initial_check(&parts.shared).await } else { Ok(()) }
+}
+
+/// A start finds other damage again by itself. But without `SelfRepair`, it compares nothing with the other members.
+fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &Finding) -> Result<(), StartError> {
+    let marker = match finding {
+        Finding::Outvoted(_) => OUTVOTED,
+        Finding::Damage(damage) if damage.kind == Kind::Divergence => DAMAGE,
+        _ => return Ok(()),
+    };
+    Err(StartError::Bootstrap(format!(
+        "this member was stopped because {finding}. Start it with SelfRepair, or delete {} to serve these data",
+        files.paths.member.join(marker).display()
+    )))
+}
+
 /// Whether a member with this finding goes to standby. Otherwise it exits.
 pub fn can_wait<D: Disk>(config: &Config, files: &RepairFiles<D>, finding: &Finding) -> bool {
     finding.is_handled(config)
@@ -189,7 +223,7 @@ pub fn can_wait<D: Disk>(config: &Config, files: &RepairFiles<D>, finding: &Find
 }
 
 /// Whether a member that has just heard of its removal was replaced while its volume was missing. It then joins again.
-pub async fn was_replaced(shared: &MemberState) -> bool {
+pub(super) async fn was_replaced(shared: &MemberState) -> bool {
     let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| shared.config.has(Gate::AutoJoin)) else { return false };
     let survey = monitor::ask(shared, &monitor::urls_of_others(shared)).await;
@@ -211,10 +245,11 @@ fn has_others<D: Disk>(config: &Config, files: &RepairFiles<D>) -> bool {
 
 async fn ask<D: Disk>(round: &mut Round<'_, D, impl Machine>, is_waiting: bool) -> Survey {
     let (config, others) = (round.config, round.others());
+    let waiting = round.pages.phase().expects_help().then(|| config.advertise_peer_urls.clone());
     let (request, wait) = match is_waiting {
         // Connecting, TLS, the request and a read index.
         true => (
-            StatusRequest { confirm: true, waiting: config.advertise_peer_urls.clone() },
+            StatusRequest { confirm: true, waiting: waiting.unwrap_or_default() },
             3 * config.election_timeout,
         ),
         false => (StatusRequest::default(), config.election_timeout.min(CHECK_WAIT_MAX)),

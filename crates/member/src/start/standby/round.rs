@@ -10,22 +10,21 @@ use etched_datadir::load::OpenedFile;
 use etched_datadir::paths::Paths;
 use etched_storage::Options;
 use etched_wal::disk::{Disk, OpenMode};
-use parking_lot::Mutex;
 
+use super::pages::Pages;
 use crate::integrity::repair::store::OwnLog;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
+use crate::state::lifecycle::WaitReason;
 use crate::state::peers::ask::PeerClient;
-use crate::state::repair::callers::Callers;
 use crate::state::repair::damage::{Damage, Finding};
 use crate::state::repair::files::{Peers, RepairFiles};
 use crate::state::repair::history::History;
 use crate::state::repair::protocol::{Standby, Status};
-use crate::state::repair::repair_state::metrics;
 use crate::state::repair::survey::{self, Survey};
-use crate::state::repair::ticket::{self, JoinSecret, Ticket};
+use crate::state::repair::ticket::{self, JoinSecret};
 
 /// A member asks no more processes than this, however many have called it.
 const OTHERS_MAX: usize = 64;
@@ -55,31 +54,6 @@ pub trait Machine {
     ) -> impl Future<Output = T>;
 }
 
-/// What a member in standby answers at its ports, and what it hears there.
-pub struct Pages {
-    standby: Mutex<Standby>,
-    pub metrics: String,
-    pub callers: Callers,
-}
-
-impl Pages {
-    /// The answer at [`STATUS`](crate::state::repair::protocol::STATUS).
-    pub fn status(&self) -> String {
-        serde_json::to_string(&Status::Standby(self.standby.lock().clone())).unwrap_or_default()
-    }
-
-    /// Makes the ticket for a request to the member with these URLs. The previous one is no longer valid.
-    pub(super) fn ticket_for(&self, helper: &[String]) -> Ticket {
-        let ticket = Ticket::random();
-        self.standby.lock().digest = Some(ticket.digest(helper));
-        ticket
-    }
-
-    pub(super) fn nonce(&self) -> u64 {
-        self.standby.lock().nonce
-    }
-}
-
 /// The result of one round.
 pub(super) enum Step {
     Start,
@@ -90,6 +64,7 @@ pub(super) enum Step {
 
 /// Why a member waits, for the operator.
 pub(super) struct Wait {
+    pub(super) reason: WaitReason,
     pub(super) has: String,
     pub(super) why: String,
     pub(super) advice: String,
@@ -107,7 +82,12 @@ impl Step {
         };
         let why =
             refusal.unwrap_or_else(|| "the other members are no quorum that can help".to_owned());
-        Self::Wait(Wait { has: has.to_owned(), why, advice: advice.to_owned() })
+        Self::Wait(Wait {
+            reason: WaitReason::NeedsPeers,
+            has: has.to_owned(),
+            why,
+            advice: advice.to_owned(),
+        })
     }
 
     /// Waits because the others have another history.
@@ -120,7 +100,7 @@ impl Step {
              right, replace this member: etcdctl member remove, etcdctl member add, move {dir} away, and start it with \
              --initial-cluster-state existing. If this one is right, stop all members, and give {dir} to etchedutl recover"
         );
-        Self::Wait(Wait { has: has.to_owned(), why, advice })
+        Self::Wait(Wait { reason: WaitReason::OtherHistory, has: has.to_owned(), why, advice })
     }
 }
 
@@ -187,7 +167,6 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
         {
             others.clone_from(asked);
         }
-        let metrics = metrics(&files.past_repairs(), damage.is_some());
         let standby = Standby {
             damage,
             nonce: ticket::nonce(),
@@ -195,8 +174,8 @@ impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
             log: None,
             peer_urls: known_urls(config, saved.as_ref()),
         };
-        let pages =
-            Arc::new(Pages { standby: Mutex::new(standby), metrics, callers: Callers::default() });
+        let pages = Arc::new(Pages::new(standby, finding.as_ref(), files.past_repairs()));
+        pages.set_free_bytes(files.free_bytes());
         Ok(Self {
             config,
             secret,

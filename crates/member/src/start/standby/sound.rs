@@ -5,6 +5,7 @@ use etched_wal::disk::Disk;
 
 use super::round::{Machine, Round, Step, Wait, io};
 use crate::state::gate::Gate;
+use crate::state::lifecycle::WaitReason;
 use crate::state::raft::lost_entries::{self, Loss};
 use crate::state::repair::damage::{Damage, Finding, Kind};
 use crate::state::repair::files::OUTVOTED;
@@ -25,7 +26,12 @@ pub(super) fn step<D: Disk>(
             config.data_dir.display(),
             round.files.paths.member.join(OUTVOTED).display()
         );
-        return Ok(Step::Wait(Wait { has: "a sound store".to_owned(), why, advice }));
+        return Ok(Step::Wait(Wait {
+            reason: WaitReason::Outvoted,
+            has: "a sound store".to_owned(),
+            why,
+            advice,
+        }));
     }
     let loss = Loss::read(&round.files.disk, &round.files.paths.wal);
     if round.finding.is_none() && loss.is_none() && !is_in_doubt(round, survey) {
@@ -87,7 +93,7 @@ fn older_copy<D: Disk>(
     let mut asked = survey.0.iter().filter(|(urls, status)| status.is_ok() || !is_learner(urls));
     if let Some((urls, _)) = asked.find(|(_, status)| !lacks(status, &loss)) {
         let why = format!("{why}; {} may have them", urls.join(","));
-        return Ok(Step::Wait(Wait { has, why, advice }));
+        return Ok(Step::Wait(Wait { reason: WaitReason::OlderCopy, has, why, advice }));
     }
     lost_entries::forget(disk, dir)?;
     tracing::warn!(

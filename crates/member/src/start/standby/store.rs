@@ -11,6 +11,7 @@ use super::round::{Machine, Round, Step, io};
 use crate::integrity::repair::store::{OwnLog, Replacement};
 use crate::pipeline::peers::receive_snapshot::IncomingSnapshot;
 use crate::state::clock;
+use crate::state::lifecycle::Transition;
 use crate::state::peers::ask::{PeerClient, PeerRequest};
 use crate::state::raft::lost_entries::{self, Loss};
 use crate::state::repair::damage::{Damage, Kind};
@@ -115,6 +116,7 @@ async fn transfer<D: Disk>(
     let Some(mark) = mark.filter(|_| head.status == StatusCode::OK) else {
         return Err(CallError::of(head.status, &pieces.recv().await.flatten().unwrap_or_default()));
     };
+    round.pages.advance(Transition::Repair(damage.kind));
     let (files, log, damage) = (round.files.clone(), log.clone(), damage.clone());
     let (index, open) = (mark.index, machine.open_store());
     let replaced = machine.blocking(move || {

@@ -6,7 +6,6 @@
 use std::io;
 use std::path::Path;
 
-use etched_apply::fatal::Fatal;
 use etched_datadir::error::StartError;
 use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
 
@@ -51,14 +50,14 @@ impl Loss {
     }
 }
 
-/// Records the loss in the log's folder `dir`, and returns the error with which the member stops.
-pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> Fatal {
+/// Records the loss in the log's folder `dir`, and returns the message with which the member stops.
+pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> String {
     if let Err(error) = (Loss { index: commit, witness: None }).write(disk, dir) {
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
     }
     let found = format!("{KNOWN}{commit}, but its raft log ends at {last}");
     tracing::error!(error = found, "this member has an older copy of its data");
-    Fatal::Unfit(format!("{found}. {}", advice(member)))
+    format!("{found}. {}", advice(member))
 }
 
 /// Whether the log in `dir` has lost entries.

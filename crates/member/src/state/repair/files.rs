@@ -7,7 +7,8 @@
 //! member/repairs    the earlier repairs
 //! FILE.damaged-N    a file of the store or the log that repair number N has set aside
 //! ```
-//! The first four are JSON. One that cannot be read counts as missing.
+//! The first four are JSON. If `peers` or `repairs` cannot be read, it counts as missing. A marker that exists
+//! always counts, as `lost-entries` beside the log does.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ use crate::state::config::Config;
 use crate::state::raft::lost_entries;
 
 const PEERS: &str = "peers";
-const DAMAGE: &str = "damage";
+pub(crate) const DAMAGE: &str = "damage";
 pub(crate) const OUTVOTED: &str = "outvoted";
 const REPAIRS: &str = "repairs";
 const ASIDE: &str = ".damaged-";
@@ -90,7 +91,8 @@ impl<D: Disk> RepairFiles<D> {
     }
 
     pub fn damage(&self) -> Option<Damage> {
-        self.read(DAMAGE)
+        // This kind takes a store only from a member with a quorum.
+        self.read_marker(DAMAGE, |reason| Damage { kind: Kind::Divergence, reason })
     }
 
     /// Keeps later starts from serving the damaged data.
@@ -110,7 +112,7 @@ impl<D: Disk> RepairFiles<D> {
     /// Why a quorum has outvoted the store. The verdict is dropped when an operator has moved that store away, or
     /// `is_forced` to go on with it.
     pub(crate) fn outvoted(&self, is_forced: bool) -> io::Result<Option<String>> {
-        match self.read(OUTVOTED) {
+        match self.read_marker(OUTVOTED, |reason| reason) {
             Some(_) if is_forced || self.disk.open(&self.paths.store, OpenMode::Read).is_err() => {
                 self.remove(OUTVOTED).map(|()| None)
             }
@@ -219,6 +221,14 @@ impl<D: Disk> RepairFiles<D> {
         }
         let last = files.iter().map(|(_, number)| *number).max().unwrap_or(0);
         (files, last)
+    }
+
+    /// None only if the marker does not exist. `garbled` makes the value of one that cannot be read.
+    fn read_marker<T: DeserializeOwned>(&self, name: &str, garbled: fn(String) -> T) -> Option<T> {
+        let path = self.paths.member.join(name);
+        self.disk.open(&path, OpenMode::Read).ok()?;
+        let reason = || format!("{} marks its data as unfit, and cannot be read", path.display());
+        Some(self.read(name).unwrap_or_else(|| garbled(reason())))
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {

@@ -127,3 +127,12 @@ pub fn metrics(past: &[PastRepair], is_in_progress: bool) -> String {
     }
     text
 }
+
+/// Appends the metric of the free space. A volume that reports no size has `u64::MAX`, and gets no line.
+pub fn render_free_space(text: &mut String, bytes: u64) {
+    if bytes != u64::MAX {
+        let help =
+            "Free bytes on the volume of the store or of the write-ahead log, whichever has less.";
+        Family::new(text, "etched_disk_available_bytes", "gauge", help).sample("", bytes);
+    }
+}

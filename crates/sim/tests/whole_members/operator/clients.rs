@@ -41,7 +41,7 @@ pub(super) async fn run(wires: Rc<Wires>, record: Rc<RefCell<Record>>) {
     for number in 0_usize.. {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let mut members = wires.members();
-        members.retain(|peer| *peer.shared.published().borrow());
+        members.retain(|peer| peer.shared.lifecycle.is_published());
         if let Some(peer) = members.get(number % members.len().max(1)) {
             spawn_local(write(Arc::clone(&peer.shared), number.to_string(), Rc::clone(&record)));
         }

@@ -1,4 +1,4 @@
-//! The process of a server under a supervisor, which starts it again a second after each exit.
+//! The process of a server under an init system, which starts it again a second after each exit.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -15,12 +15,14 @@ use etched_member::requests::leases;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::{self, running_cluster};
-use etched_member::start::standby::{Briefing, Machine, Pages, Start};
+use etched_member::start::standby::{Briefing, Machine, Pages, Start, check_opened};
+use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
 use etched_member::start::tasks;
 use etched_member::state::config::Config;
+use etched_member::state::lifecycle::{Cause, StopReason, Transition};
+use etched_member::state::member::MemberState;
 use etched_member::state::peers::ask::PeerClient;
-use etched_member::state::repair::damage::Finding;
-use etched_member::state::repair::files::RepairFiles;
+use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
 use etched_member::state::{clock, network_thread};
 use etched_sim::{Loss, SimDisk};
 use etched_storage::Options;
@@ -71,58 +73,29 @@ impl Machine for Process {
     }
 }
 
-impl Process {
-    pub(super) async fn live(mut self) {
-        let mut finding = None;
-        while !self.gives_up() {
-            let exit = match self.start(finding.take()).await {
-                Ok((member, streams)) => {
-                    let shared = Arc::clone(&member.shared);
-                    let exit = self.run(member, streams).await.err().map(|error| error.to_string());
-                    let files = RepairFiles::new(self.disk.clone(), &self.config);
-                    finding = exit
-                        .as_ref()
-                        .map(|failure| shared.finding(&files, failure).expect(failure));
-                    exit
-                }
-                Err(error) => Some(error.to_string()),
-            };
-            exit.inspect(|why| {
-                println!("{:?} {}: {why:.150}", clock::since(self.wires.began), self.config.name)
-            });
-            self.config.force_new_cluster = false;
-            self.wires.close(self.url());
-            self.disk.restart(Loss::Process);
-            sleep(Duration::from_secs(u64::from(finding.is_none() && !self.gives_up()))).await;
-        }
-    }
+impl Host for Process {
+    type Disk = SimDisk;
+    type Member = (Member, Streams);
 
-    fn url(&self) -> &str {
-        &self.config.advertise_peer_urls[0]
-    }
-
-    async fn start(&self, finding: Option<Finding>) -> Result<(Member, Streams), StartError> {
-        let mut start = Start::new(&self.config, None, self.disk.clone(), finding, false)?;
-        loop {
-            let briefing = if start.needs_others() {
-                start.prepare(self).await
-            } else {
-                Ok(Briefing::default())
-            };
-            self.wires.close(self.url());
-            match async { self.open(briefing?).await }.await {
-                Ok(member) => return Ok(member),
-                Err(error) => start.failed(error)?,
-            }
-        }
+    async fn prepare(
+        &self,
+        start: &mut Start<'_, SimDisk>,
+        _: &Config,
+    ) -> Result<Briefing, StartError> {
+        let briefing = start.prepare(self).await;
+        self.wires.close(self.url());
+        briefing
     }
 
     async fn open(
         &self,
+        config: &Config,
+        received: &ReceivedSnapshots,
         Briefing { joined, survey }: Briefing,
     ) -> Result<(Member, Streams), StartError> {
-        let Self { config, disk, client, .. } = self;
-        let begins = if etched_wal::exists(disk, &config.paths().wal)? || joined.is_some() {
+        let Self { disk, client, .. } = self;
+        let had_log = etched_wal::exists(disk, &config.paths().wal)?;
+        let begins = if had_log || joined.is_some() {
             joined.or_else(|| InitialCluster::for_restart(config))
         } else if config.initial_cluster_state == ClusterState::New {
             running_cluster::refuse_running_cluster(config, client).await?;
@@ -130,7 +103,7 @@ impl Process {
         } else {
             Some(running_cluster::join(config, client).await?)
         };
-        let (storage, _) = open_storage(config, disk, &self.open_store(), &Default::default())?;
+        let (storage, _) = open_storage(config, disk, &self.open_store(), received)?;
         let unix_time = Duration::from_hours(1) + clock::since(self.wires.began);
         let streams = Streams::default();
         let process = bootstrap::Process {
@@ -148,12 +121,79 @@ impl Process {
             storage,
             tokens,
         )?;
-        parts.raft_thread.check_log_reaches(&survey)?;
+        check_opened(&parts, &survey, had_log).await?;
         Ok((SteppedMember::start(parts).expect("a log that can be applied"), streams))
     }
 
+    async fn serve(&self, (member, streams): &mut Self::Member) -> Arc<MemberState> {
+        if let Err(error) = self.run(member, streams.clone()).await {
+            self.say(&error.to_string());
+            member.shared.fail(&error);
+        }
+        Arc::clone(&member.shared)
+    }
+
+    fn stop(&self, (member, _): Self::Member, mode: StopMode) {
+        match mode {
+            StopMode::Abort => drop(member),
+            StopMode::Exit | StopMode::Restart => {
+                let shared = Arc::clone(&member.shared);
+                let ended = member.end();
+                assert!(ended.is_ok() || shared.store_damage().is_some(), "{ended:?}");
+            }
+        }
+        self.close();
+    }
+
+    async fn drive<T>(&self, future: impl Future<Output = T>) -> T {
+        future.await
+    }
+
+    async fn pause(&self, time: Duration) {
+        sleep(time).await;
+    }
+
+    /// The simulated volume has no margin.
+    fn release_margin(&self, _: &Config) -> bool {
+        false
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.gives_up()
+    }
+}
+
+impl Process {
+    pub(super) async fn live(mut self) {
+        while !self.gives_up() {
+            let (disk, config) = (self.disk.clone(), self.config.clone());
+            match Box::pin(Supervisor::new(&self, disk, config, None, false).run()).await {
+                Exit::Stopped | Exit::Removed => {}
+                Exit::NotStarted(error) => self.say(&error.to_string()),
+                Exit::Failed(_, failure) => assert_ne!(failure.cause, Cause::Other, "{failure}"),
+            }
+            self.config.force_new_cluster = false;
+            self.close();
+            sleep(Duration::from_secs(u64::from(!self.gives_up()))).await;
+        }
+    }
+
+    fn url(&self) -> &str {
+        &self.config.advertise_peer_urls[0]
+    }
+
+    fn say(&self, why: &str) {
+        println!("{:?} {}: {why:.150}", clock::since(self.wires.began), self.config.name);
+    }
+
+    /// Closes the port and the files.
+    fn close(&self) {
+        self.wires.close(self.url());
+        self.disk.restart(Loss::Process);
+    }
+
     /// Returns when the member is stopped or removed, has got a snapshot, or fails.
-    async fn run(&self, mut member: Member, streams: Streams) -> Result<(), Failed> {
+    async fn run(&self, member: &mut Member, streams: Streams) -> Result<(), Failed> {
         let shared = Arc::clone(&member.shared);
         let local = LocalSet::new();
         network_thread::enter::enter(&local, &shared, 0);
@@ -172,10 +212,13 @@ impl Process {
                 }
             }
             self.wires.carry(&peer);
-            if member.must_restart() || self.gives_up() || *peer.shared.removed().borrow() {
+            if self.gives_up() {
+                peer.shared.lifecycle.advance(Transition::Stop(StopReason::Requested));
+            }
+            if peer.shared.lifecycle.phase().stop_reason().is_some() {
                 break;
             }
         }
-        member.end()
+        Ok(())
     }
 }

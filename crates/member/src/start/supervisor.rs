@@ -1,0 +1,294 @@
+//! The one loop that starts a member again in the same process. The command, the library and the simulation run it.
+//!
+//! ```text
+//! standby ──> open ──> serve ─┬─ a snapshot has come ─────────────> open
+//!                             ├─ its data are damaged or unfit ───> standby
+//!                             ├─ a write or a sync lacked space ──> standby
+//!                             └─ removed, stopped or failed ──────> Exit
+//! ```
+//! Threads and ports are behind [`Host`].
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_datadir::error::StartError;
+use etched_wal::disk::Disk;
+
+use super::standby::{self, Briefing, Start};
+use crate::state::clock;
+use crate::state::config::Config;
+use crate::state::lifecycle::{Cause, Failure, StopReason};
+use crate::state::member::MemberState;
+use crate::state::peers::received_snapshots::ReceivedSnapshots;
+use crate::state::repair::damage::Finding;
+use crate::state::repair::files::RepairFiles;
+use crate::state::repair::ticket::JoinSecret;
+
+/// After a failure for lack of space, the member waits so long before each start. The pause doubles up to the second value.
+const SPACE_PAUSE: Duration = Duration::from_millis(250);
+const SPACE_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// So many parts use up the margin. The limit is needed because a failing start may take the margin again.
+const MARGIN_RELEASES_MAX: u32 = 7;
+
+/// The process of a member. The supervisor waits only in these futures, so a host with a thread of its own may block.
+pub trait Host {
+    type Disk: Disk;
+    /// The threads of one run.
+    type Member;
+
+    /// Runs [`Start::prepare`].
+    fn prepare(
+        &self,
+        start: &mut Start<'_, Self::Disk>,
+        config: &Config,
+    ) -> impl Future<Output = Result<Briefing, StartError>>;
+
+    /// Opens the files and the ports, and starts the threads.
+    fn open(
+        &self,
+        config: &Config,
+        received: &ReceivedSnapshots,
+        briefing: Briefing,
+    ) -> impl Future<Output = Result<Self::Member, StartError>>;
+
+    /// Returns when the member is stopping.
+    fn serve(&self, member: &mut Self::Member) -> impl Future<Output = Arc<MemberState>>;
+
+    /// Returns when no thread of the member touches its files any more.
+    fn stop(&self, member: Self::Member, mode: StopMode);
+
+    /// Runs a future that needs timers or sockets.
+    fn drive<T>(&self, future: impl Future<Output = T>) -> impl Future<Output = T>;
+
+    /// Waits with closed ports, unless the member is told to stop.
+    fn pause(&self, time: Duration) -> impl Future<Output = ()>;
+
+    /// Frees a part of the space that the member keeps in reserve. False if there is none.
+    fn release_margin(&self, config: &Config) -> bool;
+
+    /// Whether the member is told to stop.
+    fn is_cancelled(&self) -> bool;
+}
+
+/// How a run ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StopMode {
+    /// Requests drain, and no further run follows.
+    Exit,
+    /// Requests drain, and new connections wait for the next run.
+    Restart,
+    /// All answers end at once, because they may come from wrong data. Another run follows.
+    Abort,
+}
+
+/// Why a member is not started again.
+pub enum Exit<M> {
+    Stopped,
+    Removed,
+    NotStarted(StartError),
+    /// Its threads are not stopped yet.
+    Failed(Box<M>, Failure),
+}
+
+/// Why a member starts.
+enum Restart {
+    First,
+    OnSnapshot(Box<ReceivedSnapshots>),
+    /// Without a finding, the start checks the files and asks the others again.
+    After(Option<Finding>),
+    /// A repeated sync proves nothing, so the files are opened again.
+    WithoutSpace,
+}
+
+/// Runs one member, from its first start to its exit.
+pub struct Supervisor<'h, H: Host> {
+    host: &'h H,
+    config: Config,
+    files: RepairFiles<H::Disk>,
+    secret: Option<JoinSecret>,
+    has_panicked: bool,
+    has_checked_index: bool,
+    space_pause: SpacePause,
+}
+
+impl<'h, H: Host> Supervisor<'h, H> {
+    /// `has_panicked` says that a damaged store has ended the previous program of this process.
+    pub fn new(
+        host: &'h H,
+        disk: H::Disk,
+        config: Config,
+        secret: Option<JoinSecret>,
+        has_panicked: bool,
+    ) -> Self {
+        let files = RepairFiles::new(disk, &config);
+        let space_pause = SpacePause { ended: clock::now(), length: Duration::ZERO };
+        Self { host, config, files, secret, has_panicked, has_checked_index: false, space_pause }
+    }
+
+    pub async fn run(mut self) -> Exit<H::Member> {
+        let mut restart = Restart::First;
+        loop {
+            let member = match self.start(restart).await {
+                Ok(member) => member,
+                Err(error) => return Exit::NotStarted(error),
+            };
+            // A restart must not remove members that were added in the meantime.
+            (self.config.force_new_cluster, self.has_panicked) = (false, false);
+            restart = match self.serve(member).await {
+                Ok(restart) => restart,
+                Err(exit) => return exit,
+            };
+        }
+    }
+
+    async fn serve(&mut self, mut member: H::Member) -> Result<Restart, Exit<H::Member>> {
+        let shared = self.host.serve(&mut member).await;
+        let next =
+            match shared.lifecycle.phase().stop_reason().expect("it has served until its stop") {
+                StopReason::Snapshot => {
+                    tracing::info!("a leader sent a snapshot; starting anew on it");
+                    self.host.stop(member, StopMode::Restart);
+                    return Ok(Restart::OnSnapshot(Box::new(shared.take_received())));
+                }
+                StopReason::Failed => {
+                    let failure = shared.lifecycle.failure().expect("set before the phase");
+                    let Some(restart) = self.after_failure(&shared, failure) else {
+                        return Err(Exit::Failed(Box::new(member), failure.clone()));
+                    };
+                    Ok(restart)
+                }
+                StopReason::Removed if self.host.drive(standby::was_replaced(&shared)).await => {
+                    Ok(Restart::After(None))
+                }
+                StopReason::Removed => Err(Exit::Removed),
+                StopReason::Requested => Err(Exit::Stopped),
+            };
+        drop(shared);
+        self.host.stop(member, if next.is_ok() { StopMode::Abort } else { StopMode::Exit });
+        next
+    }
+
+    fn after_failure(
+        &mut self,
+        shared: &MemberState,
+        Failure { cause, message }: &Failure,
+    ) -> Option<Restart> {
+        if shared.store_damage().is_some() {
+            self.files.verify_at_next_start();
+        }
+        match cause {
+            Cause::Data(finding) if standby::can_wait(&self.config, &self.files, finding) => {
+                Some(Restart::After(Some(finding.clone())))
+            }
+            // If only the saved index is damaged, the start removes it. Only once, because it may not find this damage.
+            Cause::Data(_) if !self.has_checked_index && shared.may_have_damaged_index() => {
+                tracing::error!(error = message, "the store is damaged; starting anew to check it");
+                self.has_checked_index = true;
+                Some(Restart::After(None))
+            }
+            Cause::NoSpace => {
+                tracing::warn!(
+                    error = message,
+                    "a write has found no space; opening the files again"
+                );
+                Some(Restart::WithoutSpace)
+            }
+            Cause::Data(_) | Cause::Other => None,
+        }
+    }
+
+    async fn start(&mut self, restart: Restart) -> Result<H::Member, StartError> {
+        let (host, config, has_run) = (self.host, &self.config, !matches!(restart, Restart::First));
+        let finding = match restart {
+            Restart::First => None,
+            Restart::After(finding) => finding,
+            Restart::OnSnapshot(received) => {
+                match host.open(config, &received, Briefing::default()).await {
+                    Err(error) if lacks_space(&error) => None,
+                    started => return started,
+                }
+            }
+            Restart::WithoutSpace => {
+                host.pause(self.space_pause.begin()).await;
+                host.release_margin(config);
+                None
+            }
+        };
+        let disk = self.files.disk.clone();
+        let mut start = Start::new(config, self.secret.as_ref(), disk, finding, self.has_panicked)?;
+        let mut releases = 0..MARGIN_RELEASES_MAX;
+        loop {
+            match attempt(host, &mut start, config).await {
+                Ok(member) => return Ok(member),
+                Err(error) if !lacks_space(&error) => start.failed(error)?,
+                Err(_) if releases.next().is_some() && host.release_margin(config) => {}
+                Err(error) if has_run && !host.is_cancelled() => {
+                    tracing::warn!(error = %error, "there is no space to start; waiting");
+                    host.pause(self.space_pause.begin()).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+async fn attempt<H: Host>(
+    host: &H,
+    start: &mut Start<'_, H::Disk>,
+    config: &Config,
+) -> Result<H::Member, StartError> {
+    let briefing = match start.needs_others() {
+        true => host.prepare(start, config).await?,
+        false => Briefing::default(),
+    };
+    host.open(config, &ReceivedSnapshots::default(), briefing).await
+}
+
+/// The last pause for space.
+struct SpacePause {
+    ended: Instant,
+    length: Duration,
+}
+
+impl SpacePause {
+    /// Returns the length of the next one.
+    fn begin(&mut self) -> Duration {
+        self.length = next_space_pause(self.length, clock::since(self.ended));
+        self.ended = clock::now() + self.length;
+        self.length
+    }
+}
+
+/// The pause that follows the `last` one, which ended so long `ago`. Failures that follow each other closely get longer
+/// pauses.
+fn next_space_pause(last: Duration, ago: Duration) -> Duration {
+    let next = if ago < 2 * SPACE_PAUSE_MAX { 2 * last } else { Duration::ZERO };
+    next.clamp(SPACE_PAUSE, SPACE_PAUSE_MAX)
+}
+
+fn lacks_space(error: &StartError) -> bool {
+    match error {
+        StartError::Storage(error) => error.is_no_space(),
+        StartError::Wal(error) => error.is_disk_full(),
+        StartError::Io { source, .. } => {
+            matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_for_space_doubles_up_to_its_limit_and_is_short_again_after_a_quiet_time() {
+        let mut last = Duration::ZERO;
+        let pauses = [0, 0, 1, 0, 0, 0, 15, 16, 0].map(|seconds| {
+            last = next_space_pause(last, Duration::from_secs(seconds));
+            last.as_millis()
+        });
+        assert_eq!(pauses, [250, 500, 1000, 2000, 4000, 8000, 8000, 250, 500]);
+    }
+}

@@ -1,0 +1,237 @@
+//! Gives the [`Supervisor`] of a member real threads and ports, for the command and for the library.
+
+use std::cell::Cell;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use etched_datadir::error::StartError;
+use etched_member::start::bootstrap::MemberParts;
+use etched_member::start::standby::{self, Briefing, Start};
+use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
+use etched_member::state::config::Config;
+use etched_member::state::member::MemberState;
+use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
+use etched_member::state::repair::damage::{Damage, Finding, Kind};
+use etched_member::state::repair::files::RepairFiles;
+use etched_wal::disk::{Disk, RealDisk};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use super::{Extras, Running, join, start_on, until_stopping};
+use crate::listen::Ports;
+use crate::{chosen_ports, repair};
+
+/// The variable that is set when the program has started itself again after a panic.
+const AFTER_PANIC: &str = "ETCHED_AFTER_DAMAGE";
+
+/// A damaged leader keeps its ports closed for so long. The others then take it for dead, and replace it at once.
+const CLOSED_FOR: Duration = Duration::from_millis(200);
+
+/// The number of ENOSPC on Linux and macOS.
+const NO_SPACE: i32 = 28;
+
+/// The settings of the member that has this process to itself.
+static OWNER: OnceLock<Config> = OnceLock::new();
+
+/// What the owner of a member hears.
+pub(super) enum Progress<'p> {
+    Restarting,
+    Started(&'p Running),
+    Ready,
+}
+
+/// What a member keeps from one run to the next. All its functions block.
+pub(super) struct Process<F> {
+    pub(super) config: Config,
+    /// The first start waits for the other members only until then.
+    pub(super) deadline: Cell<Option<Instant>>,
+    extras: Extras,
+    runtime: Runtime,
+    ports: Ports,
+    stopped: watch::Receiver<bool>,
+    has_panicked: bool,
+    notify: F,
+}
+
+impl<F: Fn(Progress<'_>)> Process<F> {
+    /// Chooses the ports that `config` leaves to the system.
+    pub(super) fn new(
+        config: Config,
+        extras: Extras,
+        stopped: watch::Receiver<bool>,
+        notify: F,
+    ) -> std::io::Result<Self> {
+        let (runtime, ports, deadline) = (super::runtime()?, Ports::default(), Cell::new(None));
+        let config = {
+            let _inside = runtime.enter();
+            chosen_ports::choose(config, &ports)
+        };
+        Ok(Self { config, deadline, extras, runtime, ports, stopped, has_panicked: false, notify })
+    }
+
+    /// Lets [`report_damage_on_panic`] start this program again, for a repair.
+    pub(super) fn own_program(&mut self) {
+        OWNER.get_or_init(|| self.config.clone());
+        self.has_panicked = std::env::var_os(AFTER_PANIC).is_some();
+    }
+
+    /// Blocks until the member exits.
+    pub(super) fn live(self) -> Exit<Running> {
+        let (config, secret) = (self.config.clone(), self.extras.join_secret.clone());
+        let run = Supervisor::new(&self, RealDisk, config, secret, self.has_panicked).run();
+        let Poll::Ready(exit) =
+            Box::pin(run).as_mut().poll(&mut Context::from_waker(Waker::noop()))
+        else {
+            unreachable!("the futures of this host block until they are ready");
+        };
+        self.ports.release();
+        exit
+    }
+
+    async fn stop_requested(&self) {
+        // An error says that the owner is gone.
+        let _ = self.stopped.clone().wait_for(|stop| *stop).await;
+    }
+}
+
+impl<F: Fn(Progress<'_>)> Host for Process<F> {
+    type Disk = RealDisk;
+    type Member = Running;
+
+    async fn prepare(
+        &self,
+        start: &mut Start<'_, RealDisk>,
+        config: &Config,
+    ) -> Result<Briefing, StartError> {
+        let is_late = || self.deadline.get().is_some_and(|at| at < Instant::now());
+        repair::prepare(start, config, &self.ports, &|| self.is_cancelled() || is_late())
+    }
+
+    async fn open(
+        &self,
+        config: &Config,
+        received: &ReceivedSnapshots,
+        briefing: Briefing,
+    ) -> Result<Running, StartError> {
+        start_on(config.clone(), RealDisk, &self.ports, received, briefing, self.extras.clone())
+    }
+
+    async fn serve(&self, running: &mut Running) -> Arc<MemberState> {
+        self.deadline.set(None);
+        (self.notify)(Progress::Started(running));
+        let ready = || (self.notify)(Progress::Ready);
+        self.runtime.block_on(until_stopping(
+            &running.shared.lifecycle,
+            self.stop_requested(),
+            ready,
+        ));
+        Arc::clone(&running.shared)
+    }
+
+    fn stop(&self, mut running: Running, mode: StopMode) {
+        if mode != StopMode::Exit {
+            (self.notify)(Progress::Restarting);
+        }
+        match mode {
+            StopMode::Exit => {
+                // New clients are refused while the requests of the old ones drain.
+                self.ports.release();
+                running.stop();
+            }
+            StopMode::Restart => {
+                // Dropped at the end: the last spans are sent, but the next start does not wait for the collector.
+                let _spans = running.spans.take();
+                running.stop();
+            }
+            StopMode::Abort => stop_at_once(running, &self.ports),
+        }
+    }
+
+    async fn drive<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
+    async fn pause(&self, time: Duration) {
+        self.ports.release();
+        self.runtime
+            .block_on(async { _ = tokio::time::timeout(time, self.stop_requested()).await });
+    }
+
+    fn release_margin(&self, config: &Config) -> bool {
+        etched_storage::release_margin(&config.paths().margin())
+    }
+
+    fn is_cancelled(&self) -> bool {
+        *self.stopped.borrow()
+    }
+}
+
+/// Ends all answers at once. Then waits for the threads, so that none of them touches the files during the repair.
+fn stop_at_once(running: Running, ports: &Ports) {
+    let has_led = running.shared.is_leader();
+    ports.release();
+    running.abandon();
+    let Running { shared, network, peers, catch_up, flusher, raft_thread, .. } = running;
+    network.into_iter().chain([peers, catch_up, flusher, raft_thread]).for_each(join);
+    shared.join_threads();
+    if has_led {
+        std::thread::sleep(CLOSED_FOR);
+    }
+}
+
+/// The error of a start whose log could not be applied. Ends the threads that run already.
+pub(super) fn after_failed_replay<D: Disk>(
+    booted: MemberParts<D>,
+    flusher: JoinHandle<()>,
+    failure: impl Into<StartError>,
+) -> StartError {
+    let MemberParts { shared, raft_thread, .. } = booted;
+    drop(raft_thread);
+    shared.transport().inspect(|transport| transport.stop());
+    shared.stop_flusher();
+    join(flusher);
+    shared.join_threads();
+    match shared.store_damage() {
+        Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
+        None if shared.has_failed_for_space() => StartError::Io {
+            action: "write the log or the store".to_owned(),
+            source: std::io::Error::from_raw_os_error(NO_SPACE),
+        },
+        None => failure.into(),
+    }
+}
+
+/// If a damaged store's file causes a panic, prints one line about it and ends with exit code 1. A member of a cluster that
+/// [`run`](crate::run()) serves starts its program again instead, and repairs itself.
+///
+/// The release build aborts on a panic. Without this, the operator would only see a place in a library.
+pub fn report_damage_on_panic() {
+    let default = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let Some(reason) = etched_storage::panic_line(panic) else { return default(panic) };
+        let damage = Damage { kind: Kind::Store, reason };
+        let line = OWNER
+            .get()
+            .map_or_else(|| damage.reason.clone(), |config| execute_again(config, &damage));
+        tracing::error!(level = "fatal", error = line, "the server cannot go on");
+        std::process::exit(1);
+    }));
+}
+
+/// Returns only if there is no repair, with the line for the operator.
+fn execute_again(config: &Config, damage: &Damage) -> String {
+    let files = RepairFiles::new(RealDisk, config);
+    let (mut arguments, program) = (std::env::args_os(), std::env::current_exe());
+    if standby::can_wait(config, &files, &Finding::Damage(damage.clone()))
+        && let (Some(name), Ok(program)) = (arguments.next(), program)
+        && files.set_damage(damage).is_ok()
+    {
+        let error = Command::new(program).arg0(name).args(arguments).env(AFTER_PANIC, "1").exec();
+        return format!("{}; the next start repairs this member ({error})", damage.reason);
+    }
+    standby::advice(config, &files, damage)
+}
