@@ -56,6 +56,10 @@ async fn one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message) {
             link.metrics.sent_bytes.add(size);
         }
         Err(error) => {
+            // Behind a name, only the reader of a stream can confirm who has said that.
+            if matches!(error, Error::Removed) && url.host().parse::<std::net::IpAddr>().is_ok() {
+                link.local.raft.removed(link.id);
+            }
             link.failed(&url, NAME, "write", &error);
             link.local.raft.report_unreachable(link.id);
             link.metrics.sent_failures.add(1);
