@@ -279,6 +279,23 @@ tests:
         eval_time: 80m
         exp_samples: []
 
+  - name: one member waits, and only what the quota counts makes space low
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x30}
+      - {series: 'etched_member_state{job="etcd", instance="a", state="serving"}', values: 1x30}
+      - {series: 'etched_member_state{job="etcd", instance="b", state="waiting", reason="full_disk"}', values: 1x30}
+      - {series: 'etcd_server_quota_backend_bytes{job="etcd", instance="a"}', values: 100x30}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="etcd", instance="a"}', values: 106x30}
+      - {series: 'etched_quota_used_bytes{job="etcd", instance="a"}', values: 60x15 90x15}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="EtcdMemberNotServing", instance="b"}', value: 1}]
+      - expr: count(ALERTS{alertstate="firing", alertname="EtcdSpaceLow"})
+        eval_time: 30m
+        exp_samples: [{labels: '{}', value: 1}]
+
   - name: Prometheus does not know the cluster
     interval: 1m
     input_series:

@@ -33,6 +33,15 @@ groups:
             lost.
           runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
+      - alert: EtcdMemberNotServing
+        expr: max without (state, reason) (etched_member_state{state!="serving"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} runs, but does not serve.
+          description: The labels of etched_member_state give the reason, and the member's log says what to do.
+          runbook: docs/OPERATIONS.md#the-state-of-a-member
+
       - alert: EtcdMemberMissing
         expr: >-
           count by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"})
@@ -100,11 +109,12 @@ groups:
             faster one.
           runbook: docs/TROUBLESHOOTING.md#the-disk-is-slow
 
-      # How full is it? etcd compares the size of its whole file with the quota; etched, which has no go_info, only the
-      # bytes in use.
+      # How full is it? etcd compares the size of its whole file with the quota; etched, which has no go_info, only its
+      # data. For etched 0.1.1 and older, the bytes in use come nearest to that.
       - alert: EtcdSpaceLow
         expr: >-
-          ((etcd_mvcc_db_total_size_in_bytes and on (job, instance) go_info) or etcd_mvcc_db_total_size_in_use_in_bytes)
+          (etched_quota_used_bytes or (etcd_mvcc_db_total_size_in_bytes and on (job, instance) go_info)
+          or etcd_mvcc_db_total_size_in_use_in_bytes)
           / (etcd_server_quota_backend_bytes > 0) > 0.8
         for: 10m
         labels: {severity: warning}
@@ -147,7 +157,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Only {{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}.
-          description: When the disk is full, the cluster refuses writes. Make space, or enlarge the volume.
+          description: A member with a full disk stops serving. Make space, or enlarge the volume.
           runbook: docs/TROUBLESHOOTING.md#the-disk-is-full
 
       # `etchedutl backup run` reports this time. It stands still if the backup has ended. After a day without any report,

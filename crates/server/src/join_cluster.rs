@@ -30,6 +30,19 @@ pub(crate) fn warn_of_other_peer_urls(shared: &MemberState) {
     );
 }
 
+/// Warns if the flags name other members, but the data are those of a cluster that has always had only this one.
+pub(crate) fn warn_of_separate_cluster(shared: &MemberState) {
+    let (cluster, listed) = (shared.cluster(), shared.config.initial_cluster.len());
+    let is_alone = cluster.members.keys().eq([&shared.member_id]) && cluster.removed.is_empty();
+    if listed > 1 && is_alone && shared.is_leader() {
+        tracing::warn!(
+            "what-to-do" = "choose the machine whose data are to stay. For each other one in turn: stop it, run etcdctl member \
+                add at the first, move its data directory away, and start it with the settings that this command prints",
+            "--initial-cluster names {listed} members, but is ignored: this data directory is a cluster of its own"
+        );
+    }
+}
+
 /// Chooses the cluster of a member without data: a new one, or an existing one that it joins.
 ///
 /// # Errors

@@ -16,6 +16,9 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     family(text, "peer_repair_in_progress", "gauge", help, others);
     render_free_space(text, shared.disk_available_bytes());
     shared.lifecycle.phase().render(text);
+    let help = "The bytes of the store that count for its quota.";
+    Family::new(text, "etched_quota_used_bytes", "gauge", help)
+        .sample("", shared.quota_used_bytes());
     certificates(text, shared);
     clients(text, shared);
     let counts = shared.audit().map(etched_audit::Audit::counts);

@@ -44,6 +44,24 @@ use crate::state::repair::repair_state::RepairState;
 use crate::state::spans;
 use crate::state::store::Store;
 
+/// A read that its client cancels after this time counts as slow. etcd asks for the read index again then.
+const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
+
+/// Runs its function if a future is dropped before its end. Most clients give up before the server's timeout.
+struct OnCancel<F: Fn()>(F);
+
+impl<F: Fn()> OnCancel<F> {
+    const fn disarm(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl<F: Fn()> Drop for OnCancel<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
 /// What becomes of a request that is checked before its proposal.
 pub(super) enum Prepared {
     /// With `has_guard`, the outcome needs [`MemberState::remove_guard`].
@@ -200,7 +218,18 @@ impl MemberState {
     /// # Errors
     /// As [`Self::wait_for_linearizable_read`].
     pub async fn wait_for_raft_thread(&self) -> Result<(), Error> {
-        let answer = Box::pin(self.mailbox().read_index(self.config.request_timeout())).await;
+        // Boxed, because a single member's reads do not come here, and their futures should be small.
+        let answer = Box::pin(async {
+            let started = clock::now();
+            let cancelled = OnCancel(|| {
+                let is_slow = clock::since(started) >= SLOW_READ_INDEX;
+                self.metrics.slow_read_indexes.inc_by(is_slow.into());
+            });
+            let answer = self.mailbox().read_index(self.config.request_timeout()).await;
+            cancelled.disarm();
+            answer
+        })
+        .await;
         match answer {
             Ok(()) => {}
             Err(Error::Timeout) => self.metrics.slow_read_indexes.inc(),
@@ -277,6 +306,7 @@ impl MemberState {
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
         self.mailbox().send(Event::Propose { id, data, waiter });
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
+        let cancelled = OnCancel(|| self.metrics.proposals_failed.inc());
         let waited = match field {
             // Boxed for the same reason.
             Field::Compaction if is_physical(body) => {
@@ -284,6 +314,7 @@ impl MemberState {
             }
             _ => within(Some(deadline), receiver).await,
         };
+        cancelled.disarm();
         let mut outcome = self.proposal_outcome(waited, started);
         if is_guarded && let Ok(outcome) = &mut outcome {
             Self::remove_guard(outcome);
@@ -458,6 +489,11 @@ impl MemberState {
                 || self.store.flush.is_behind()
         };
         self.store.is_near_quota(cost) && (self.is_leader() || !catches_up())
+    }
+
+    /// The bytes that count for the quota.
+    pub fn quota_used_bytes(&self) -> u64 {
+        self.store.live_bytes()
     }
 
     /// Size of the store in bytes, and how much of it is in use.

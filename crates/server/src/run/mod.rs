@@ -318,6 +318,7 @@ pub(crate) fn start_on<D: Disk>(
         return Err(process::after_failed_replay(booted, flusher, failure));
     }
     join_cluster::warn_of_other_peer_urls(&shared);
+    join_cluster::warn_of_separate_cluster(&shared);
     let MemberParts { raft_thread, catch_up, .. } = booted;
     let catch_up =
         spawn_vital("watch-catch-up", &shared, |shared| watch_catch_up::run(catch_up, shared));
