@@ -25,7 +25,8 @@ func damageFile(t *testing.T, server *Server, mark []byte) {
 	data, err := io.ReadAll(file)
 	require.NoError(t, err)
 	require.True(t, bytes.Contains(data, mark))
-	for at := bytes.Index(data, mark); at >= 0; at = bytes.Index(data, mark) {
+	for at := 0; bytes.Contains(data[at:], mark); {
+		at += bytes.Index(data[at:], mark)
 		data[at] ^= 1
 		_, err := file.WriteAt(data[at:at+1], int64(at))
 		require.NoError(t, err)

@@ -90,10 +90,15 @@ func TestTheStoreIsCheckedAfterAStartAndAReadOfLaterDamageEndsTheServer(t *testi
 	t.Parallel()
 	server := Start(t, Etched)
 	kv, mark := pb.NewKVClient(server.Dial(t)), []byte("a value to find")
-	_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("key"), Value: mark})
-	require.NoError(t, err)
-	// More than the cache holds.
-	require.Equal(t, 700, fillUp(t.Context(), t, kv, 700))
+	// A miss in redb's cache evicts only from its own stripe, so any one page can stay cached for good. All values are
+	// damaged, and they are more than the cache holds.
+	value := make([]byte, 100_000)
+	for number := range 400 {
+		_, _ = rand.Read(value)
+		copy(value, mark)
+		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: fmt.Append(nil, number), Value: value})
+		require.NoError(t, err)
+	}
 	server.Stop(t)
 	server.Restart(t)
 	Within(t, time.Minute, "the end of the check", func() bool {
