@@ -1,6 +1,10 @@
 //! Keeps the lines about failures, so that they stand at the end of the output too: a long record may be
 //! cut, and then its end must say what failed.
 
+use std::collections::VecDeque;
+
+/// How many lines of a report are shown at once.
+const SHOWN_EACH: usize = 60;
 /// How many lines are kept from a report on, with its first.
 const LINES_EACH: usize = 12;
 /// How many lines are kept for one stage.
@@ -10,19 +14,30 @@ const LINES_AT_MOST: usize = 100;
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     kept: Vec<String>,
-    /// How many of the next lines belong to the last report.
-    rest: usize,
+    /// How many lines have come since the last report began.
+    since_report: Option<usize>,
+    last_lines: VecDeque<String>,
 }
 
 impl Failures {
-    pub(super) fn line(&mut self, line: &str) {
-        if is_report(line) {
-            self.rest = LINES_EACH;
-        }
-        if self.rest > 0 && self.kept.len() < LINES_AT_MOST {
-            self.rest -= 1;
+    /// Returns whether the line belongs to a report.
+    pub(super) fn line(&mut self, line: &str) -> bool {
+        self.since_report =
+            if is_report(line) { Some(0) } else { self.since_report.map(|lines| lines + 1) };
+        let is_within = |most| self.since_report.is_some_and(|lines| lines < most);
+        if is_within(LINES_EACH) && self.kept.len() < LINES_AT_MOST {
             self.kept.push(line.to_owned());
         }
+        if self.last_lines.len() == SHOWN_EACH {
+            self.last_lines.pop_front();
+        }
+        self.last_lines.push_back(line.to_owned());
+        is_within(SHOWN_EACH)
+    }
+
+    /// The end of a command's output, which is all there is if it fails without a report.
+    pub(super) fn take_last_lines(&mut self) -> String {
+        Vec::from(std::mem::take(&mut self.last_lines)).join("\n")
     }
 
     pub(super) fn lines(&self) -> &[String] {
@@ -43,7 +58,7 @@ mod tests {
 
     fn kept(lines: &[&str]) -> Vec<String> {
         let mut failures = Failures::default();
-        lines.iter().for_each(|line| failures.line(line));
+        lines.iter().for_each(|line| _ = failures.line(line));
         failures.lines().to_vec()
     }
 

@@ -1,12 +1,13 @@
 //! Runs the commands of stages. Lanes run side by side; the stages of a lane run one after the other.
 //!
 //! ```text
-//! lane ──> stage ──> command ──> line ──┬──> output, with the name of the stage if other lanes run too
+//! lane ──> stage ──> command ──> line ──┬──> output
 //!                                       ├──> Tally
 //!                                       ├──> Skips
 //!                                       └──> Failures
 //! ```
 
+use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, PipeReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 use super::failures::Failures;
 use super::skips::{Allowed, Skip, Skips};
 use super::tally::{Tally, Totals};
+use super::{output, stalls};
 
 /// The commands of one stage.
 pub(super) struct Job {
@@ -28,6 +30,8 @@ pub(super) struct Outcome {
     pub(super) name: &'static str,
     pub(super) totals: Totals,
     pub(super) failures: Failures,
+    /// For each command that has failed: the stalls of the machine, and how to repeat it.
+    pub(super) hints: Vec<String>,
     pub(super) skips: Vec<Skip>,
     pub(super) spent: Duration,
     pub(super) processor: Duration,
@@ -36,8 +40,7 @@ pub(super) struct Outcome {
 /// Runs the lanes, and gives the outcomes in the order of the lanes.
 pub(super) fn run(mut lanes: Vec<Vec<Job>>) -> Vec<Outcome> {
     lanes.retain(|lane| !lane.is_empty());
-    let alone = lanes.len() == 1;
-    let run_lane = |lane: Vec<Job>| lane.into_iter().map(|job| job.run(alone)).collect::<Vec<_>>();
+    let run_lane = |lane: Vec<Job>| lane.into_iter().map(Job::run).collect::<Vec<_>>();
     std::thread::scope(|scope| {
         let running: Vec<_> =
             lanes.into_iter().map(|lane| scope.spawn(move || run_lane(lane))).collect();
@@ -46,53 +49,65 @@ pub(super) fn run(mut lanes: Vec<Vec<Job>>) -> Vec<Outcome> {
 }
 
 impl Job {
-    fn run(self, alone: bool) -> Outcome {
+    fn run(self) -> Outcome {
         let name = self.name;
-        println!("\n== {name}");
-        let label = if alone { String::new() } else { format!("{name:8}| ") };
         let mut outcome = Outcome { name, ..Outcome::default() };
         for command in self.commands {
-            outcome.count(command, self.allowed, &label);
+            let (failed, repetition) = (outcome.totals.failed, repetition(&command));
+            let ((), stalls) = stalls::during(|| outcome.count(command, self.allowed));
+            if outcome.totals.failed > failed {
+                outcome.hints.push(format!("the longest stall of the machine: {stalls}"));
+                outcome.hints.push(format!("to repeat it: {repetition}"));
+            }
         }
-        println!("== {name}: {} failed, {} s", outcome.totals.failed, outcome.spent.as_secs());
+        output::line(
+            name,
+            &format!("== {} failed, {} s", outcome.totals.failed, outcome.spent.as_secs()),
+            true,
+        );
         outcome
     }
 }
 
 impl Outcome {
-    /// Runs a command, lets its output through, and counts what it says. A command that fails without
-    /// counting a failure is one failure. So is each skipped test that is not allowed.
-    fn count(&mut self, command: Command, allowed: Allowed, label: &str) {
+    /// Runs a command, and counts what it says. A command that fails without counting a failure is one failure. So is
+    /// each skipped test that is not allowed.
+    fn count(&mut self, command: Command, allowed: Allowed) {
         let (shown, began) = (shown(&command), Instant::now());
-        println!("{label}-- {shown}");
-        let (mut child, output) = match start(command, label) {
+        output::line(self.name, &format!("-- {shown}"), true);
+        let (mut child, pipe) = match start(command) {
             Ok(started) => started,
-            Err(error) => return self.fail(label, &format!("{shown}: {error}")),
+            Err(error) => return self.fail(&format!("{shown}: {error}")),
         };
-        let totals = self.read(output, allowed, label);
+        let totals = self.read(pipe, allowed);
         let processor = processor_time(&child).unwrap_or_default();
+        let last_lines = self.failures.take_last_lines();
         if !child.wait().is_ok_and(|status| status.success()) && totals.failed == 0 {
-            self.fail(label, &shown);
+            self.fail(&format!("{shown}\n{last_lines}"));
         }
         let spent = began.elapsed();
-        println!("{label}-- {spent:.1?}, processor time {processor:.1?}, for {shown}");
+        output::line(
+            self.name,
+            &format!("-- {spent:.1?}, processor time {processor:.1?}, for {shown}"),
+            false,
+        );
         self.totals = self.totals.plus(totals);
         self.spent += spent;
         self.processor += processor;
     }
 
     /// Reads all output of a command, and returns the command's own totals.
-    fn read(&mut self, output: PipeReader, allowed: Allowed, label: &str) -> Totals {
+    fn read(&mut self, pipe: PipeReader, allowed: Allowed) -> Totals {
         let (mut tally, mut skips, mut named) = (Tally::default(), Skips::default(), 0);
-        for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+        for line in BufReader::new(pipe).split(b'\n').map_while(Result::ok) {
             let text = String::from_utf8_lossy(&line);
             let text = text.trim_end();
-            println!("{label}{text}");
+            // `compat-tests/run` reports the end of each part in this way.
+            output::line(self.name, text, self.failures.line(text) || text.starts_with("-- "));
             tally.line(text);
-            self.failures.line(text);
             if let Some(skip) = skips.line(text) {
                 if let Some(objection) = allowed.objection(&skip) {
-                    self.fail(label, &objection);
+                    self.fail(&objection);
                 }
                 self.skips.push(skip);
                 named += 1;
@@ -100,14 +115,14 @@ impl Outcome {
         }
         // The runner of etcd's suite prints no names. It fails by itself for a case that its lists do not name.
         if !self.name.starts_with("common") && tally.totals().skipped > named {
-            self.fail(label, "a test without a name was skipped");
+            self.fail("a test without a name was skipped");
         }
         tally.totals()
     }
 
-    fn fail(&mut self, label: &str, what: &str) {
+    fn fail(&mut self, what: &str) {
         let text = format!("FAIL {what}");
-        println!("{label}{text}");
+        output::line(self.name, &text, true);
         self.failures.line(&text);
         self.totals.failed += 1;
     }
@@ -122,16 +137,28 @@ fn processor_time(child: &Child) -> Option<Duration> {
     Some(Duration::from_millis(10 * ticks?))
 }
 
-/// Starts a command. Its errors go the same way as its output if both need a label; otherwise they go to the terminal,
-/// where cargo colours them.
-fn start(mut command: Command, label: &str) -> std::io::Result<(Child, PipeReader)> {
+/// Starts a command. Its errors go the same way as its output.
+fn start(mut command: Command) -> std::io::Result<(Child, PipeReader)> {
     let (output, input) = std::io::pipe()?;
-    if !label.is_empty() {
-        command.stderr(input.try_clone()?);
-    }
+    command.stderr(input.try_clone()?);
     // The pipe ends only when `command`, which holds our ends of it, is dropped.
     let child = command.stdin(Stdio::null()).stdout(input).spawn()?;
     Ok((child, output))
+}
+
+/// A line for a shell that runs the command with its directory and its variables.
+fn repetition(command: &Command) -> String {
+    let quote = |word: &OsStr| format!("'{}'", word.to_string_lossy().replace('\'', r"'\''"));
+    let directory =
+        command.get_current_dir().map(|path| format!("cd {} &&", quote(path.as_os_str())));
+    let variables = command
+        .get_envs()
+        .filter_map(|(name, value)| Some(format!("{}={}", name.display(), quote(value?))));
+    let words = std::iter::once(command.get_program()).chain(command.get_args()).map(quote);
+    format!(
+        "({})",
+        directory.into_iter().chain(variables).chain(words).collect::<Vec<_>>().join(" ")
+    )
 }
 
 fn shown(command: &Command) -> String {
@@ -152,12 +179,24 @@ mod tests {
     }
 
     fn count(command: Command) -> Totals {
-        Job { name: "compat", commands: vec![command], allowed: STRICT }.run(true).totals
+        Job { name: "compat", commands: vec![command], allowed: STRICT }.run().totals
     }
 
     #[test]
     fn a_command_that_fails_silently_is_one_failure() {
         assert_eq!(count(shell("exit 3")), Totals { failed: 1, ..Totals::default() });
+    }
+
+    #[test]
+    fn a_failure_comes_with_its_last_words_the_stalls_and_a_command_that_repeats_it() {
+        let mut command = shell(r#"echo "it's $WORD in $PWD"; exit 3"#);
+        command.env("WORD", "a b").current_dir("/");
+        let outcome = Job { name: "compat", commands: vec![command], allowed: STRICT }.run();
+        assert!(outcome.failures.lines()[0].ends_with("it's a b in /"));
+        assert!(outcome.hints[0].contains("a sync took"));
+        let again =
+            shell(outcome.hints[1].strip_prefix("to repeat it: ").unwrap()).output().unwrap();
+        assert_eq!((again.status.code(), &again.stdout[..]), (Some(3), &b"it's a b in /\n"[..]));
     }
 
     #[test]

@@ -14,8 +14,10 @@
 
 mod failures;
 mod lanes;
+mod output;
 mod skips;
 mod stages;
+mod stalls;
 mod summary;
 mod tally;
 
@@ -52,6 +54,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
         arguments.iter().map(String::as_str).partition(|word| *word == "--strict");
     let chosen = choose(&names)?;
     tools::require(&[&tools::CC, &tools::GIT, &tools::GO, &tools::PYTHON, &tools::UTIL_LINUX])?;
+    output::open()?;
+    println!("all output goes to {}", output::path().display());
     let began = Instant::now();
     let outcomes = run_stages(&chosen, !strict.is_empty());
     let is_left = |stage: &&Stage| outcomes.iter().all(|outcome| outcome.name != stage.name);

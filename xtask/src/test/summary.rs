@@ -1,4 +1,4 @@
-//! The last lines of `cargo xtask test`: the failures again, what was not tested, the times, and the sum.
+//! The last lines of `cargo xtask test`: what was not tested, the failures again, the times, and the sum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use super::tally::Totals;
 
 /// Prints the summary, and returns the sum. `left` names the stages that did not run.
 pub(super) fn print(outcomes: &[Outcome], left: &[&str], spent: Duration) -> Totals {
-    for outcome in outcomes.iter().filter(|outcome| outcome.totals.failed > 0) {
-        println!("\n== failures in {}", outcome.name);
-        outcome.failures.lines().iter().for_each(|line| println!("{line}"));
-    }
     print_untested(outcomes);
     if !left.is_empty() {
         println!("\n== stages of `cargo xtask test all` that did not run: {}", left.join(", "));
+    }
+    for outcome in outcomes.iter().filter(|outcome| outcome.totals.failed > 0) {
+        println!("\n== failures in {}", outcome.name);
+        outcome.failures.lines().iter().chain(&outcome.hints).for_each(|line| println!("{line}"));
     }
     println!("\nstage         passed   failed  skipped     time  processor time");
     for outcome in outcomes {
