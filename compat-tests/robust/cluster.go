@@ -15,6 +15,7 @@ import (
 
 	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/relay"
+	"etched.local/compat-tests/robust/promises"
 )
 
 // cluster is the members of one round, behind proxies.
@@ -25,6 +26,10 @@ type cluster struct {
 	network  *relay.Network
 	history  *history
 	names    *harness.Names
+	pool     pool
+	promises *promises.Clients
+	// keepsKinds is whether the kinds are different programs, and no member becomes the other kind.
+	keepsKinds bool
 
 	mu      sync.Mutex
 	members []*member
@@ -41,6 +46,7 @@ type cluster struct {
 // startCluster starts a member of each of these kinds and waits until all serve.
 func startCluster(all programs, dir string, h *history, p plan) (*cluster, error) {
 	c := &cluster{programs: all, dir: dir, plan: p, history: h, network: relay.NewNetwork(p.RoundTrip), disks: p.disks()}
+	c.keepsKinds = all.under != all.beside && !p.changesKinds()
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -50,6 +56,11 @@ func startCluster(all programs, dir string, h *history, p plan) (*cluster, error
 			return c, err
 		}
 		c.members = append(c.members, m)
+	}
+	if p.Pool {
+		if err := c.openPool(); err != nil {
+			return c, err
+		}
 	}
 	if p.Names {
 		if err := c.giveNames(); err != nil {
@@ -80,16 +91,21 @@ func (c *cluster) prepare(k kind) (*member, error) {
 	return m, err
 }
 
-func (c *cluster) configure(m *member, existing string) {
+// initial is the value of --initial-cluster.
+func (c *cluster) initial() string {
 	var initial []string
 	for _, other := range c.members {
 		initial = append(initial, other.name+"="+other.advertised())
 	}
+	return strings.Join(initial, ",")
+}
+
+func (c *cluster) configure(m *member, existing string) {
 	m.flags = append([]string{
 		"--name", m.name, "--data-dir", m.data(),
 		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client,
 		"--listen-peer-urls", "http://" + m.peer, "--initial-advertise-peer-urls", m.advertised(),
-		"--initial-cluster", strings.Join(initial, ","), "--initial-cluster-state", existing,
+		"--initial-cluster", c.initial(), "--initial-cluster-state", existing,
 	}, c.plan.allFlags()...)
 	if c.plan.Names {
 		m.flags = append(m.flags, "--listen-peer-urls", "https://"+m.peer, "--peer-client-cert-auth",

@@ -111,8 +111,8 @@ func upkeepFaults() []fault {
 	}
 }
 
-// compact up to the newest revision, or not quite.
-func compact(ctx context.Context, _ *cluster, m *member, rng *rand.Rand) {
+// compact up to the newest revision, or not quite. Other watchers may lose revisions by it, but the witness must not.
+func compact(ctx context.Context, c *cluster, m *member, rng *rand.Rand) {
 	answer, err := m.kv.Get(ctx, keysFrom)
 	if err != nil {
 		return
@@ -121,7 +121,7 @@ func compact(ctx context.Context, _ *cluster, m *member, rng *rand.Rand) {
 	if rng.Intn(2) == 0 {
 		options = append(options, clientv3.WithCompactPhysical())
 	}
-	if to := answer.Header.Revision - rng.Int63n(2)*rng.Int63n(50); to > 0 {
+	if to := answer.Header.Revision - rng.Int63n(2)*rng.Int63n(50); to > 0 && c.awaitWitness(ctx, to) == nil {
 		_, _ = m.kv.Compact(ctx, to, options...)
 	}
 }

@@ -152,7 +152,7 @@ func (r response) String() string {
 		return "no such lease"
 	}
 	text := fmt.Sprintf("%v", r.KVs)
-	if r.Inner != nil {
+	if r.Inner != nil || r.Succeeded {
 		text = fmt.Sprintf("%v %v", r.Succeeded, r.Inner)
 	}
 	if r.Revision != 0 {

@@ -11,11 +11,14 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
+
+	"etched.local/compat-tests/robust/promises"
 )
 
 // result is what one round came to.
 type result struct {
 	operations, unknown, oldReads, events int
+	holds, renewals, attempts             int
 	// elections are terms after the first with several members, snapshots those that members received.
 	elections, snapshots int
 	revision             int64
@@ -33,6 +36,8 @@ type kept struct {
 	// Failures and Restarts are for rounds that ask for the reason of each failure.
 	Failures []failure `json:",omitempty"`
 	Restarts []restart `json:",omitempty"`
+	Promises promises.Record
+	Attempts []attempt `json:",omitempty"`
 
 	// info is of the check, for the picture.
 	info    *porcupine.LinearizationInfo
@@ -50,8 +55,15 @@ func (k *kept) watches() []*watch {
 	return all
 }
 
-// check holds everything that was seen against the model; it gives the first thing that is wrong.
+// check returns the first violation that each checker finds.
 func (k *kept) check() (result, error) {
+	found, err := k.checkModel()
+	found.holds, found.renewals, found.attempts = len(k.Promises.Holds), len(k.Promises.Renewals), len(k.Attempts)
+	return found, errors.Join(k.Promises.Check(), validateRights(k.Attempts), err)
+}
+
+// checkModel holds operations and watches against the model; it gives the first thing that is wrong.
+func (k *kept) checkModel() (result, error) {
 	began := time.Now()
 	found := result{operations: len(k.Operations)}
 	terms := map[uint64]bool{}
@@ -76,8 +88,12 @@ func (k *kept) check() (result, error) {
 	if err != nil {
 		return found, err
 	}
-	k.checker = newChecker(seen, k.Operations)
-	verdict, info, order := linearized(k.checker, k.Operations, checkLimit)
+	if err := validateFresh(k.Operations); err != nil {
+		return found, err
+	}
+	all := withOutside(seen, k.Operations, k.Promises.Changes)
+	k.checker = newChecker(seen, all)
+	verdict, info, order := linearized(k.checker, all, checkLimit)
 	k.info = &info
 	found.checking = time.Since(began)
 	if verdict != porcupine.Ok {

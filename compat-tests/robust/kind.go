@@ -32,6 +32,8 @@ type programs struct {
 	under, beside, tool string
 	// clock is the library that gives a member a wall clock of its own.
 	clock string
+	// python is an interpreter that has etcd3.
+	python string
 }
 
 func (p programs) of(k kind) string {

@@ -2,7 +2,7 @@
 // that what they saw can be explained: by one order of all operations (linearizability, by Porcupine), with every
 // watch told exactly what happened. Members are etched, etcd or both, and become each other.
 //
-//	robust [-server PATH] [-etcd PATH] [-etchedutl PATH] [-minutes N] [-seed N [-rounds 1]] [-only FAULT] [-kept FOLDER] [-all]
+//	robust [-server PATH] [-etcd PATH] [-etchedutl PATH] [-python PATH] [-minutes N] [-seed N [-rounds 1]] [-only FAULT] [-kept FOLDER] [-all]
 //	robust -check history.json
 //
 // A round is a cluster of its own, from its seed: the number of members, their flags, the faults, what clients do. When
@@ -11,7 +11,11 @@
 // by chance begins with one, plays the migration of a cluster from etcd to etched and back.
 //
 // The members of some rounds are up to 600 ms of round trip apart. One round in six checks progress: see progress.go.
-// One in twelve has host names, a faulty name server and renewals of certificates: see names.go.
+// One in twelve has host names, a faulty name server and renewals of certificates: see names.go. In another one,
+// addresses pass between members and to a second cluster: see pool.go.
+//
+// Each round also has clients of locks, elections and leases: see package promises. With users, rights are revoked and
+// then tried: see rights.go.
 //
 // Disks are made slow or hung for the log, the store or both, and failing or full. For that this program needs root
 // (CAP_SYS_ADMIN) and Linux 5.19; without them it leaves out those rounds and counts them as skipped. Only syncs wait:
@@ -51,7 +55,8 @@ func main() {
 	flag.StringVar(&s.programs.under, "server", os.Getenv("ETCHED_BIN"), "the program under test")
 	flag.StringVar(&s.programs.beside, "etcd", os.Getenv("ETCD_BIN"), "real etcd, for members of the other kind")
 	flag.StringVar(&s.programs.tool, "etchedutl", os.Getenv("ETCHEDUTL_BIN"), "what makes etched's data etcd's")
-	flag.StringVar(&s.only, "only", "", "this fault only, by its name; or progress, or names")
+	flag.StringVar(&s.programs.python, "python", os.Getenv("ETCD3_PYTHON"), "an interpreter that has etcd3, for its lock")
+	flag.StringVar(&s.only, "only", "", "this fault only, by its name; or progress, names or pool")
 	flag.StringVar(&s.kept, "kept", "robust-kept", "where rounds have their folders; those of failed ones stay")
 	flag.BoolVar(&s.all, "all", false, "keep the folders of rounds that passed too")
 	flag.Float64Var(&s.minutes, "minutes", 5, "no round begins later than this")
@@ -67,7 +72,7 @@ func main() {
 		}
 		return
 	}
-	if s.only != "" && s.only != progress && s.only != withNames && !slices.ContainsFunc(faults(), func(f fault) bool { return f.name == s.only }) {
+	if !slices.Contains([]string{"", progress, withNames, withPool}, s.only) && !slices.ContainsFunc(faults(), func(f fault) bool { return f.name == s.only }) {
 		fmt.Printf("no fault is called %q; there are:\n", s.only)
 		for _, f := range faults() {
 			fmt.Println(" ", f.name)
@@ -116,6 +121,10 @@ func (s *settings) run() bool {
 	began := time.Now()
 	end := began.Add(time.Duration(s.minutes * float64(time.Minute)))
 	var all totals
+	if s.programs.python == "" {
+		all.skipped++
+		fmt.Println("SKIP the lock of Python: [needs $ETCD3_PYTHON]")
+	}
 	var running sync.WaitGroup
 	next := make(chan int64)
 	for range s.parallel {
@@ -145,7 +154,7 @@ func (s *settings) round(seed int64, all *totals) {
 	p := newPlan(seed, s.only)
 	// A follower of etcd renews one lease in each round trip.
 	isEtcd := s.programs.under == s.programs.beside
-	if s.noDisks != nil && (p.disks() || p.Names) || isEtcd && (p.Progress != nil || p.Names) {
+	if s.noDisks != nil && (p.disks() || p.ownNetwork()) || isEtcd && (p.Progress != nil || p.ownNetwork()) {
 		all.mu.Lock()
 		defer all.mu.Unlock()
 		all.skipped++
@@ -154,7 +163,7 @@ func (s *settings) round(seed int64, all *totals) {
 		}
 		return
 	}
-	if p.Names && !harness.HasOwnNetwork() {
+	if p.ownNetwork() && !harness.HasOwnNetwork() {
 		s.roundInOwnNetwork(seed, all)
 		return
 	}
@@ -180,8 +189,8 @@ func (s *settings) round(seed int64, all *totals) {
 	all.sum.events += found.events
 	all.sum.elections += found.elections
 	all.sum.snapshots += found.snapshots
-	fmt.Printf("%s seed %d: %v; %d operations (%d open), revision %d, %d events, checked in %.2f s; %.1f s\n",
-		word, seed, p, found.operations, found.unknown, found.revision, found.events,
+	fmt.Printf("%s seed %d: %v; %d operations (%d open), revision %d, %d events, %d locks, %d renewals, %d revoked rights, checked in %.2f s; %.1f s\n",
+		word, seed, p, found.operations, found.unknown, found.revision, found.events, found.holds, found.renewals, found.attempts,
 		found.checking.Seconds(), time.Since(began).Seconds())
 	if p.Calm {
 		fmt.Printf("     %s\n     %v\n", strings.Join(found.said, "\n     "), found.account)

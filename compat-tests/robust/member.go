@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -34,6 +35,10 @@ type member struct {
 	id           atomic.Uint64
 	// kv is the client that manages the cluster, load is the one that the tested clients share.
 	kv, load *clientv3.Client
+	// anonymous has no user. Its calls bring their own tokens.
+	anonymous *clientv3.Client
+	// wrapper is a command that runs the program.
+	wrapper []string
 
 	mu     sync.Mutex
 	kind   kind
@@ -65,12 +70,18 @@ func newMember(n *relay.Network, dir, name string, k kind, p plan) (*member, err
 	if m.kv, err = connect(p.as(root), m.client); err != nil {
 		return nil, err
 	}
+	if m.anonymous, err = connect(nobody, m.client); err != nil {
+		return nil, err
+	}
 	m.load, err = connect(p.as(ordinary), m.client)
 	return m, err
 }
 
 // advertised is the peer URL by which others reach the member.
 func (m *member) advertised() string {
+	if m.plan.Pool {
+		return fmt.Sprintf("http://%s%s:%d", m.name, domain, poolPort)
+	}
 	if m.plan.Names {
 		return "https://" + strings.Replace(m.proxy.Address, "127.0.0.1", m.name+domain, 1)
 	}
@@ -120,7 +131,8 @@ func (m *member) launch(all programs) error {
 		return err
 	}
 	defer log.Close()
-	cmd := exec.Command(all.of(m.kind), flagsOf(m.kind, m.flags)...)
+	command := slices.Concat(m.wrapper, []string{all.of(m.kind)}, flagsOf(m.kind, m.flags))
+	cmd := exec.Command(command[0], command[1:]...)
 	if all.clock != "" {
 		cmd.Env = append(os.Environ(), "LD_PRELOAD="+all.clock, "CLOCK_SHIFT="+m.clock())
 	}
@@ -206,6 +218,7 @@ func (m *member) close() {
 	m.releasePorts()
 	m.kv.Close()
 	m.load.Close()
+	m.anonymous.Close()
 }
 
 // status is nil when the member does not answer soon.

@@ -46,7 +46,7 @@ type compare struct {
 
 // request is what a client asked for.
 type request struct {
-	// Kind is put, get, delete, txn, grant, renew, revoke, expire or end.
+	// Kind is put, get, delete, txn, grant, renew, revoke, expire, outside or end.
 	Kind     string
 	Key      string    `json:",omitempty"`
 	End      string    `json:",omitempty"`
@@ -104,10 +104,12 @@ func (s *state) sealed() *state {
 type change struct {
 	state
 	events []event
+	// before has the keys that comparisons see, also nested ones.
+	before map[string]kv
 }
 
 func (s *state) begin() *change {
-	return &change{state: state{rev: s.rev, keys: maps.Clone(s.keys), leases: maps.Clone(s.leases), ended: s.ended}}
+	return &change{state: state{rev: s.rev, keys: maps.Clone(s.keys), leases: maps.Clone(s.leases), ended: s.ended}, before: s.keys}
 }
 
 func (c *change) finish() *state {
@@ -160,7 +162,7 @@ func (c *change) attached(lease int64) []kv {
 }
 
 func (c *change) holds(one compare) bool {
-	found, was := c.keys[one.Key]
+	found, was := c.before[one.Key]
 	if one.ByValue {
 		return was && found.Value == one.Value
 	}
@@ -200,6 +202,8 @@ func (c *change) do(r request) response {
 		}
 		delete(c.leases, r.Lease)
 		c.delete(c.attached(r.Lease))
+	case "outside":
+		c.rev++
 	case "end":
 		c.ended = true
 	}
@@ -257,6 +261,10 @@ func newChecker(seen truth, history []operation) *checker {
 func (c *checker) step(s *state, r request, told response) (bool, *state) {
 	if told.Unknown {
 		return c.unknown(s, r)
+	}
+	// Most steps of the search fail here, before they have made a state.
+	if told.Revision != 0 && told.Revision != s.rev && told.Revision != s.rev+1 {
+		return false, s
 	}
 	next := s.begin()
 	answer := next.do(r)

@@ -33,6 +33,8 @@ type plan struct {
 	Progress *condition `json:",omitempty"`
 	// Names is whether members have host names and peer certificates: see names.go.
 	Names bool `json:",omitempty"`
+	// Pool is whether members get their addresses from a pool: see pool.go.
+	Pool bool `json:",omitempty"`
 	// Users is whether clients have to say who they are.
 	Users bool `json:",omitempty"`
 	// Calm is a round in which members restart and nothing else disturbs: each call that fails is asked for its reason.
@@ -44,6 +46,9 @@ const migrationEvery = 25
 
 // One seed of so many is a round of progress, and one of so many others has distance between its members.
 const progressEvery, distantEvery = 6, 5
+
+// One seed of so many has users in any case, so that the gate revokes rights while a member of etched is cut off.
+const usersEvery = 22
 
 // roundTrip is up to 600 ms. The longest is common, because it is where timeouts end.
 func roundTrip(rng *rand.Rand) time.Duration {
@@ -90,7 +95,10 @@ func newPlan(seed int64, only string) plan {
 	if only == withNames || only == "" && seed >= firstWithNames && (seed-firstWithNames)%namesEvery == 0 {
 		return namesPlan(seed, rng)
 	}
-	p := plan{Seed: seed, Kinds: kinds(rng), Flags: flags(rng), Users: rng.Intn(4) == 0}
+	if only == withPool || only == "" && seed%poolEvery == firstWithPool && !beside35 {
+		return poolPlan(seed, rng)
+	}
+	p := plan{Seed: seed, Kinds: kinds(rng), Flags: flags(rng), Users: rng.Intn(4) == 0 || seed%usersEvery == 0}
 	var fit []fault
 	for _, f := range faults() {
 		// Only members of etched repair each other.
@@ -162,7 +170,7 @@ func besides(members int) []fault {
 }
 
 func named(name string) fault {
-	all := slices.Concat(faults(), nameServerFaults, certificateFaults)
+	all := slices.Concat(faults(), nameServerFaults, certificateFaults, poolFaults())
 	return all[slices.IndexFunc(all, func(f fault) bool { return f.name == name })]
 }
 
@@ -200,6 +208,9 @@ func (p plan) direct() bool {
 	}
 	return p.RoundTrip == 0 && p.Progress == nil && !p.Names && !slices.ContainsFunc(p.Faults, ofNetwork)
 }
+
+// ownNetwork is whether the round needs a network and a name server of its own.
+func (p plan) ownNetwork() bool { return p.Names || p.Pool }
 
 // disks is whether some fault needs members with disks of their own.
 func (p plan) disks() bool {

@@ -20,12 +20,13 @@ type round struct {
 	history  *history
 	watchers []*watcher
 	stalls   stalls
+	attempts []attempt
 }
 
 // kept is what was seen in the round.
 func (r *round) kept() *kept {
 	k := &kept{Plan: r.plan, Operations: r.history.all, Watches: map[string][]*watch{},
-		Failures: r.history.failures, Restarts: r.history.restarts}
+		Failures: r.history.failures, Restarts: r.history.restarts, Attempts: r.attempts}
 	for at, w := range r.watchers {
 		k.Watches[fmt.Sprintf("%03d %s", at, w.name)] = w.watches()
 	}
@@ -45,8 +46,11 @@ func runRound(all programs, dir string, p plan, keepAll bool) (result, error) {
 	if err != nil {
 		return result{}, fmt.Errorf("start: %w", err)
 	}
+	r.cluster.startPromises()
 	failures := r.play()
 	seen := r.kept()
+	seen.Promises, err = r.closePromises()
+	failures = append(failures, err)
 	found, err := seen.check()
 	found.said, found.snapshots = r.cluster.said, r.cluster.snapshots()
 	failures = append(failures, err)
@@ -79,6 +83,10 @@ func (r *round) play() []error {
 			rng: rand.New(rand.NewSource(r.plan.Seed + int64(lane)))}
 		workers.Go(func() { w.run(working) })
 	}
+	// A change of users makes other calls fail, and a calm round has no excuse for that.
+	if r.plan.Users && !r.plan.Calm {
+		workers.Go(func() { r.attempts = r.cluster.revokeRights(working) })
+	}
 	if r.plan.Progress != nil {
 		err = r.checkProgress()
 	} else if r.plan.Names {
@@ -88,6 +96,10 @@ func (r *round) play() []error {
 	}
 	endWork()
 	workers.Wait()
+	if err == nil {
+		err = r.cluster.awaitWinners()
+	}
+	r.cluster.promises.Stop()
 	if err != nil {
 		return []error{err}
 	}

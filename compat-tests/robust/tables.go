@@ -44,8 +44,7 @@ func (c *cluster) sameTables() error {
 	})
 }
 
-// tables are the rows in a snapshot of this member, by table and key.
-func (c *cluster) tables(ctx context.Context, m *member) (map[string]string, error) {
+func (m *member) snapshot(ctx context.Context) ([]byte, error) {
 	snapshot, err := pb.NewMaintenanceClient(m.kv.ActiveConnection()).Snapshot(ctx, &pb.SnapshotRequest{})
 	if err != nil {
 		return nil, err
@@ -54,12 +53,20 @@ func (c *cluster) tables(ctx context.Context, m *member) (map[string]string, err
 	for {
 		part, err := snapshot.Recv()
 		if err == io.EOF {
-			break
+			return bytes, nil
 		}
 		if err != nil {
 			return nil, err
 		}
 		bytes = append(bytes, part.Blob...)
+	}
+}
+
+// tables are the rows in a snapshot of this member, by table and key.
+func (c *cluster) tables(ctx context.Context, m *member) (map[string]string, error) {
+	bytes, err := m.snapshot(ctx)
+	if err != nil {
+		return nil, err
 	}
 	if len(bytes) < hashBytes {
 		return nil, fmt.Errorf("a snapshot of %d bytes", len(bytes))

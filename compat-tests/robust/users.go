@@ -5,9 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etched.local/compat-tests/robust/promises"
 )
 
 // user is whom a client says to be; nobody in rounds without authentication. The password is the name.
@@ -50,6 +53,10 @@ func (c *cluster) enableUsers() error {
 		},
 		func(ctx context.Context) error { _, err := by.RoleAdd(ctx, string(ordinary)); return already(err) },
 		func(ctx context.Context) error { return permit(ctx, by) },
+		func(ctx context.Context) error {
+			_, err := by.RoleGrantPermission(ctx, string(ordinary), promises.KeysFrom, promises.KeysEnd, clientv3.PermissionType(clientv3.PermReadWrite))
+			return err
+		},
 		func(ctx context.Context) error {
 			_, err := by.UserAdd(ctx, string(ordinary), string(ordinary))
 			return already(err)
@@ -106,6 +113,10 @@ func (c *cluster) sameUsers() error {
 			}
 			text := fmt.Sprint(status.Enabled, status.AuthRevision, users.Users)
 			for _, name := range users.Users {
+				// There are many of these, and sameTables compares them too.
+				if strings.HasPrefix(name, tenantPrefix) {
+					continue
+				}
 				one, err := m.kv.UserGet(ctx, name)
 				if err != nil {
 					return err

@@ -137,8 +137,8 @@ func validateOldReads(all []operation, states map[int64]*state) (int, error) {
 		if then == nil {
 			return checked, fmt.Errorf("%v by way of %s was answered at revision %d, which there never was", read, op.Member, at)
 		}
-		if want := then.begin().matching(read.Key, read.End); !slices.Equal(want, told.KVs) {
-			return checked, fmt.Errorf("%v by way of %s at revision %d gave %v, but there was %v", read, op.Member, at, told.KVs, want)
+		if want := then.begin().do(read); !sameAnswer(want, told) {
+			return checked, fmt.Errorf("%v by way of %s at revision %d gave %v, but there was %v", read, op.Member, at, told, want)
 		}
 		checked++
 	}

@@ -65,7 +65,9 @@ func (w *worker) lease() int64 { return w.leases[w.rng.Intn(len(w.leases))] }
 
 // once does one thing; false if it had no answer.
 func (w *worker) once() bool {
-	switch chance := w.rng.Intn(100); {
+	switch chance := w.rng.Intn(115); {
+	case chance >= 100:
+		return w.call(w.anyTxn())
 	case chance < 24:
 		return w.call(w.put())
 	case chance < 32 && len(w.leases) > 0:
@@ -204,6 +206,10 @@ func (w *worker) do(op *operation, ask func(ctx context.Context, c *clientv3.Cli
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	op.Client, op.Lane, op.Member, op.Call = fmt.Sprint("client ", w.lane), w.lane, name, w.history.now()
+	if op.Request.onlyCompares() {
+		// etcd responds from the member's own state.
+		op.Request.Serializable = !slices.ContainsFunc(w.cluster.list(), func(m *member) bool { return m.name == name && w.cluster.isStrict(m.is()) })
+	}
 	err := ask(ctx, kv)
 	switch {
 	case err == nil:
@@ -215,7 +221,7 @@ func (w *worker) do(op *operation, ask func(ctx context.Context, c *clientv3.Cli
 		return false // and it never has an effect
 	default:
 		w.history.failed(*op, err)
-		if slices.Contains([]string{"get", "grant", "renew"}, op.Request.Kind) {
+		if op.Request.onlyReads() || slices.Contains([]string{"grant", "renew"}, op.Request.Kind) {
 			return false
 		}
 		op.Response = response{Unknown: true, Err: err.Error()}
@@ -300,13 +306,18 @@ func answerOf(answer clientv3.OpResponse) response {
 	case answer.Del() != nil:
 		return responseOf(answer.Del().Header, answer.Del().Deleted, answer.Del().PrevKvs...)
 	}
-	txn := answer.Txn()
-	r := response{Revision: txn.Header.Revision, Term: txn.Header.RaftTerm, Succeeded: txn.Succeeded}
+	return txnResponse(answer.Txn().Header, (*pb.TxnResponse)(answer.Txn()))
+}
+
+func txnResponse(header *pb.ResponseHeader, txn *pb.TxnResponse) response {
+	r := response{Revision: header.GetRevision(), Term: header.GetRaftTerm(), Succeeded: txn.Succeeded}
 	for _, inner := range txn.Responses {
 		var one response
 		switch {
 		case inner.GetResponsePut() != nil:
 			one = responseOf(nil, 0, inner.GetResponsePut().PrevKv)
+		case inner.GetResponseTxn() != nil:
+			one = txnResponse(nil, inner.GetResponseTxn())
 		case inner.GetResponseRange() != nil:
 			one = responseOf(nil, 0, inner.GetResponseRange().Kvs...)
 		default:

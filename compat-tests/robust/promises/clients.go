@@ -1,0 +1,185 @@
+// Package promises has clients of locks, elections and leases, and checks what a cluster has promised them.
+//
+//	lock clients ──> holds ─────┐
+//	lease clients ─> renewals ──┼──> Record.Check
+//	the witness ───> revisions ─┘
+//
+// A promise counts from before its request was sent, and a loss from after it was seen. So a slow machine can hide a
+// violation, but cannot cause one. All keys of these clients begin with a slash.
+package promises
+
+import (
+	"context"
+	"fmt"
+	"math/rand"
+	"slices"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// KeysFrom and KeysEnd are the range in which the clients write.
+const KeysFrom, KeysEnd = "/", "0"
+
+// LongTTL is in seconds, and outlasts each test.
+const LongTTL = 3600
+
+const shortTTL = 2
+
+// Member is a server that clients may call.
+type Member struct {
+	Name, Address string
+	// Client may write the keys of this package, and Root may read all keys.
+	Client, Root *clientv3.Client
+	// Strict is whether the member runs today's etched from now on. etcd and earlier releases delete the key of a
+	// cancelled Lock that a repeated call uses, and answer a Txn without operations from stale data.
+	Strict bool
+}
+
+// Config describes the cluster.
+type Config struct {
+	// Members returns those that may be called now.
+	Members func() []Member
+	// Began is the origin of all times in the record.
+	Began time.Time
+	// Latency is what distance and slow disks add to a write.
+	Latency time.Duration
+	// StrictLeases is whether no member ever runs etcd. A former leader of etcd can revoke a renewed lease that it
+	// takes for expired, and can deny a new one.
+	StrictLeases bool
+	// Python is an interpreter that has etcd3. Without it, there are no clients in Python.
+	Python string
+	// User and Password are for the clients in Python.
+	User, Password string
+	Seed           int64
+}
+
+// Clients are all clients of one cluster, and its witness.
+type Clients struct {
+	config                  Config
+	kinds                   []string
+	stopWork, stopWitness   context.CancelFunc
+	working, witnessRunning sync.WaitGroup
+
+	mu     sync.Mutex
+	record Record
+}
+
+// Start starts the clients. The cluster must not compact beyond Witnessed.
+func Start(config Config) *Clients {
+	c := &Clients{config: config, kinds: []string{lockCall, lockCall, goMutex, campaignCall, campaignCall}}
+	if config.Python != "" {
+		c.kinds = append(c.kinds, pythonLock, pythonLock)
+	}
+	var work, watch context.Context
+	work, c.stopWork = context.WithCancel(context.Background())
+	watch, c.stopWitness = context.WithCancel(context.Background())
+	seeds := rand.New(rand.NewSource(config.Seed))
+	newCaller := func() *caller { return &caller{Clients: c, rng: rand.New(rand.NewSource(seeds.Int63()))} }
+	for _, kind := range c.kinds {
+		one := &contender{caller: newCaller(), kind: kind}
+		c.working.Go(func() { one.run(work) })
+	}
+	for _, ttl := range []int64{LongTTL, c.shortestTTL(), c.shortestTTL(), c.shortestTTL()} {
+		one := newCaller()
+		c.working.Go(func() { one.renewLeases(work, ttl) })
+	}
+	witness := newCaller()
+	c.witnessRunning.Go(func() { witness.witness(watch) })
+	return c
+}
+
+// Stop ends the clients. The witness goes on.
+func (c *Clients) Stop() {
+	c.stopWork()
+	c.working.Wait()
+}
+
+// Close ends the clients and the witness, and returns what they saw.
+func (c *Clients) Close() Record {
+	c.Stop()
+	c.stopWitness()
+	c.witnessRunning.Wait()
+	return c.record
+}
+
+// AllWonSince fails if a kind of client has not won its lock since this time.
+func (c *Clients) AllWonSince(since time.Duration) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, kind := range c.kinds {
+		if !slices.ContainsFunc(c.record.Holds, func(h *Hold) bool { return h.Kind == kind && h.Won >= since }) {
+			return fmt.Errorf("no client of %s has won", kind)
+		}
+	}
+	return nil
+}
+
+func (c *Clients) now() time.Duration { return time.Since(c.config.Began) }
+
+func (c *Clients) update(change func(r *Record)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	change(&c.record)
+}
+
+func (c *Clients) fail(format string, values ...any) {
+	c.update(func(r *Record) { r.Errors = append(r.Errors, fmt.Sprintf(format, values...)) })
+}
+
+func (c *Clients) shortestTTL() int64 {
+	if c.config.StrictLeases {
+		return shortTTL
+	}
+	return LongTTL
+}
+
+// caller is one client. It stays with a member until a call fails, or until it moves on.
+type caller struct {
+	*Clients
+	rng   *rand.Rand
+	place int
+}
+
+func (c *caller) member() Member {
+	all := c.config.Members()
+	return all[c.place%len(all)]
+}
+
+// moveOn chooses another member, if there is one.
+func (c *caller) moveOn() { c.place += 1 + c.rng.Intn(max(1, len(c.config.Members())-1)) }
+
+// timeout grows with the attempts, so that one succeeds on a slow machine.
+func (c *caller) timeout(attempt int) time.Duration {
+	return time.Duration(1+attempt)*300*time.Millisecond + 2*c.config.Latency
+}
+
+// retry calls one member after the other. It returns false if the context ends before a call succeeds.
+func (c *caller) retry(ctx context.Context, call func(ctx context.Context, m Member) error) bool {
+	for attempt := 0; ctx.Err() == nil; attempt++ {
+		limited, cancel := context.WithTimeout(ctx, c.timeout(attempt))
+		err := call(limited, c.member())
+		cancel()
+		if err == nil {
+			return true
+		}
+		c.moveOn()
+		c.pause(ctx, 100*time.Millisecond)
+	}
+	return false
+}
+
+// pause waits for a random time below the limit.
+func (c *caller) pause(ctx context.Context, limit time.Duration) {
+	sleep(ctx, time.Duration(c.rng.Int63n(int64(limit))))
+}
+
+func sleep(ctx context.Context, span time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(span):
+	}
+}
+
+func seconds(ttl int64) time.Duration { return time.Duration(ttl) * time.Second }

@@ -1,0 +1,84 @@
+package promises
+
+// The lock of Python's etcd3 runs in a child process, which takes one command at a time. All times are measured here.
+
+import (
+	"bytes"
+	"context"
+	_ "embed"
+	"encoding/json"
+	"errors"
+	"os/exec"
+	"syscall"
+	"time"
+)
+
+//go:embed etcd3_lock.py
+var pythonSource string
+
+type python struct {
+	cmd       *exec.Cmd
+	commands  *json.Encoder
+	responses *json.Decoder
+	stderr    bytes.Buffer
+}
+
+type pythonResponse struct {
+	Succeeded bool
+	Key       string
+	Lease     int64
+}
+
+var errPythonFailed = errors.New("the call in Python has failed")
+
+// startPython starts a process that is killed when the context ends.
+func startPython(ctx context.Context, config Config) (*python, error) {
+	p := &python{cmd: exec.Command(config.Python, "-c", pythonSource, config.User, config.Password)}
+	p.cmd.Stderr, p.cmd.SysProcAttr = &p.stderr, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	in, err := p.cmd.StdinPipe()
+	if err != nil {
+		return nil, err
+	}
+	out, err := p.cmd.StdoutPipe()
+	if err != nil {
+		return nil, err
+	}
+	if err := p.cmd.Start(); err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, func() { _ = p.cmd.Process.Kill() })
+	p.commands, p.responses = json.NewEncoder(in), json.NewDecoder(out)
+	return p, nil
+}
+
+func (p *python) close() {
+	_ = p.cmd.Process.Kill()
+	_ = p.cmd.Wait()
+}
+
+// askPython takes the context of startPython.
+func (c *contender) askPython(ctx context.Context, command map[string]any) (response pythonResponse, err error) {
+	err = errors.Join(c.python.commands.Encode(command), c.python.responses.Decode(&response))
+	if err != nil && ctx.Err() == nil {
+		c.python.close()
+		said := c.python.stderr.Bytes()
+		c.fail("Python has ended: %v: %s", err, said[max(0, len(said)-600):])
+		<-ctx.Done()
+	}
+	if !response.Succeeded {
+		return response, errPythonFailed
+	}
+	return response, nil
+}
+
+func (c *contender) lockInPython(ctx context.Context, m Member, t *turn, patience time.Duration) error {
+	t.Until = c.now() + seconds(LongTTL)
+	response, err := c.askPython(ctx, map[string]any{"do": "acquire", "address": m.Address, "ttl": LongTTL,
+		"patience": patience.Seconds(), "timeout": c.timeout(c.failures).Seconds()})
+	t.Name, t.Key, t.Lease = response.Key, response.Key, response.Lease
+	t.release = func(context.Context) error {
+		_, err := c.askPython(ctx, map[string]any{"do": "release"})
+		return err
+	}
+	return err
+}
