@@ -288,6 +288,13 @@ func (c *checker) unknown(s *state, r request) (bool, *state) {
 		return true, s
 	}
 	// Each step of the search tries all open operations, and nearly all of them fail. So a failure makes no state.
+	if r.Kind == "revoke" || r.Kind == "expire" {
+		if !s.leases[r.Lease] {
+			return false, s
+		}
+	} else if seen := c.seen[s.rev+1]; len(seen) > 0 && !r.mayCause(seen[0]) {
+		return false, s
+	}
 	next := s.begin()
 	next.do(r)
 	fits := s.rev < c.newest && c.agrees(s.rev+1, next.events)
@@ -298,6 +305,18 @@ func (c *checker) unknown(s *state, r request) (bool, *state) {
 		return false, s
 	}
 	return true, next.finish()
+}
+
+// mayCause is whether this request on keys has the event in some state.
+func (r request) mayCause(e event) bool {
+	switch r.Kind {
+	case "put":
+		return r.Key == e.KV.Key && r.Value == e.KV.Value
+	case "delete":
+		return e.Delete && (r.Key == e.KV.Key || r.End != "")
+	}
+	causes := func(inner request) bool { return inner.mayCause(e) }
+	return slices.ContainsFunc(r.Then, causes) || slices.ContainsFunc(r.Else, causes)
 }
 
 // agrees is whether watchers saw nothing else at that revision. It tells apart what has no revision in its answer.
