@@ -18,7 +18,8 @@ import (
 // result is what one round came to.
 type result struct {
 	operations, unknown, oldReads, events int
-	holds, renewals, attempts             int
+	holds                                 []*promises.Hold
+	renewals, attempts                    int
 	// elections are terms after the first with several members, snapshots those that members received.
 	elections, snapshots int
 	revision             int64
@@ -58,7 +59,7 @@ func (k *kept) watches() []*watch {
 // check returns the first violation that each checker finds.
 func (k *kept) check() (result, error) {
 	found, err := k.checkModel()
-	found.holds, found.renewals, found.attempts = len(k.Promises.Holds), len(k.Promises.Renewals), len(k.Attempts)
+	found.holds, found.renewals, found.attempts = k.Promises.Holds, len(k.Promises.Renewals), len(k.Attempts)
 	return found, errors.Join(k.Promises.Check(), validateRights(k.Attempts), err)
 }
 

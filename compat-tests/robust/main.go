@@ -36,6 +36,7 @@ import (
 
 	"etched.local/compat-tests/disks"
 	"etched.local/compat-tests/harness"
+	"etched.local/compat-tests/robust/promises"
 )
 
 type settings struct {
@@ -115,6 +116,9 @@ type totals struct {
 // A run of all faults that takes so long has to have seen elections and snapshots, or it has not tried what it is for.
 const longRun = 30 * time.Minute
 
+// In so many rounds, each kind of lock client has to have won.
+const manyRounds = 20
+
 // run plays rounds until the time is over; false if one failed.
 func (s *settings) run() bool {
 	fmt.Printf("rounds on %s from seed %d for %v minutes\n", s.programs.under, s.seed, s.minutes)
@@ -145,6 +149,10 @@ func (s *settings) run() bool {
 	idle := s.only == "" && took >= longRun && (all.sum.elections == 0 || all.sum.snapshots == 0)
 	if idle {
 		fmt.Println("FAIL so long a run without an election, or without a snapshot")
+	}
+	if err := promises.AllWon(all.sum.holds, s.programs.python != "", 0); err != nil && s.only == "" && all.passed >= manyRounds {
+		fmt.Println("FAIL in so many rounds,", err)
+		idle = true
 	}
 	fmt.Printf("%d passed, %d failed, %d skipped\n", all.passed, all.failed, all.skipped)
 	return all.failed == 0 && !idle
@@ -186,11 +194,12 @@ func (s *settings) round(seed int64, all *totals) {
 	all.sum.unknown += found.unknown
 	all.sum.oldReads += found.oldReads
 	all.sum.revision += found.revision
+	all.sum.holds = append(all.sum.holds, found.holds...)
 	all.sum.events += found.events
 	all.sum.elections += found.elections
 	all.sum.snapshots += found.snapshots
 	fmt.Printf("%s seed %d: %v; %d operations (%d open), revision %d, %d events, %d locks, %d renewals, %d revoked rights, checked in %.2f s; %.1f s\n",
-		word, seed, p, found.operations, found.unknown, found.revision, found.events, found.holds, found.renewals, found.attempts,
+		word, seed, p, found.operations, found.unknown, found.revision, found.events, len(found.holds), found.renewals, found.attempts,
 		found.checking.Seconds(), time.Since(began).Seconds())
 	if p.Calm {
 		fmt.Printf("     %s\n     %v\n", strings.Join(found.said, "\n     "), found.account)

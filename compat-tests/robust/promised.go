@@ -5,7 +5,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -37,20 +36,6 @@ func (c *cluster) startPromises() {
 	c.promises = promises.Start(promises.Config{Members: c.callable, Began: c.history.began, Seed: p.Seed,
 		Latency: 2*p.RoundTrip + 2*p.Progress.logTime(), StrictLeases: c.isStrict(etched) && !slices.Contains(p.Kinds, etcd),
 		Python: c.programs.python, User: string(p.as(ordinary)), Password: string(p.as(ordinary))})
-}
-
-// awaitWinners waits until each kind of lock client has won once. Among distant members that would take too long.
-func (c *cluster) awaitWinners() error {
-	if c.plan.RoundTrip > 0 {
-		return nil
-	}
-	return c.plan.within(func(ctx context.Context) error {
-		err := c.promises.AllWonSince(0)
-		if err != nil && c.disks {
-			return errors.Join(err, disarm(ctx, c.list()[0].kv))
-		}
-		return err
-	})
 }
 
 // awaitWitness waits until the witness has seen this revision.

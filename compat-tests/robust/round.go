@@ -96,9 +96,6 @@ func (r *round) play() []error {
 	}
 	endWork()
 	workers.Wait()
-	if err == nil {
-		err = r.cluster.awaitWinners()
-	}
 	r.cluster.promises.Stop()
 	if err != nil {
 		return []error{err}

@@ -58,7 +58,6 @@ type Config struct {
 // Clients are all clients of one cluster, and its witness.
 type Clients struct {
 	config                  Config
-	kinds                   []string
 	stopWork, stopWitness   context.CancelFunc
 	working, witnessRunning sync.WaitGroup
 
@@ -68,16 +67,13 @@ type Clients struct {
 
 // Start starts the clients. The cluster must not compact beyond Witnessed.
 func Start(config Config) *Clients {
-	c := &Clients{config: config, kinds: []string{lockCall, lockCall, goMutex, campaignCall, campaignCall}}
-	if config.Python != "" {
-		c.kinds = append(c.kinds, pythonLock, pythonLock)
-	}
+	c := &Clients{config: config}
 	var work, watch context.Context
 	work, c.stopWork = context.WithCancel(context.Background())
 	watch, c.stopWitness = context.WithCancel(context.Background())
 	seeds := rand.New(rand.NewSource(config.Seed))
 	newCaller := func() *caller { return &caller{Clients: c, rng: rand.New(rand.NewSource(seeds.Int63()))} }
-	for _, kind := range c.kinds {
+	for _, kind := range contenders(config.Python != "") {
 		one := &contender{caller: newCaller(), kind: kind}
 		c.working.Go(func() { one.run(work) })
 	}
@@ -108,8 +104,13 @@ func (c *Clients) Close() Record {
 func (c *Clients) AllWonSince(since time.Duration) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, kind := range c.kinds {
-		if !slices.ContainsFunc(c.record.Holds, func(h *Hold) bool { return h.Kind == kind && h.Won >= since }) {
+	return AllWon(c.record.Holds, c.config.Python != "", since)
+}
+
+// AllWon fails if a kind of client has none of these holds since this time.
+func AllWon(holds []*Hold, hasPython bool, since time.Duration) error {
+	for _, kind := range contenders(hasPython) {
+		if !slices.ContainsFunc(holds, func(h *Hold) bool { return h.Kind == kind && h.Won >= since }) {
 			return fmt.Errorf("no client of %s has won", kind)
 		}
 	}
@@ -140,6 +141,8 @@ type caller struct {
 	*Clients
 	rng   *rand.Rand
 	place int
+	// took is the duration of the last call that succeeded.
+	took time.Duration
 }
 
 func (c *caller) member() Member {
@@ -152,16 +155,18 @@ func (c *caller) moveOn() { c.place += 1 + c.rng.Intn(max(1, len(c.config.Member
 
 // timeout grows with the attempts, so that one succeeds on a slow machine.
 func (c *caller) timeout(attempt int) time.Duration {
-	return time.Duration(1+attempt)*300*time.Millisecond + 2*c.config.Latency
+	return time.Duration(1+attempt)*300*time.Millisecond + 2*max(c.config.Latency, c.took)
 }
 
 // retry calls one member after the other. It returns false if the context ends before a call succeeds.
 func (c *caller) retry(ctx context.Context, call func(ctx context.Context, m Member) error) bool {
 	for attempt := 0; ctx.Err() == nil; attempt++ {
 		limited, cancel := context.WithTimeout(ctx, c.timeout(attempt))
+		began := c.now()
 		err := call(limited, c.member())
 		cancel()
 		if err == nil {
+			c.took = c.now() - began
 			return true
 		}
 		c.moveOn()

@@ -25,6 +25,15 @@ const (
 	pythonLock   = "Python's lock"
 )
 
+// contenders has the kind of each client.
+func contenders(hasPython bool) []string {
+	all := []string{lockCall, lockCall, goMutex, campaignCall, campaignCall}
+	if hasPython {
+		all = append(all, pythonLock, pythonLock)
+	}
+	return all
+}
+
 const lockName, electionName = "/lock", "/election"
 
 // A holder waits at most so long for the members at which it gave up.
