@@ -3,12 +3,13 @@
 //! ```text
 //! leaf in the CA file itself? ──yes──> valid now, for this purpose
 //!        └─no──> webpki: path, signatures, constraints, purpose
-//!                  + key usage of each issuer, and what the root allows
+//!                  + extensions, policies, key usage of each issuer, and what the root allows
 //! ```
 //! Go's rules are etcd's. Where webpki is stricter (no CA as a leaf, RSA from 2048 bits) it stays so and COMPAT.md says
 //! it; where Go is stricter, what webpki leaves out is looked at here. Some certificates are rewritten first, see
 //! [`Converted`]. Host names are not compared here.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use x509_parser::time::ASN1Time;
 use crate::converted::Converted;
 use crate::go_errors::bad_certificate;
 use crate::roots::{self, Roots};
+use crate::{extensions, policies};
 
 /// The OID of `anyExtendedKeyUsage`.
 const ANY_USAGE: [usize; 5] = [2, 5, 29, 37, 0];
@@ -75,6 +77,7 @@ pub(crate) fn verify(
     now: UnixTime,
 ) -> Result<(), RustlsError> {
     let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
+    extensions::check(&parsed).map_err(error_of)?;
     if roots.contains(leaf) {
         return verify_trusted_leaf(&parsed, purpose, now);
     }
@@ -82,26 +85,41 @@ pub(crate) fn verify(
     let algorithms = sent.algorithms(algorithms);
     let algorithms: Vec<_> = algorithms.iter().map(|one| one as _).collect();
     let leaf = EndEntityCert::try_from(&sent.chain[0]).map_err(error_of)?;
+    // webpki has no error for this.
+    let has_invalid_policies = Cell::new(false);
     let issuers = |path: &VerifiedPath<'_>| {
-        check_issuers(path)?;
+        let issuers: Vec<_> = path.intermediate_certificates().rev().map(|ca| ca.der()).collect();
         // Several certificates may have the name and the key of the anchor. One of them is enough.
         let results =
             roots.with_anchor(path.anchor()).map(|root| check_root(root, path, purpose, now));
-        results.reduce(Result::or).unwrap_or(Err(webpki::Error::UnknownIssuer))
+        let mut chain =
+            vec![results.reduce(Result::or).unwrap_or(Err(webpki::Error::UnknownIssuer))?];
+        for issuer in &issuers {
+            chain.push(check_intermediate(issuer)?);
+        }
+        chain.push(parsed.clone());
+        if !policies::are_valid(&chain[1..]) {
+            has_invalid_policies.set(true);
+            return Err(webpki::Error::UnknownIssuer);
+        }
+        extensions::check_constrained_names(&chain)
     };
     let (anchors, rest) = (roots.anchors(), &sent.chain[1..]);
     let path =
         leaf.verify_for_usage(&algorithms, anchors, rest, now, purpose, None, Some(&issuers));
-    path.map(drop).map_err(error_of)
+    path.map(drop).map_err(|error| match has_invalid_policies.get() {
+        true => bad_certificate("x509: no valid chains built: invalid policies".into()),
+        false => error_of(error),
+    })
 }
 
 /// webpki takes a root for a bare name and key. Go looks at its whole certificate, as at that of any other issuer.
-fn check_root(
-    root: &CertificateDer<'_>,
+fn check_root<'a>(
+    root: &'a CertificateDer<'_>,
     path: &VerifiedPath<'_>,
     purpose: Purpose,
     now: UnixTime,
-) -> Result<(), webpki::Error> {
+) -> Result<X509Certificate<'a>, webpki::Error> {
     let (_, parsed) = X509Certificate::from_der(root).map_err(|_| webpki::Error::BadDer)?;
     check_validity(&parsed, now)?;
     let constraints = parsed.basic_constraints().ok().flatten();
@@ -109,7 +127,7 @@ fn check_root(
     if issuers_max.is_some_and(|most| path.intermediate_certificates().count() > most as usize) {
         return Err(webpki::Error::PathLenConstraintViolated);
     }
-    if purpose.is_allowed(&parsed) { Ok(()) } else { Err(purpose.missing()) }
+    if purpose.is_allowed(&parsed) { Ok(parsed) } else { Err(purpose.missing()) }
 }
 
 /// A certificate that the CA file names needs no signature, only to be valid and for the purpose.
@@ -119,14 +137,6 @@ fn verify_trusted_leaf(
     now: UnixTime,
 ) -> Result<(), RustlsError> {
     check_time(parsed, now)?;
-    let unknown = |extension: &x509_parser::extensions::ParsedExtension<'_>| {
-        use x509_parser::extensions::ParsedExtension as Parsed;
-        matches!(extension, Parsed::UnsupportedExtension { .. } | Parsed::ParseError { .. })
-    };
-    let extensions = parsed.extensions();
-    if extensions.iter().any(|have| have.critical && unknown(have.parsed_extension())) {
-        return Err(CertificateError::UnhandledCriticalExtension.into());
-    }
     let unfit = || bad_certificate("x509: certificate specifies an incompatible key usage".into());
     if purpose.is_allowed(parsed) { Ok(()) } else { Err(unfit()) }
 }
@@ -152,16 +162,15 @@ fn check_validity(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), web
     Ok(())
 }
 
-/// The key usage of each issuer on the way; the root's was looked at when it was read.
-fn check_issuers(path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
-    for issuer in path.intermediate_certificates() {
-        let der = issuer.der();
-        let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| webpki::Error::BadDer)?;
-        if !roots::may_sign_certificates(&parsed) {
-            return Err(webpki::Error::EndEntityUsedAsCa);
-        }
+/// Checks the extensions and the key usage. Those of a root were checked when it was read.
+fn check_intermediate(der: &[u8]) -> Result<X509Certificate<'_>, webpki::Error> {
+    let (_, parsed) = X509Certificate::from_der(der).map_err(|_| webpki::Error::BadDer)?;
+    extensions::check(&parsed)?;
+    if roots::may_sign_certificates(&parsed) {
+        Ok(parsed)
+    } else {
+        Err(webpki::Error::EndEntityUsedAsCa)
     }
-    Ok(())
 }
 
 /// The rule of [`Purpose::is_allowed`], for webpki.

@@ -2,8 +2,7 @@
 //!
 //! - X.509 version 1 and 2, which OpenSSL makes for requests without extensions. Such a certificate means the same in
 //!   every version, so it is rewritten as version 3. Without extensions, it is not allowed to sign.
-//! - Policies that are marked as critical. Like etcd, etched accepts any policy, so the mark is removed. Critical
-//!   constraints on policies stay refused.
+//! - Critical policies, and critical constraints on them. [`crate::policies`] checks these, so the mark is removed.
 //!
 //! webpki then checks path, time and constraints as always. Only the signature is checked over the original bytes.
 
@@ -83,14 +82,21 @@ fn as_version_3(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
 }
 
 fn with_uncritical_policies(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
-    let policies = parsed.extensions().iter().find(|one| {
-        one.critical && matches!(one.parsed_extension(), ParsedExtension::CertificatePolicies(_))
-    })?;
-    // The parser borrows the OID from the signed part, which gives its place.
-    let signed = parsed.tbs_certificate.as_ref();
-    let mark = signed.element_offset(policies.oid.as_bytes().last()?)? + 1;
-    let rest = signed[mark..].strip_prefix(&CRITICAL)?;
-    Some([&signed[..mark], &[1, 1, 0], rest].concat())
+    use ParsedExtension as E;
+    let (signed, mut rewritten) = (parsed.tbs_certificate.as_ref(), None);
+    for extension in parsed.extensions().iter().filter(|one| one.critical) {
+        if let E::CertificatePolicies(_)
+        | E::PolicyConstraints(_)
+        | E::PolicyMappings(_)
+        | E::InhibitAnyPolicy(_) = extension.parsed_extension()
+        {
+            // The parser borrows the OID from the signed part, which gives its place.
+            let mark = signed.element_offset(extension.oid.as_bytes().last()?)? + 1;
+            signed[mark..].strip_prefix(&CRITICAL)?;
+            rewritten.get_or_insert_with(|| signed.to_vec())[mark + CRITICAL.len() - 1] = 0;
+        }
+    }
+    rewritten
 }
 
 /// The certificate in a form that webpki can read, to get its key or its names.

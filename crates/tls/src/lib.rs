@@ -23,6 +23,7 @@ mod converted;
 mod credentials;
 mod error;
 mod expiry;
+mod extensions;
 mod files;
 #[cfg(test)]
 mod fuzz_tests;
@@ -30,6 +31,7 @@ mod go_errors;
 mod hello;
 mod identity;
 mod info;
+mod policies;
 mod reloadable;
 mod remote;
 mod revoked;

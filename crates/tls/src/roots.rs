@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::expiry::{self, DAY, Expiry};
-use crate::{Error, files};
+use crate::{Error, extensions, files};
 
 /// Seconds after which an expired CA is no longer reported, if the file has a valid one. Bundles often keep old CAs.
 const FORGOTTEN_AFTER: i64 = 7 * DAY;
@@ -57,7 +57,9 @@ impl Roots {
         for der in certificates {
             let Ok((_, parsed)) = X509Certificate::from_der(&der) else { continue };
             let expiry = Expiry::in_parsed(&parsed);
-            let anchor = is_authority(&parsed).then(|| webpki::anchor_from_trusted_cert(&der));
+            let anchor = is_authority(&parsed).then(|| {
+                extensions::check(&parsed).and_then(|()| webpki::anchor_from_trusted_cert(&der))
+            });
             if let Some(Err(error)) = &anchor {
                 tracing::warn!(name = expiry.name, %error, "a CA certificate is not usable");
             }

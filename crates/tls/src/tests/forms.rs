@@ -22,7 +22,7 @@ fn with_critical(id: u64, content: &[u8], mut params: CertificateParams) -> Cert
 }
 
 #[test]
-fn critical_policies_are_accepted_with_the_right_signature_but_their_constraints_are_not() {
+fn critical_policies_are_accepted_with_the_right_signature_if_their_constraints_hold() {
     let policies = |params| with_critical(32, &[0x30, 7, 0x30, 5, 6, 3, 42, 3, 4], params);
     let (folder, ca) = (CertificateFolder::new(), root(policies(authority("ca"))));
     folder.write("ca.pem", &ca.pem);
@@ -30,7 +30,8 @@ fn critical_policies_are_accepted_with_the_right_signature_but_their_constraints
     for (middle, is_accepted) in [
         (ca.signs(policies(authority("middle"))), true),
         (root(authority("ca")).signs(policies(authority("middle"))), false),
-        (ca.signs(policies(constrained)), false),
+        (ca.signs(policies(constrained.clone())), true),
+        (ca.signs(constrained), false),
     ] {
         let mut leaf = middle.signs(policies(params("a")));
         leaf.pem += &middle.pem;
@@ -51,5 +52,22 @@ fn a_server_needs_the_name_in_the_url_and_a_usage_for_servers() {
         let leaf =
             folder.client_ca.signs(with("a", |params| params.extended_key_usages = vec![usage]));
         assert_eq!(connects(&folder, &leaf, "localhost"), is_accepted);
+    }
+}
+
+#[test]
+fn a_server_is_refused_if_its_root_has_an_unknown_critical_extension() {
+    let (folder, odd) =
+        (CertificateFolder::new(), root(with_critical(99, &[5, 0], authority("odd"))));
+    folder.write("ca.pem", &format!("{}{}", folder.client_ca.pem, odd.pem));
+    folder.serve(&folder.client_ca.signs(params("client")));
+    let config = Client::new(&folder.info(), false).unwrap().config().unwrap();
+    for (ca, is_accepted) in [(&folder.client_ca, true), (&odd, false)] {
+        folder.serve(&ca.signs(params("server")));
+        let client =
+            ClientConnection::new(std::sync::Arc::clone(&config), "localhost".try_into().unwrap())
+                .unwrap();
+        let server = ServerConnection::new(folder.server().config()).unwrap();
+        assert_eq!(talk(client, server).is_ok(), is_accepted);
     }
 }

@@ -1,0 +1,167 @@
+package api
+
+import (
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"encoding/hex"
+	"fmt"
+	seeded "math/rand/v2"
+	"net/url"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+
+	. "etched.local/compat-tests/harness"
+)
+
+// rawExtension adds the extension 2.5.29.id with this value in hexadecimal digits.
+func rawExtension(id int, critical bool, value string) change {
+	return extensionWithOID(asn1.ObjectIdentifier{2, 5, 29, id}, critical, value)
+}
+
+func extensionWithOID(id asn1.ObjectIdentifier, critical bool, value string) change {
+	return func(c *x509.Certificate) {
+		c.ExtraExtensions = append(c.ExtraExtensions, pkix.Extension{Id: id, Critical: critical, Value: need(hex.DecodeString(value))})
+	}
+}
+
+// reissued is m with changes that Go may refuse to parse.
+func reissued(m, issuer *made, apply change) *made {
+	changed := *m.cert
+	apply(&changed)
+	changed.Raw = need(x509.CreateCertificate(rand.Reader, &changed, issuer.cert, m.key.Public(), issuer.key))
+	return &made{cert: &changed, key: m.key}
+}
+
+// judgeAsGo checks that a server accepts exactly the clients that Go's library does. etcd cannot be asked, because one
+// malformed CA makes it refuse its whole file.
+func judgeAsGo(t *testing.T, trusted []*made, clients map[string]*made) {
+	NeedsEtched(t)
+	files, serverCA := newFolder(t), root("server ca", p256())
+	server := Start(t, Etched, append(files.serverPair(serverCA.sign("server", p256())), bothOnOne, "--client-cert-auth",
+		"--trusted-ca-file="+files.authorities(trusted...))...)
+	pool := func(all []*made) *x509.CertPool {
+		pool := x509.NewCertPool()
+		for _, m := range all {
+			pool.AppendCertsFromPEM(m.pem())
+		}
+		return pool
+	}
+	roots, accepted := pool(trusted), 0
+	for name, client := range clients {
+		leaf, err := x509.ParseCertificate(client.cert.Raw)
+		if err == nil {
+			_, err = leaf.Verify(x509.VerifyOptions{
+				Roots: roots, Intermediates: pool(client.rest), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+			})
+		}
+		want := "refused"
+		if err == nil {
+			want = "accepted"
+			accepted++
+		}
+		if got := verdict(&Case{T: t, Server: server}, serverCA, client, tls.VersionTLS13); got != want {
+			t.Errorf("%s: %s, but Go's error is %v", name, got, err)
+		}
+	}
+	assert.InDelta(t, 0.5, float64(accepted)/float64(len(clients)), 0.4, "the share of accepted clients")
+}
+
+func TestExtensionsCountAtEachPlaceOfAChainAsInGo(t *testing.T) {
+	t.Parallel()
+	ca := root("ca", p256())
+	trusted, clients := []*made{ca}, map[string]*made{}
+	for _, critical := range []bool{false, true} {
+		with := func(id int, value string) change { return rawExtension(id, critical, value) }
+		for name, apply := range map[string]change{
+			"unknown":                     extensionWithOID(asn1.ObjectIdentifier{1, 2, 3, 4}, critical, "0500"),
+			"Netscape's type":             extensionWithOID(asn1.ObjectIdentifier{2, 16, 840, 1, 113730, 1, 1}, critical, "03020204"),
+			"issuer's URLs":               extensionWithOID(asn1.ObjectIdentifier{1, 3, 6, 1, 5, 5, 7, 1, 1}, critical, "3000"),
+			"timestamps":                  extensionWithOID(asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 11129, 2, 4, 2}, critical, "04020000"),
+			"twice":                       func(c *x509.Certificate) { with(54, "020101")(c); with(54, "020101")(c) },
+			"key id":                      with(14, "040101"),
+			"malformed key id":            with(14, "0500"),
+			"issuer's key id":             with(35, "3003800101"),
+			"issuer's name":               with(18, "3003820161"),
+			"host name":                   with(17, "3003820161"),
+			"only a registered id":        with(17, "300388012a"),
+			"short address":               with(17, "3003870101"),
+			"CRL":                         with(31, "30093007a005a003860161"),
+			"policy":                      with(32, "3005300306012a"),
+			"repeated policy":             with(32, "300a300306012a300306012a"),
+			"malformed policies":          with(32, "0500"),
+			"required policy":             with(36, "3003800100"),
+			"malformed policy constraint": with(36, "0500"),
+			"mapping":                     with(33, "3008300606012a06012b"),
+			"no anyPolicy":                with(54, "020100"),
+			"permitted host":              with(30, "3007a0053003820161"),
+			"excluded host":               with(30, "3007a1053003820161"),
+			"excluded registered id":      with(30, "3007a105300388012a"),
+			"no name constraint":          with(30, "3000"),
+			"malformed mail constraint":   with(30, "3007a1053003810140"),
+			"malformed mask":              with(30, "300ea10c300a87080a000000ff00ff00"),
+			"only for servers":            with(37, "300a06082b06010505070301"),
+		} {
+			name = fmt.Sprint(name, ", critical: ", critical)
+			top, middle := root(fmt.Sprint(len(trusted)), p256()), ca.sign("middle", p256(), authority)
+			itself := root(fmt.Sprint(len(trusted)+1), p256())
+			itself = reissued(itself, itself, apply)
+			trusted = append(trusted, reissued(top, top, apply), itself)
+			clients["root: "+name] = top.sign("a", p256())
+			clients["intermediate: "+name] = middle.sign("a", p256()).with(reissued(middle, ca, apply))
+			clients["leaf: "+name] = reissued(ca.sign("a", p256()), ca, apply)
+			clients["trusted leaf: "+name] = itself
+		}
+	}
+	constrained := root("constrained", p256(), func(c *x509.Certificate) { c.ExcludedDNSDomains = []string{"a.b.example"} })
+	for issuer, ca := range map[string]*made{"free ": ca, "constrained ": constrained} {
+		for _, uri := range []string{"spiffe://user@a:1/b", "urn:a", "https://192.0.2.1", "https://[::1]:1"} {
+			clients[issuer+uri] = ca.sign("a", p256(), func(c *x509.Certificate) { c.URIs = []*url.URL{need(url.Parse(uri))} })
+		}
+		for _, address := range []string{"a@example", "nobody"} {
+			clients[issuer+address] = ca.sign("a", p256(), func(c *x509.Certificate) { c.EmailAddresses = []string{address} })
+		}
+		for _, host := range []string{"*.b.example", "A.B.example", "c.b.example", "a.b.example."} {
+			clients[issuer+host] = ca.sign("a", p256(), func(c *x509.Certificate) { c.DNSNames = []string{host} })
+		}
+	}
+	judgeAsGo(t, append(trusted, constrained), clients)
+}
+
+func TestPoliciesOfAChainCountAsInGo(t *testing.T) {
+	t.Parallel()
+	dice, ca, clients := seeded.New(seeded.NewPCG(1, 1)), root("ca", p256()), map[string]*made{}
+	sequence := func(content string) string { return fmt.Sprintf("30%02x%s", len(content)/2, content) }
+	const first, second, anyPolicy = "06012a", "06012b", "0604551d2000"
+	for range 600 {
+		var chain []*made
+		name, issuer := "", ca
+		for left := dice.IntN(3) + 1; left >= 0; left-- {
+			var changes []change
+			oneOf := func(id int, values ...string) {
+				if value := values[dice.IntN(len(values))]; value != "" {
+					if id != 54 {
+						value = sequence(value)
+					}
+					changes, name = append(changes, rawExtension(id, dice.IntN(2) == 0, value)), fmt.Sprint(name, " ", id, "=", value)
+				}
+			}
+			oneOf(32, "", sequence(first), sequence(second), sequence(first)+sequence(second), sequence(anyPolicy), sequence(anyPolicy))
+			oneOf(33, "", "", "", "", sequence(first+second), sequence(first+second), sequence(second+first), sequence(first+anyPolicy))
+			oneOf(36, "", "", "800100", "800101", "800102", "800100810100", "810101")
+			oneOf(54, "", "", "", "020100", "020101")
+			if left > 0 {
+				changes = append(changes, authority)
+			}
+			// With its issuer's name, a certificate is self-issued.
+			subject := fmt.Sprint(dice.IntN(3))
+			issuer, name = issuer.sign(subject, p256(), changes...), name+" for "+subject+";"
+			chain = append(chain, issuer)
+		}
+		clients[name] = issuer.with(chain[:len(chain)-1]...)
+	}
+	judgeAsGo(t, []*made{ca}, clients)
+}

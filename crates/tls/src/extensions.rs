@@ -1,0 +1,156 @@
+//! Go's rules for the extensions of each certificate in a chain, as far as webpki lacks them.
+//!
+//! An extension can restrict what a CA may sign. So a certificate is refused if such an extension cannot be read, or if
+//! a critical one is unknown. webpki reads almost no extension of a root. It compares names with their constraints, but
+//! skips the names and constraints that have no counterpart.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use webpki::Error;
+use x509_parser::asn1_rs::{Any, FromDer as _, Tag};
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::prelude::X509Certificate;
+
+/// A name constraints extension of at most so many bytes has only empty lists.
+const EMPTY_CONSTRAINTS_BYTES: usize = 6;
+
+/// Checks the extensions of one certificate.
+pub(crate) fn check(certificate: &X509Certificate<'_>) -> Result<(), Error> {
+    let mut seen = BTreeSet::new();
+    for extension in certificate.extensions() {
+        if !seen.insert(extension.oid.as_bytes()) || !is_well_formed(extension) {
+            return Err(Error::ExtensionValueInvalid);
+        }
+        if extension.critical && !may_be_critical(extension.parsed_extension()) {
+            return Err(Error::UnsupportedCriticalExtension);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses names that cannot be compared, if an issuer has any name constraints. `chain` begins with the root.
+pub(crate) fn check_constrained_names(chain: &[X509Certificate<'_>]) -> Result<(), Error> {
+    let constrained =
+        chain.iter().skip_while(|ca| matches!(ca.name_constraints(), Ok(None))).skip(1);
+    let lists = constrained.filter_map(|issued| issued.subject_alternative_name().ok().flatten());
+    let are_comparable = lists.flat_map(|list| &list.value.general_names).all(|name| match name {
+        GeneralName::DNSName(name) => is_domain(name),
+        GeneralName::RFC822Name(address) => is_mailbox(address),
+        GeneralName::URI(uri) => uri_host(uri).is_some_and(is_uri_domain),
+        _ => true,
+    });
+    if are_comparable { Ok(()) } else { Err(Error::NameConstraintViolation) }
+}
+
+fn may_be_critical(extension: &ParsedExtension<'_>) -> bool {
+    use ParsedExtension as E;
+    match extension {
+        E::SubjectAlternativeName(names) => names.general_names.iter().any(has_known_type),
+        E::NameConstraints(_) => constraints(extension).all(has_known_type),
+        E::KeyUsage(_)
+        | E::ExtendedKeyUsage(_)
+        | E::BasicConstraints(_)
+        | E::CRLDistributionPoints(_)
+        | E::CertificatePolicies(_)
+        | E::PolicyConstraints(_)
+        | E::PolicyMappings(_)
+        | E::InhibitAnyPolicy(_) => true,
+        _ => false,
+    }
+}
+
+fn is_well_formed(extension: &X509Extension<'_>) -> bool {
+    let has_tag = |tag| Any::from_der(extension.value).is_ok_and(|(_, value)| value.tag() == tag);
+    match extension.parsed_extension() {
+        ParsedExtension::ParseError { .. } => match extension.oid.to_id_string().as_str() {
+            // Basic constraints, name constraints, policy mappings, policy constraints, and inhibitAnyPolicy.
+            "2.5.29.19" | "2.5.29.30" | "2.5.29.33" | "2.5.29.36" | "2.5.29.54" => false,
+            // Go reads less of the following ones than this parser does. The first is the subject's key identifier.
+            "2.5.29.14" => has_tag(Tag::OctetString),
+            // Names, CRL distribution points, policies, the issuer's key identifier, and the issuer's URLs.
+            "2.5.29.17" | "2.5.29.31" | "2.5.29.32" | "2.5.29.35" | "1.3.6.1.5.5.7.1.1" => {
+                has_tag(Tag::Sequence)
+            }
+            _ => true,
+        },
+        parsed @ ParsedExtension::NameConstraints(_) => {
+            extension.value.len() > EMPTY_CONSTRAINTS_BYTES
+                && constraints(parsed).all(is_valid_constraint)
+        }
+        ParsedExtension::SubjectAlternativeName(names) => {
+            names.general_names.iter().all(is_valid_name)
+        }
+        ParsedExtension::CertificatePolicies(policies) => {
+            let mut seen = BTreeSet::new();
+            policies.iter().all(|policy| seen.insert(policy.policy_id.as_bytes()))
+        }
+        _ => true,
+    }
+}
+
+/// The permitted and the excluded names.
+fn constraints<'a>(
+    extension: &'a ParsedExtension<'a>,
+) -> impl Iterator<Item = &'a GeneralName<'a>> {
+    let lists = match extension {
+        ParsedExtension::NameConstraints(all) => {
+            [all.permitted_subtrees.as_ref(), all.excluded_subtrees.as_ref()]
+        }
+        _ => [None, None],
+    };
+    lists.into_iter().flatten().flatten().map(|subtree| &subtree.base)
+}
+
+const fn has_known_type(name: &GeneralName<'_>) -> bool {
+    use GeneralName as N;
+    matches!(name, N::DNSName(_) | N::IPAddress(_) | N::RFC822Name(_) | N::URI(_))
+}
+
+fn is_valid_name(name: &GeneralName<'_>) -> bool {
+    use GeneralName as N;
+    match name {
+        N::DNSName(text) | N::RFC822Name(text) | N::URI(text) => text.is_ascii(),
+        N::IPAddress(address) => matches!(address.len(), 4 | 16),
+        // The tags of the three texts.
+        N::Invalid(Tag(1 | 2 | 6), _) => false,
+        _ => true,
+    }
+}
+
+fn is_valid_constraint(name: &GeneralName<'_>) -> bool {
+    use GeneralName as N;
+    match *name {
+        N::RFC822Name(address) if address.contains('@') => is_mailbox(address),
+        N::URI(domain) if domain.parse::<IpAddr>().is_ok() => false,
+        N::DNSName(domain) | N::RFC822Name(domain) | N::URI(domain) => {
+            domain != "." && is_domain(domain.strip_prefix('.').unwrap_or(domain))
+        }
+        N::IPAddress(range) => {
+            let mask = &range[range.len() / 2..];
+            let bits = mask.iter().flat_map(|byte| (0..8).rev().map(move |bit| (byte >> bit) & 1));
+            matches!(range.len(), 8 | 32) && bits.skip_while(|bit| *bit == 1).all(|bit| bit == 0)
+        }
+        _ => is_valid_name(name),
+    }
+}
+
+fn is_domain(name: &str) -> bool {
+    let is_label =
+        |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic());
+    name.is_empty() || name.split('.').all(is_label)
+}
+
+fn is_mailbox(address: &str) -> bool {
+    address.rsplit_once('@').is_some_and(|(local, domain)| !local.is_empty() && is_domain(domain))
+}
+
+/// The host of a URI. For an IPv6 address, it is only the part before the first colon.
+fn uri_host(uri: &str) -> Option<&str> {
+    let authority = uri.split_once("//")?.1.split(['/', '?', '#']).next()?;
+    authority.rsplit('@').next()?.split(':').next()
+}
+
+fn is_uri_domain(host: &str) -> bool {
+    !host.is_empty() && !host.starts_with('[') && host.parse::<IpAddr>().is_err() && is_domain(host)
+}
