@@ -10,8 +10,9 @@
 //! about a hundredth of a large file.
 //!
 //! Invariant: a page is followed only after its checksum has matched. So the walk ends, whatever the file contains.
+//! Invariant: no block counts as free in a file whose header or tables have a form that this module does not know.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 
 use redb::StorageBackend;
@@ -22,14 +23,21 @@ use crate::page_count::Pages;
 /// Bytes of the smallest page.
 pub(crate) const BLOCK: usize = 4096;
 
-/// Places in the header: its flags, the two numbers that give the size of a region, and the two commits.
+/// Places in the header: its flags, the size of a page, the two numbers that give the size of a region, and the two commits.
 const FLAGS: usize = 9;
+const PAGE_BYTES: usize = 12;
 const REGION_HEAD_PAGES: usize = 16;
 const REGION_DATA_PAGES: usize = 20;
 const COMMITS: [usize; 2] = [64, 192];
 /// Flags: the second commit is the last one; the last one was synced before the header named it.
 const SECOND_COMMIT: u8 = 1;
 const TWO_PHASES: u8 = 4;
+/// The flag of a file that is open.
+const NEEDS_RECOVERY: u8 = 2;
+/// The first byte of a commit.
+const FILE_FORMAT: u8 = 3;
+/// The first byte in the description of a table whose values contain no further trees.
+const PLAIN_TABLE: u8 = 3;
 /// Places in a commit: whether a tree has a root, and that root.
 const OUR_TABLES: (usize, usize) = (1, 8);
 const REDBS_TABLES: (usize, usize) = (2, 40);
@@ -45,6 +53,9 @@ const BRANCH: u8 = 2;
 /// The table of records, and redb's table of pages that only older readers still need.
 const RECORDS: &[u8] = b"key";
 const PAGES_OF_READERS: &[u8] = b"data_pages_unreachable";
+/// The tables of redb whose meaning is known. Another one, such as that of savepoints, may keep further pages in use.
+const KNOWN_TABLES: [&[u8]; 4] =
+    [PAGES_OF_READERS, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
 /// A count reads two of so many leaves of records.
 const SAMPLE_LEAVES: u64 = 127;
 
@@ -147,13 +158,19 @@ fn walk_file(
     }
     let count = |at| number::<4>(&header, at).expect("it is in the header") as u64;
     let (head_pages, data_pages) = (count(REGION_HEAD_PAGES), count(REGION_DATA_PAGES));
-    let trees = Trees { file, length, head_pages, data_pages, extent, found: RefCell::new(found) };
     let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
+    let is_known = header[FLAGS] & !(SECOND_COMMIT | NEEDS_RECOVERY) == TWO_PHASES
+        && (commit[0], count(PAGE_BYTES), head_pages) == (FILE_FORMAT, BLOCK as u64, 0);
+    if extent == Extent::Everything && !is_known {
+        return Ok(false);
+    }
+    let (found, is_known) = (RefCell::new(found), Cell::new(is_known));
+    let trees = Trees { file, length, head_pages, data_pages, extent, found, is_known };
     trees.tables(root(commit, OUR_TABLES), Leaves::First(None))?;
     if extent != Extent::Ours {
         trees.tables(root(commit, REDBS_TABLES), Leaves::All)?;
     }
-    Ok(head_pages == 0)
+    Ok(trees.is_known.get())
 }
 
 /// A page as its parent names it.
@@ -236,6 +253,8 @@ struct Trees<'f> {
     data_pages: u64,
     extent: Extent,
     found: RefCell<&'f mut dyn FnMut(Page)>,
+    /// Whether the header, and all tables so far, have a known form.
+    is_known: Cell<bool>,
 }
 
 impl Trees<'_> {
@@ -245,6 +264,10 @@ impl Trees<'_> {
         self.walk(tree, 0, (&[], Widths::default()), &mut Leaves::All, &mut |leaf| {
             for (name, table) in rows(leaf) {
                 let Some(root) = root(table, TABLE_ROOT) else { continue };
+                let is_redbs = matches!(leaves, Leaves::All);
+                if table[0] != PLAIN_TABLE || is_redbs && !KNOWN_TABLES.contains(&name) {
+                    self.is_known.set(false);
+                }
                 let width = |at| flagged(table, at).then(|| number::<4>(table, at + 1)).flatten();
                 let widths = Widths { key: width(KEY_WIDTH), value: width(VALUE_WIDTH) };
                 let needs_all = self.extent == Extent::Everything;

@@ -198,3 +198,33 @@ fn a_table_whose_keys_and_values_have_fixed_widths_is_verified() {
     written.unwrap();
     assert_eq!(pages_of(&disk.file(), false).len(), before + 1);
 }
+
+#[test]
+fn no_block_is_free_in_a_file_with_an_unknown_header() {
+    let bytes = store().0.file().get().bytes.clone();
+    assert!(trees::used_blocks(&File::of(bytes.clone())).unwrap().is_some());
+    let commit = [64, 192][usize::from(trees::slot(&bytes).unwrap())];
+    for (what, at) in [("flag", 9), ("page size", 13), ("region header", 16), ("format", commit)] {
+        let file = File::of(bytes.clone());
+        file.get().bytes[at] += 16;
+        assert_eq!(trees::used_blocks(&file).unwrap(), None, "{what}");
+    }
+}
+
+#[test]
+fn no_block_is_free_in_a_file_with_a_table_that_may_keep_further_pages() {
+    for has_savepoint in [true, false] {
+        let (disk, storage) = store();
+        let written = storage.writer().file.write(crate::Durability::Checkpoint, |writing| {
+            if has_savepoint {
+                writing.persistent_savepoint().unwrap();
+            } else {
+                let table = redb::MultimapTableDefinition::<&str, &str>::new("nested");
+                writing.open_multimap_table(table)?.insert("key", "value")?;
+            }
+            Ok(())
+        });
+        written.unwrap();
+        assert_eq!(trees::used_blocks(&disk.file()).unwrap(), None, "savepoint: {has_savepoint}");
+    }
+}
