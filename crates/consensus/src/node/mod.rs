@@ -231,6 +231,9 @@ impl Node {
             || !self.campaign_is_due()
         {
             self.raw.tick();
+        } else {
+            // Raft ignores requests for votes until it has counted an election timeout without its leader.
+            self.raw.raft.election_elapsed += 1;
         }
         self.settle();
     }

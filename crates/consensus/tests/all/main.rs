@@ -11,4 +11,5 @@ mod reads;
 mod removals;
 mod snapshots;
 mod sole_voter;
+mod votes;
 mod writer;
