@@ -24,6 +24,7 @@
 mod check;
 mod commits;
 mod convert;
+mod implied_commit;
 mod log;
 mod logger;
 mod message;
@@ -36,6 +37,7 @@ mod writer;
 pub use check::InvalidMessage;
 pub use convert::{ConfChange, ConfChangeKind};
 pub use etched_wal::{Entry, EntryKind};
+pub use implied_commit::implied_hard_state;
 pub use node::{
     Binding, Config, DISK_STALL_MAX, FlowLimits, InitialState, Node, Output, PeerProgress,
     Proposed, Role, SoftState,

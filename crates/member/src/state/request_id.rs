@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Makes ids of requests, leases and configuration changes that no other member makes.
 ///
-/// Bits 63..48 are the member's, 47..8 the milliseconds of the start, 7..0 a counter; each call adds 1
-/// to the low 48 bits, so the counter runs into the time part and stays unique across restarts.
+/// Bits 63..48 are the member's, as in etcd. The others are a counter. etcd begins it at the time of the start, so two
+/// members with the same 16 bits, or two starts of one member, can make the same ids. Then a client gets the response to
+/// another request. Here the counter begins at a random number.
 #[derive(Debug)]
 pub struct IdGenerator {
     prefix: u64,
@@ -15,9 +16,10 @@ pub struct IdGenerator {
 const SUFFIX_MASK: u64 = (1 << 48) - 1;
 
 impl IdGenerator {
-    /// `unix_millis` is the time of the start.
-    pub fn new(member_id: u64, unix_millis: u64) -> Self {
-        let suffix = (unix_millis & ((1 << 40) - 1)) << 8;
+    /// `random` must be drawn anew for each start.
+    pub fn new(member_id: u64, random: u64) -> Self {
+        // The ids of one start should ascend, so half of the numbers are left for counting.
+        let suffix = random & (SUFFIX_MASK >> 1);
         Self { prefix: member_id << 48, suffix: AtomicU64::new(suffix) }
     }
 
@@ -42,11 +44,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_id_is_the_start_time_plus_one() {
-        // Seen on etcd 3.7.1: member 58659dda25405e42, started at ms ..a2060ccb6f.
-        let ids = IdGenerator::new(0x5865_9dda_2540_5e42, 0x01a2_060c_cb6f);
-        assert_eq!(ids.next(), 0x5e42_a206_0ccb_6f01);
-        assert_eq!(ids.next(), 0x5e42_a206_0ccb_6f02);
+    fn ids_name_their_member_and_ascend() {
+        let ids = IdGenerator::new(0x5865_9dda_2540_5e42, u64::MAX - 1);
+        assert_eq!([ids.next(), ids.next()], [0x5e42_7fff_ffff_ffff, 0x5e42_8000_0000_0000]);
     }
 
     #[test]

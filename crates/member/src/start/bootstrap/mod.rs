@@ -20,7 +20,7 @@ use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_consensus::{
     ConfChange, ConfChangeKind, Config as RaftConfig, FlowLimits, InitialState, Node, Writer,
-    force_new_cluster, keep_committed, mark_to_open_at,
+    force_new_cluster, implied_hard_state, keep_committed, mark_to_open_at,
 };
 use etched_datadir::error::StartError;
 use etched_datadir::load::LoadedStore;
@@ -78,9 +78,9 @@ pub struct Process {
     pub links: Links,
     /// The network threads, with the one for other members.
     pub network_threads: usize,
-    /// The time of this start since 1970. The ids of requests and reads begin with it.
+    /// The time of this start since 1970.
     pub unix_time: Duration,
-    /// For the simulation: the election timeouts follow from this number.
+    /// For the simulation: the election timeouts follow from this number, and the ids of requests and reads from the time.
     pub seed: Option<u64>,
     /// The simulation sets smaller limits, so that it reaches them.
     pub flow: FlowLimits,
@@ -185,7 +185,11 @@ pub fn boot<D: Disk>(
     };
     let file_sizes = FileSizes::new(storage.sizes()?);
     let OpenLog { cluster_id, member_id, .. } = log;
-    let ids = IdGenerator::new(member_id, now.as_millis() as u64);
+    let boot = match seed {
+        Some(_) => now.as_nanos() as u64,
+        None => getrandom::u64().expect("the system has random numbers"),
+    };
+    let ids = IdGenerator::new(member_id, boot);
     // The closure of `new_cyclic` cannot return an error.
     let mut linked = Ok(());
     let raft_log = Log::new(Writer::new(log.wal, log.start.hard_state), |checkpoint_log| {
@@ -233,7 +237,7 @@ pub fn boot<D: Disk>(
         pre_vote: shared.config.pre_vote,
         fast_failover: shared.config.has(Gate::FastFailover),
         avoids_leadership: shared.config.has(Gate::AvoidLeadership),
-        boot: now.as_nanos() as u64,
+        boot,
         catch_up_entries: shared.config.snapshot_catch_up_entries,
         flow,
         seed,
@@ -444,6 +448,10 @@ fn reopen_log<D: Disk>(
         // The first start was interrupted after it had created the log, and before the first entries.
         (contents.hard_state, contents.entries) = save_first_entries(begins, &mut wal)?;
     }
+    if let Some(implied) = implied_hard_state(contents.hard_state, &contents.entries) {
+        wal.save(Some(&implied), &[], true)?;
+        contents.hard_state = implied;
+    }
     passed_versions::leave_out(&mut contents.entries, &mut contents.follows, found.applied.index);
     // If the store has no `ConfState`, the log has all membership changes.
     let conf_state = found.conf_state.clone().unwrap_or_default();
@@ -504,12 +512,31 @@ mod tests {
     use etched_sim::{Loss, SimDisk};
 
     use super::*;
-    use crate::testing::{config, propose, start_as, with_member};
+    use crate::testing::{config, open_member, propose, start_as, with_member};
 
     #[test]
     fn the_size_of_the_file_is_known_before_its_first_commit() {
         let booted = start_as(&SimDisk::new(), config()).expect("a fresh member");
         assert!(booted.shared.store.file_sizes.for_quota() > 0);
+    }
+
+    /// These may be two members whose ids share 16 bits, or one member whose clock was set back.
+    #[test]
+    fn starts_at_the_same_time_make_ids_that_are_far_apart() {
+        let [first, second] = [SimDisk::new(), SimDisk::new()].map(|disk| {
+            let open = |path: &Path, options| disk.open_store(path, options);
+            let process = Process {
+                unix_time: Duration::from_secs(1),
+                ..Process::new(PeerClient::default(), 1)
+            };
+            let begins = InitialCluster::for_restart(&config());
+            let parts =
+                open_member(&disk, &open, config(), &Default::default(), begins.as_ref(), process);
+            parts.expect("a member").shared
+        });
+        assert_eq!(first.member_id, second.member_id);
+        assert!(first.next_id().abs_diff(second.next_id()) > 100_000);
+        assert!(first.next_lease_id().abs_diff(second.next_lease_id()) > 100_000);
     }
 
     /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries
@@ -588,6 +615,26 @@ mod tests {
             let refused = start_as(&disk, forced).err().expect("it has left");
             assert!(refused.contains("permanently removed"), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_member_whose_commit_index_was_torn_off_is_at_most_one_change_behind_its_log() {
+        let disk = SimDisk::new();
+        let dir = Path::new("/data/member/wal");
+        disk.create_dir(Path::new("/data/member/snap")).expect("a working disk");
+        let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
+        let wal = Wal::create(disk.clone(), dir, &metadata, &etched_wal::Options::default());
+        let added = [1, 2, 3, 4, 5].map(|id| {
+            let context = Member { id, ..Member::default() }.json();
+            let change = ConfChange { id, kind: ConfChangeKind::AddNode, node_id: id, context };
+            Entry { term: 1, index: id, kind: EntryKind::ConfChange, data: change.encode() }
+        });
+        let mut wal = wal.expect("a fresh log");
+        let hard_state = HardState { term: 1, vote: 2, commit: 3 };
+        wal.save(Some(&hard_state), &added, true).expect("a working disk");
+        wal.close().expect("a working disk");
+        let booted = start_as(&disk, config()).expect("a member");
+        assert_eq!(booted.shared.cluster().members.keys().collect::<Vec<_>>(), [&1, &2, &3, &4]);
     }
 
     /// Entries of term 1 that change members.

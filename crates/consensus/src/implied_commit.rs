@@ -1,0 +1,50 @@
+//! Finds the commit index that the membership changes in a log prove.
+//!
+//! A write has its entries first, and its commit index last. After a torn write, a log can have two changes above its
+//! commit index. The member would campaign with the voters from before both, and a quorum of these need not overlap with
+//! a quorum of the present voters. But a leader appends a change only after the previous one is committed.
+
+use etched_wal::{Entry, EntryKind, HardState};
+
+use crate::convert::ConfChange;
+
+/// The hard state that commits the last membership change but one. None if `saved` does so already.
+pub fn implied_hard_state(saved: HardState, entries: &[Entry]) -> Option<HardState> {
+    let uncommitted = entries.iter().rev().take_while(|entry| entry.index > saved.commit);
+    let mut changes = uncommitted.filter(|entry| entry.kind == EntryKind::ConfChange);
+    // The changes of a bootstrap and of `--force-new-cluster` have no id. No leader has appended them one by one.
+    changes
+        .find(|entry| ConfChange::decode(entry.data.clone()).is_ok_and(|change| change.id != 0))?;
+    let committed = changes.next()?;
+    // The torn write may also have had a new term. This member has sent no vote in that term.
+    let vote = if committed.term > saved.term { 0 } else { saved.vote };
+    Some(HardState { term: saved.term.max(committed.term), vote, commit: committed.index })
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{ConfChangeKind, force_new_cluster};
+
+    #[test]
+    fn only_a_later_change_of_a_leader_commits_a_change() {
+        let change =
+            ConfChange { id: 7, kind: ConfChangeKind::AddNode, node_id: 4, context: Bytes::new() };
+        let entry = |index| {
+            let kind =
+                if [2, 4, 6].contains(&index) { EntryKind::ConfChange } else { EntryKind::Normal };
+            Entry { term: 3, index, kind, data: change.encode() }
+        };
+        let log: Vec<Entry> = (1..=7).map(entry).collect();
+        let state = |term, vote, commit| HardState { term, vote, commit };
+        assert_eq!(implied_hard_state(state(3, 9, 1), &log), Some(state(3, 9, 4)));
+        assert_eq!(implied_hard_state(state(5, 9, 3), &log), Some(state(5, 9, 4)));
+        assert_eq!(implied_hard_state(state(2, 9, 1), &log), Some(state(3, 0, 4)));
+        assert_eq!(implied_hard_state(state(3, 9, 4), &log), None);
+        assert_eq!(implied_hard_state(state(3, 9, 1), &log[..3]), None);
+        let (forced, _) = force_new_cluster(1, &[1, 2, 3], Bytes::new(), state(3, 9, 1));
+        assert_eq!(implied_hard_state(state(3, 9, 1), &forced), None);
+    }
+}
