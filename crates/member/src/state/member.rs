@@ -363,7 +363,9 @@ impl MemberState {
 
     /// Chooses the error for a proposal without an outcome: leader failure, lost connection, no leader, or a plain
     /// timeout.
-    fn timeout_error(&self, started: Instant) -> Error {
+    pub(super) fn timeout_error(&self, started: Instant) -> Error {
+        // See `RaftThread::end_wait_for_leader`.
+        std::sync::atomic::fence(Ordering::SeqCst);
         let led_since = Duration::from_nanos(self.raft.status.led_since.load(Ordering::Acquire));
         let elected = self.lifecycle.started + led_since;
         let lost = elected.checked_sub(2 * self.config.election_timeout);

@@ -214,7 +214,10 @@ impl<D: Disk> RaftThread<D> {
         if now >= self.next_purge {
             self.drop_abandoned();
             self.drop_abandoned_changes();
-            self.waiters.purge();
+            // A client may have left just now. Without its waiter, its proposal would go to the next leader.
+            if self.has_leader() || self.waiting.is_empty() {
+                self.waiters.purge();
+            }
             self.reads.purge();
             self.next_purge = now + PURGE_INTERVAL;
         }

@@ -8,7 +8,7 @@
 //! A proposal waits for a leader, for the log, for apply and for the flusher. It is dropped when its client has given
 //! up.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{Ordering, fence};
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -92,6 +92,9 @@ impl<D: Disk> RaftThread<D> {
     }
 
     pub(super) fn propose(&mut self) -> Result<(), Fatal> {
+        if self.node.leader() != 0 && self.shared.leader() == 0 {
+            self.end_wait_for_leader();
+        }
         self.propose_forwarded();
         if !self.has_leader() || self.is_behind() {
             self.drop_abandoned();
@@ -122,6 +125,16 @@ impl<D: Disk> RaftThread<D> {
             self.next_batch.retain(|(id, data)| waiters.has(*id) || !raft_request::revokes(data));
         }
         Ok(())
+    }
+
+    /// A write that has seen no leader times out with [`Error::DeadlineExceeded`], and Go's client then sends it again.
+    /// So it must never be proposed. From here on, a timeout has another error.
+    fn end_wait_for_leader(&mut self) {
+        let now = self.shared.now().as_nanos() as u64;
+        self.shared.raft.status.led_since.store(now, Ordering::Release);
+        // With the fence in `timeout_error`: the client's thread sees this time, or this thread sees that it has left.
+        fence(Ordering::SeqCst);
+        self.drop_abandoned();
     }
 
     /// Moves proposals with new data to the next batch, up to `most` bytes of them. The first one is always moved,

@@ -395,3 +395,35 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
         assert!(megabytes < 20, "the second file has less than 16 MiB left");
     }
 }
+
+/// Go's client sends such a write again, so it would be applied twice.
+#[test]
+fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
+    let mut raft_thread = member();
+    let mut now = clock::now();
+    change(&mut raft_thread, ConfChangeKind::AddNode, 9);
+    while raft_thread.shared.leader() != 0 {
+        raft_thread.advance(now).expect("a working disk");
+        now += raft_thread.shared.config.heartbeat_interval;
+    }
+    let [timed_out, _waiting] = [1, 2].map(|id| {
+        let data = raft_request::encode_message(id, Field::Put, &pb::PutRequest::default());
+        let (sender, receiver) = oneshot::channel();
+        let waiter = Some(Waiter { thread: 0, sender });
+        raft_thread.on_event(Event::Propose { id, data, waiter }).expect("a working disk");
+        receiver
+    });
+    raft_thread.advance(now).expect("a working disk");
+    drop(timed_out);
+    let heartbeat = raftpb::Message {
+        r#type: Some(raftpb::MessageType::MsgHeartbeat.into()),
+        from: Some(9),
+        to: Some(raft_thread.shared.member_id),
+        term: Some(raft_thread.node.term() + 1),
+        ..Default::default()
+    };
+    raft_thread.node.step(heartbeat).expect("a valid message");
+    raft_thread.propose().expect("a working disk");
+    assert!(!raft_thread.has_proposals());
+    assert_eq!([1, 2].map(|id| raft_thread.waiters.has(id)), [false, true]);
+}
