@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use etched_auth_store::{Action, Caller, LeaseKeys, Password, Row, Store};
+use etched_auth_store::{Action, Caller, LeaseKeys, Password, ROOT, Row, Store};
+use etched_proto::etcdserverpb::AuthRoleGrantPermissionRequest;
 use parking_lot::RwLock;
 
 use crate::answer::AuthAnswer;
@@ -34,6 +35,16 @@ impl Users {
     /// Revision of the auth store.
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Acquire)
+    }
+
+    /// Whether the user root exists. Without it, authentication cannot be enabled.
+    pub fn has_root(&self) -> bool {
+        self.store.read().user_roles(ROOT).is_ok()
+    }
+
+    /// See [`Store::grant_leaves_other_right`].
+    pub fn grant_leaves_other_right(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
+        self.store.read().grant_leaves_other_right(request)
     }
 
     /// Checks that `caller` has the permission for `asked`.

@@ -75,6 +75,20 @@ impl Store {
         self.role_changed(&request.name)
     }
 
+    /// Whether [`Self::grant_permission`] would miss a permission for the same range that allows something else.
+    pub fn grant_leaves_other_right(&self, request: &pb::AuthRoleGrantPermissionRequest) -> bool {
+        let (Some(role), Some(new)) = (self.role(&request.name), &request.perm) else {
+            return false;
+        };
+        let mut missed = role.key_permission.iter().filter(|old| old.key == new.key).skip(1);
+        new.perm_type != Type::Readwrite as i32
+            && missed.any(|old| {
+                old.range_end == new.range_end
+                    && old.perm_type != new.perm_type
+                    && Type::try_from(old.perm_type).is_ok()
+            })
+    }
+
     /// Revokes a permission from a role.
     ///
     /// # Errors

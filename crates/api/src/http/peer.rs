@@ -244,7 +244,7 @@ async fn promote_as(
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
-    shared.require(&Credentials::new(token.as_ref(), None, false), Action::Admin)?;
+    shared.require_current(&Credentials::new(token.as_ref(), None, false), Action::Admin).await?;
     promote::for_client(shared, id, token).await
 }
 

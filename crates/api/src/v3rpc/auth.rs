@@ -34,6 +34,10 @@ async fn ask(
     field: Field,
     body: &[u8],
 ) -> Result<(pb::ResponseHeader, AuthAnswer), Status> {
+    if shared.auth.is_enabled() && shared.may_be_signed_out(credentials.credentials()) {
+        // Apply checks only the name of the caller. A new password may have ended its token.
+        shared.catch_up_for_proposal().await?;
+    }
     let outcome = shared.writes.propose(credentials, field, body, 0).await?;
     match shared.answer(outcome.result)? {
         Answer::Auth(answer) => Ok((shared.header(outcome.revision), *answer)),
@@ -68,10 +72,30 @@ changes! {
     user_grant_role: AuthUserGrantRoleRequest => AuthUserGrantRole, AuthUserGrantRoleResponse;
     user_revoke_role: AuthUserRevokeRoleRequest => AuthUserRevokeRole, AuthUserRevokeRoleResponse;
     role_delete: AuthRoleDeleteRequest => AuthRoleDelete, AuthRoleDeleteResponse;
-    role_grant_permission: AuthRoleGrantPermissionRequest =>
-        AuthRoleGrantPermission, AuthRoleGrantPermissionResponse;
     role_revoke_permission: AuthRoleRevokePermissionRequest =>
         AuthRoleRevokePermission, AuthRoleRevokePermissionResponse;
+}
+
+/// Refuses a grant that would report success and leave an older right in force. Apply must stay as in etcd. A revocation
+/// and a grant in its place would not be atomic: between them, the role's reads would fail and its watches would end.
+pub(super) async fn role_grant_permission(
+    shared: Arc<Api>,
+    request: pb::AuthRoleGrantPermissionRequest,
+    body: Bytes,
+    credentials: Credentials,
+) -> Result<Framed, Status> {
+    shared.catch_up_for_proposal().await?;
+    if shared.auth.users().grant_leaves_other_right(&request) {
+        shared.require(&credentials, Action::Admin)?;
+        return Err(Status::failed_precondition(
+            "etched: the role would keep its older permission for this range; revoke that permission first, or \
+             grant readwrite",
+        ));
+    }
+    let outcome =
+        shared.writes.propose(&credentials, Field::AuthRoleGrantPermission, &body, 0).await?;
+    shared.answer(outcome.result)?;
+    reply(&pb::AuthRoleGrantPermissionResponse { header: Some(shared.header(outcome.revision)) })
 }
 
 pub(super) async fn role_add(

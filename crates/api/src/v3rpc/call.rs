@@ -122,7 +122,7 @@ impl Call {
         self.unary(request, |shared, message, body| handler(shared, message, body, credentials))
     }
 
-    /// As [`Self::unary`], for a method that every user may call.
+    /// As [`Self::unary`], for a method that every user may call. This check does not wait for a read index.
     pub(super) fn for_user<M, F>(
         self,
         request: Request<GrpcRequestBody>,
@@ -139,7 +139,7 @@ impl Call {
         })
     }
 
-    /// As [`Self::unary`], for a method that only root may call.
+    /// As [`Self::unary`], for a method that only root may call, and that also works without a quorum.
     pub(super) fn for_root<M, F>(
         self,
         request: Request<GrpcRequestBody>,
@@ -151,6 +151,7 @@ impl Call {
         F: Future<Output = Result<Framed, Status>> + 'static,
     {
         self.unary(request, |shared, message, body| async {
+            shared.catch_up_if_quorum().await?;
             shared.require(&credentials, Action::Admin)?;
             handler(shared, message, body, credentials).await
         })

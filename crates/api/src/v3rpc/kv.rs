@@ -367,6 +367,7 @@ pub(super) async fn compact(
     _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
+    shared.require_current(&credentials, Action::Admin).await?;
     let Outcome { result, revision } =
         compaction::propose(shared.member(), &credentials, request).await?;
     shared.answer(result)?;

@@ -7,7 +7,7 @@ use etched_apply::answer::Answer;
 use etched_apply::error::Error;
 use etched_apply::quota;
 use etched_apply::raft_request::Field;
-use etched_auth_store::{Action, Caller};
+use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
 use etched_member::requests::leader;
 use etched_proto::etcdserverpb as pb;
@@ -33,7 +33,7 @@ pub(super) async fn grant(
     credentials: Credentials,
 ) -> Result<Framed, Status> {
     shared.admit(quota::LEASE_COST)?;
-    shared.require(&credentials, Action::SignedIn)?;
+    shared.require_current(&credentials, Action::SignedIn).await?;
     if request.id == etched_lease::NO_LEASE {
         request.id = free_id(&shared);
         body = request.encode_to_vec().into();
@@ -46,8 +46,7 @@ pub(super) async fn grant(
     reply(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
 
-/// An id that no lease has. New ids depend on the time of the start. If the clock was set back, some of them are in use
-/// already.
+/// An id that no lease has. A client may have chosen the next one for its own lease.
 fn free_id(shared: &Api) -> i64 {
     loop {
         let id = shared.next_lease_id();
@@ -63,6 +62,7 @@ pub(super) async fn revoke(
     body: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
+    shared.require_current(&credentials, Action::SignedIn).await?;
     let _turn = shared.admit_revocation(request.id).await?;
     let work = shared.lessor().key_count(request.id) * DELETE_COST;
     let outcome = shared.writes.propose(&credentials, Field::LeaseRevoke, &body, work).await?;
@@ -76,10 +76,9 @@ pub(super) async fn time_to_live(
     _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    let allowed = match request.keys {
-        true => shared.require_of_store(&credentials, Action::ReadLease(request.id))?,
-        false => 0,
-    };
+    if request.keys {
+        shared.require(&credentials, Action::ReadLease(request.id))?;
+    }
     let (pool, bytes) = (&shared.memory.write_answers, keys_bytes(&shared, &request));
     let reserved = Reserved::of(&shared, pool, bytes).await;
     let here = match shared.is_leader() {
@@ -88,18 +87,47 @@ pub(super) async fn time_to_live(
     };
     let found = match here {
         Err(Error::LeaderChanged) => {
-            Box::pin(leader::time_to_live(&shared, request.id, request.keys)).await?
+            Box::pin(time_at_leader(&shared, &request, &credentials)).await?
         }
         found => found?,
     };
     let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let mut response = found.unwrap_or_else(none);
     response.header = Some(shared.header(shared.reader.current_revision()));
-    // As in etcd, there is no check while authentication is disabled, even if it was enabled during the call.
-    if shared.auth.is_enabled() {
-        shared.still_allowed(allowed)?;
+    // The lease may have got more keys since the first check, and the caller may have lost rights.
+    let (caller, keys) = (shared.caller(&credentials)?, ResponseKeys(&response.keys));
+    for asked in [Action::SignedIn, Action::ReadLease(request.id)] {
+        shared.auth.authorize(&caller, asked, &keys)?;
     }
     whole_answer::send(shared, reserved, response).await
+}
+
+/// The keys of a lease as a response names them.
+struct ResponseKeys<'a>(&'a [Bytes]);
+
+impl LeaseKeys for ResponseKeys<'_> {
+    fn each_key(
+        &self,
+        _: i64,
+        check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
+    ) -> Result<(), etched_auth_store::Error> {
+        self.0.iter().try_for_each(|key| check(key))
+    }
+}
+
+/// Asks the leader, which checks no permission. So this member then catches up with the users that the leader had.
+async fn time_at_leader(
+    shared: &Api,
+    request: &pb::LeaseTimeToLiveRequest,
+    credentials: &Credentials,
+) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
+    let found = leader::time_to_live(shared, request.id, request.keys).await?;
+    if found.as_ref().is_some_and(|lease| !lease.keys.is_empty())
+        || shared.may_be_signed_out(credentials)
+    {
+        shared.wait_for_linearizable_read().await?;
+    }
+    Ok(found)
 }
 
 /// About the bytes of the keys in the answer.
@@ -136,6 +164,7 @@ pub(super) async fn leases(
     _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
+    shared.catch_up_if_quorum().await?;
     let count = shared.lessor().lease_count();
     let reserved = Reserved::of(&shared, &shared.memory.reads, count * LISTED_BYTES).await;
     let listing = shared.lessor().listing();

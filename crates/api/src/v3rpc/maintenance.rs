@@ -34,7 +34,7 @@ pub(super) async fn alarm(
         AlarmAction::Get if request.action == AlarmAction::Get as i32 => Action::SignedIn,
         _ => Action::Admin,
     };
-    shared.require(&credentials, asked)?;
+    shared.require_current(&credentials, asked).await?;
     // etcd proposes an unknown action and then crashes while it applies it.
     AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
     let outcome = shared.propose(&credentials, Field::Alarm, &body).await?;
@@ -156,6 +156,8 @@ pub(super) async fn downgrade(
     _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
+    shared.wait_for_linearizable_read().await?;
+    shared.require(&credentials, Action::Admin)?;
     let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
     let version = match action {
         DowngradeAction::Validate => downgrade::validate(&shared, &request.version).await?.short(),
@@ -170,6 +172,9 @@ pub(super) async fn downgrade(
             // As in etcd, it is no error to cancel a downgrade that does not exist.
             if let Err(error) = downgrade::cancel(&shared, &credentials).await {
                 tracing::warn!(error = error.status().1, "failed to cancel downgrade");
+                if error != Error::NoInflightDowngrade {
+                    return Err(error.into());
+                }
             }
             downgrade::short_cluster_version(&shared)
         }

@@ -204,9 +204,9 @@ fn dispatch_rare(
     credentials: Credentials,
 ) -> ResponseFuture {
     match call.method {
-        Method::Compact => call.for_root(request, credentials, kv::compact),
+        Method::Compact => call.for_all(request, credentials, kv::compact),
         Method::LeaseGrant => call.for_all(request, credentials, lease::grant),
-        Method::LeaseRevoke => call.for_user(request, credentials, lease::revoke),
+        Method::LeaseRevoke => call.for_all(request, credentials, lease::revoke),
         Method::LeaseTimeToLive => call.for_user(request, credentials, lease::time_to_live),
         Method::LeaseLeases => call.for_all(request, credentials, lease::leases),
         Method::MemberList => call.for_user(request, credentials, cluster::member_list),
@@ -250,11 +250,11 @@ fn dispatch_rare(
         Method::HealthList => call.unary(request, health::list),
         Method::HealthWatch => Box::pin(health::watch(call, request)),
         Method::MemberAdd => call.for_all(request, credentials, cluster::member_add),
-        Method::MemberRemove => call.for_root(request, credentials, cluster::member_remove),
-        Method::MemberUpdate => call.for_root(request, credentials, cluster::member_update),
-        Method::MemberPromote => call.for_root(request, credentials, cluster::member_promote),
+        Method::MemberRemove => call.for_all(request, credentials, cluster::member_remove),
+        Method::MemberUpdate => call.for_all(request, credentials, cluster::member_update),
+        Method::MemberPromote => call.for_all(request, credentials, cluster::member_promote),
         Method::Snapshot => Box::pin(snapshot::snapshot(call, request, credentials)),
-        Method::Downgrade => call.for_root(request, credentials, maintenance::downgrade),
+        Method::Downgrade => call.for_all(request, credentials, maintenance::downgrade),
         Method::Range
         | Method::RangeStream
         | Method::Put

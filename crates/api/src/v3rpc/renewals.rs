@@ -9,6 +9,7 @@ use std::future::{Future as _, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_auth_store::Action;
@@ -56,6 +57,7 @@ async fn run(
 ) -> Result<(), Status> {
     let mut renewals = Renewals::new(Arc::clone(shared.member()));
     let (mut ids, mut renewed, mut end) = (Vec::new(), Vec::new(), None);
+    let mut must_catch_up = shared.may_have_auth();
     while end.is_none() || !renewals.is_empty() {
         let most = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
         tokio::select! {
@@ -72,6 +74,9 @@ async fn run(
             }
             ended = read(shared, &mut reader, &mut ids, most), if most > 0 => {
                 spans::renew(&ids);
+                if std::mem::take(&mut must_catch_up) {
+                    Box::pin(catch_up(shared, &ids)).await;
+                }
                 let refused = remove_refused(shared, credentials, &mut ids).await;
                 end = refused.map(|error| Err(error.into())).or(ended);
                 renewals.add(&ids);
@@ -138,6 +143,19 @@ async fn send(
         answers.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
     }
     answers.flush().await
+}
+
+/// Waits for the revocations of rights from before this stream. But no lease may expire because this member lags or its
+/// disk hangs. So this waits for at most a tenth of the time of these leases, and half an election timeout.
+async fn catch_up(shared: &Api, ids: &[i64]) {
+    let seconds = ids.iter().filter_map(|id| {
+        let lease = shared.lessor().time_to_live(*id, shared.now(), false)?;
+        Some(u64::try_from(lease.remaining.unwrap_or(lease.granted)).unwrap_or(0))
+    });
+    let shortest = seconds.min().map_or(Duration::MAX, Duration::from_secs);
+    let patience = (shortest / 10).min(shared.config.election_timeout / 2);
+    // After that, the users of this member decide.
+    let _ = tokio::time::timeout(patience, shared.wait_for_linearizable_read()).await;
 }
 
 /// Removes the first lease that the caller may not renew, and all later ones. Returns the reason.

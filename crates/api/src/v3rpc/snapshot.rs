@@ -55,6 +55,7 @@ pub(super) async fn snapshot(
 ) -> Response<Body> {
     let open = async {
         let _: pb::SnapshotRequest = call.only_message(request).await?;
+        call.shared.catch_up_if_quorum().await?;
         call.shared.require(&credentials, Action::Admin)?;
         open(&call.shared).await
     };

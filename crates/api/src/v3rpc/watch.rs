@@ -89,12 +89,20 @@ async fn take_requests(
     stream: Arc<Stream>,
     watching: super::ending::Watching,
 ) -> Result<(), Status> {
+    let mut has_caught_up = false;
     while let Some(body) = intake::next(&shared, &mut reader).await? {
         shared.received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
+                // A watch that begins now must not wait, because it would miss the events of that time.
+                if create.start_revision > 0 && !has_caught_up {
+                    // Boxed, because an idle stream should be small. A member that lags delays the events, but fails no
+                    // watch.
+                    while Box::pin(shared.catch_up_if_quorum()).await == Err(Error::Timeout) {}
+                    has_caught_up = true;
+                }
                 let seen = shared.reader.current_revision();
                 match shared.create_watch(&stream, &credentials, seen, &create) {
                     Ok(Ok(id)) => spans::watch(id, &create),

@@ -43,9 +43,7 @@ pub async fn add(
     // As in etcd, the id depends on the time. In a new cluster it depends on the cluster's token instead.
     let id = id::member_id(&peer_urls, &now.to_string());
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
-    if shared.config.strict_reconfig_check {
-        check_add(shared, is_learner)?;
-    }
+    check_add(shared, is_learner)?;
     // etcd 3.5 has no --max-learners, and would be the only one to refuse the entry.
     if is_learner && shared.allows_etcd_3_5() && shared.config.max_learners > 1 {
         shared.wait_for_linearizable_read().await?;
@@ -72,9 +70,7 @@ pub(crate) async fn remove_with(
     id: u64,
     context: Bytes,
 ) -> Result<Vec<Member>, Error> {
-    if shared.config.strict_reconfig_check {
-        check_remove(shared, id)?;
-    }
+    check_remove(shared, id)?;
     if id == shared.leader()
         && let Some(next) = next_leader(shared, id)
     {
@@ -172,7 +168,14 @@ fn refuse_unless(enough: bool, what: &str) -> Result<(), Error> {
     Err(Error::NotEnoughStarted)
 }
 
-fn check_add(shared: &MemberState, is_learner: bool) -> Result<(), Error> {
+/// Applies `--strict-reconfig-check` to an addition.
+///
+/// # Errors
+/// Too few members are started or connected.
+pub fn check_add(shared: &MemberState, is_learner: bool) -> Result<(), Error> {
+    if !shared.config.strict_reconfig_check {
+        return Ok(());
+    }
     let voters = Voters::of(&shared.cluster.read());
     // A single member may always get a second one. Otherwise the cluster could never grow.
     let grows = voters.all == 1 && voters.started == 1;
@@ -190,7 +193,14 @@ fn check_add(shared: &MemberState, is_learner: bool) -> Result<(), Error> {
     Ok(())
 }
 
-fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
+/// Applies `--strict-reconfig-check` to a removal.
+///
+/// # Errors
+/// Too few members are started or connected.
+pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
+    if !shared.config.strict_reconfig_check {
+        return Ok(());
+    }
     let (voters, left) = {
         let cluster = shared.cluster.read();
         if cluster.members.get(&id).is_some_and(|member| member.is_learner) {

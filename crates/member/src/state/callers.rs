@@ -58,9 +58,11 @@ impl MemberState {
     /// # Errors
     /// Why the caller has no permission.
     pub fn require(&self, credentials: &Credentials, asked: Action<'_>) -> Result<u64, Error> {
+        let revision = if self.auth.is_enabled() { self.auth.revision() } else { 0 };
         let caller = self.caller(credentials)?;
         self.auth.authorize(&caller, asked, self)?;
-        Ok(caller.revision)
+        // An empty transaction needs no user.
+        Ok(if caller.revision == 0 { revision } else { caller.revision })
     }
 
     /// As [`Self::require`], for requests that etcd also serves with a token of an earlier revision. So this returns
@@ -82,8 +84,11 @@ impl MemberState {
     /// returned `revision`.
     ///
     /// # Errors
-    /// [`Error::AuthOldRevision`].
+    /// [`Error::AuthOldRevision`]; [`Error::UserEmpty`] if authentication was enabled since then.
     pub fn still_allowed(&self, revision: u64) -> Result<(), Error> {
+        if revision == 0 && self.auth.is_enabled() {
+            return Err(Error::UserEmpty);
+        }
         if revision != 0 && revision != self.auth.revision() {
             return Err(Error::AuthOldRevision);
         }
@@ -190,5 +195,32 @@ impl LeaseKeys for MemberState {
         check: &mut dyn FnMut(&[u8]) -> Result<(), etched_auth_store::Error>,
     ) -> Result<(), etched_auth_store::Error> {
         each_key(&self.leases.lessor, lease, check)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_apply::raft_request::Field;
+    use etched_proto::etcdserverpb as pb;
+
+    use super::*;
+    use crate::testing::{config, propose, start_as, with_member};
+
+    #[test]
+    fn an_anonymous_read_is_not_answered_if_authentication_was_enabled_during_it() {
+        let member = start_as(&etched_sim::SimDisk::new(), config()).expect("a member");
+        with_member(member, async |shared, _| {
+            let (nobody, range) = (Credentials::default(), pb::RangeRequest::default());
+            let allowed = shared.require(&nobody, Action::Range(&range)).expect("no users");
+            let add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
+            let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+            propose(&shared, Field::AuthUserAdd, &add).await.expect("added");
+            propose(&shared, Field::AuthUserGrantRole, &grant).await.expect("granted");
+            assert_eq!(shared.still_allowed(allowed), Ok(()));
+            propose(&shared, Field::AuthEnable, &pb::AuthEnableRequest {}).await.expect("enabled");
+            assert_eq!(shared.still_allowed(allowed), Err(Error::UserEmpty));
+            let empty = shared.require(&nobody, Action::Txn(&pb::TxnRequest::default()));
+            assert_eq!(empty.and_then(|allowed| shared.still_allowed(allowed)), Ok(()));
+        });
     }
 }

@@ -6,6 +6,7 @@ pub mod callers;
 pub(crate) mod checkpoint_log;
 pub mod clock;
 pub mod config;
+mod current_rights;
 pub(crate) mod disk_state;
 pub(crate) mod file_sizes;
 pub mod flush_queue;

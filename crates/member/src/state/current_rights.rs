@@ -1,0 +1,78 @@
+//! Lets this member catch up before it checks a permission, so that a call has no right that was revoked before it began.
+//!
+//! Apply checks the writes of keys, and a linearizable read waits for a read index anyway. This module is for the other
+//! calls. Those that need a quorum fail without a read index. Those that one member serves alone must also work at the
+//! last survivor of a cluster, so they use the local users if no quorum answers.
+
+use etched_apply::error::Error;
+use etched_auth_store::Action;
+use etched_authentication::{Credentials, TokenKind};
+
+use crate::state::clock;
+use crate::state::member::MemberState;
+
+/// A leader that no quorum confirms within so many election timeouts counts as lost. A learner never forgets its leader.
+const QUORUM_ELECTION_TIMEOUTS: u32 = 3;
+
+impl MemberState {
+    /// Whether authentication is enabled, or one more entry could enable it. In other clusters, frequent calls do not
+    /// wait for a read index.
+    pub fn may_have_auth(&self) -> bool {
+        self.auth.is_enabled() || self.auth.users().has_root()
+    }
+
+    /// As [`Self::require`], before a proposal whose permission apply does not check.
+    ///
+    /// # Errors
+    /// Why the caller has no permission; otherwise the error that the proposal would have without a quorum.
+    pub async fn require_current(
+        &self,
+        credentials: &Credentials,
+        asked: Action<'_>,
+    ) -> Result<(), Error> {
+        let caught_up = match asked {
+            Action::SignedIn if !self.may_be_signed_out(credentials) => Ok(()),
+            _ => self.catch_up_for_proposal().await,
+        };
+        self.require(credentials, asked).and(caught_up)
+    }
+
+    /// Whether an entry can end the login of this caller. No entry ends a certificate or a signed token.
+    pub fn may_be_signed_out(&self, credentials: &Credentials) -> bool {
+        if !self.auth.is_enabled() {
+            return self.may_have_auth();
+        }
+        matches!(self.config.auth.token, TokenKind::Simple)
+            && !credentials.is_empty()
+            && credentials.user_of_certificate().is_none()
+    }
+
+    /// Waits for a read index.
+    ///
+    /// # Errors
+    /// The error that a proposal would have without a quorum.
+    pub async fn catch_up_for_proposal(&self) -> Result<(), Error> {
+        let started = clock::now();
+        // Boxed, because the future of a proposal should be small.
+        match Box::pin(self.wait_for_linearizable_read()).await {
+            Err(Error::Timeout) => Err(self.timeout_error(started)),
+            result => result,
+        }
+    }
+
+    /// Waits for a read index, unless there are no users or no quorum.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`]: there is a quorum, but this member does not catch up with it. [`Error::Stopped`].
+    pub async fn catch_up_if_quorum(&self) -> Result<(), Error> {
+        if !self.may_have_auth() || !self.has_leader_soon().await {
+            return Ok(());
+        }
+        let patience = QUORUM_ELECTION_TIMEOUTS * self.config.election_timeout;
+        tokio::select! {
+            biased;
+            result = self.wait_for_linearizable_read() => result,
+            Err(_) | Ok(Err(Error::Timeout)) = tokio::time::timeout(patience, self.confirm_leader()) => Ok(()),
+        }
+    }
+}
