@@ -26,9 +26,16 @@ func TestPermissionsOfARoleAreInEtcdsOrder(t *testing.T) {
 		for _, keys := range []int{1, 2, 5, 12} {
 			role := fmt.Sprint("keys-", keys)
 			done(a, role, a.auth.RoleAdd, &pb.AuthRoleAddRequest{Name: role})
+			granted := map[[2]int]bool{}
 			for i := range 60 {
 				key, end := random.Intn(keys), random.Intn(40)
-				a.permit(role, authpb.Permission_Type(random.Intn(3)), fmt.Sprintf("k%02d", key), fmt.Sprintf("m%02d", end))
+				kind := authpb.Permission_Type(random.Intn(3))
+				if granted[[2]int{key, end}] {
+					// etched refuses a grant that would leave an older right for its range.
+					kind = both
+				}
+				granted[[2]int{key, end}] = true
+				a.permit(role, kind, fmt.Sprintf("k%02d", key), fmt.Sprintf("m%02d", end))
 				if i >= 12 && i%6 == 0 {
 					done(a, fmt.Sprint("after ", i), a.auth.RoleGet, &pb.AuthRoleGetRequest{Role: role})
 				}
