@@ -29,12 +29,14 @@ pub fn stream<D: Disk>(
         return Ok(next);
     }
     let (mut terms, mut marks) = (Terms::default(), Vec::new());
+    let mut overwrites = Overwrites::default();
     records(disk, dir, names, |record| {
         match record {
             Record::Entry(entry) => {
                 // The log has gone on without the snapshot of such a mark.
                 marks.retain(|index| *index < entry.index);
                 terms.add(entry.index, entry.term);
+                overwrites.add(entry.index);
             }
             Record::Snapshot(mark) if mark.index >= next && !terms.has(mark.index, mark.term) => {
                 marks.push(mark.index);
@@ -47,16 +49,44 @@ pub fn stream<D: Disk>(
     if marks.iter().any(|index| range.contains(index)) {
         return Ok(next);
     }
-    records(disk, dir, names, |record| match record {
-        _ if !range.contains(&next) => ControlFlow::Break(()),
-        Record::Entry(entry) if entry.index == next && terms.has(next, entry.term) => {
+    let mut position = 0;
+    records(disk, dir, names, |record| {
+        let Record::Entry(entry) = record else { return ControlFlow::Continue(()) };
+        position += 1;
+        if entry.index == next && overwrites.spares(position, next) {
             visit(entry)?;
             next += 1;
-            ControlFlow::Continue(())
         }
-        _ => ControlFlow::Continue(()),
+        if range.contains(&next) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     Ok(next)
+}
+
+/// The records that replace earlier entries. Terms do not show them all: `--force-new-cluster` replaces uncommitted
+/// entries by others of the same term.
+#[derive(Default)]
+struct Overwrites {
+    /// The position of each among the entry records, and its index. Both ascend.
+    places: Vec<(u64, u64)>,
+    records: u64,
+    last_index: u64,
+}
+
+impl Overwrites {
+    fn add(&mut self, index: u64) {
+        self.records += 1;
+        if index <= self.last_index {
+            self.places.truncate(self.places.partition_point(|(_, first)| *first < index));
+            self.places.push((self.records, index));
+        }
+        self.last_index = index;
+    }
+
+    /// Whether no later record replaces the entry `index` at `position`.
+    fn spares(&self, position: u64, index: u64) -> bool {
+        let later = self.places.partition_point(|(place, _)| *place <= position);
+        self.places.get(later).is_none_or(|(_, first)| index < *first)
+    }
 }
 
 fn records<D: Disk>(
