@@ -214,9 +214,8 @@ func TestAConversionIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
 			}
 			s.Kind, s.DataDir = kind, data
 		}
-		expect("3.5.19", "voters are still learners")
 		expect("3.5.35", "exactly one learner", "--max-learners=2")
-		expect("3.5.20", "")
+		expect("3.5.16", "")
 		s.Restart(t)
 		populate(caseOn(t, s))
 		expect("3.5.29", "transactions without permission")

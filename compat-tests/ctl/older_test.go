@@ -157,7 +157,7 @@ func TestAClusterOfAnOlderEtcdBecomesOneOfEtchedAtOnce(t *testing.T) {
 	})
 }
 
-func TestADirectoryWhoseMembersAreKeptTwiceDifferentlyIsRefusedWithTheirIds(t *testing.T) {
+func TestADirectoryWhoseMembersAreKeptTwiceDifferentlyHasThoseThatItsEtcdReads(t *testing.T) {
 	eachOlder(t, func(t *testing.T, kind harness.Kind) {
 		from := sourceOf(t, kind)
 		from.Put("a", "1")
@@ -177,9 +177,7 @@ func TestADirectoryWhoseMembersAreKeptTwiceDifferentlyIsRefusedWithTheirIds(t *t
 			t.Fatal(err)
 		}
 		if kind == "etcd-3.5" {
-			leftAlone(t, data, "members are", "by the write-ahead log and", "abcdef")
-			checked(t, data, "members are", "abcdef")
-			return
+			require.NotContains(t, etched(t, "--data-dir", copied(t, data)).Must("member", "list"), "abcdef")
 		}
 		checked(t, data, "etched can convert this directory")
 	})

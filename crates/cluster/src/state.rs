@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_consensus::{ConfChange, Entry, EntryKind};
 use etched_proto::etcdserverpb as pb;
+use etched_proto::raftpb::ConfState;
 use etched_storage::Table;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -151,10 +152,7 @@ impl Cluster {
     fn remove(&mut self, id: u64) -> Vec<Row> {
         self.members.remove(&id);
         self.removed.insert(id);
-        vec![
-            (Table::Members, hex_key(id), None),
-            (Table::MembersRemoved, hex_key(id), Some(Bytes::from_static(b"removed"))),
-        ]
+        vec![(Table::Members, hex_key(id), None), removed_row(id)]
     }
 
     /// Sets the name and client URLs that a member has published. Does nothing if the member was removed before.
@@ -163,6 +161,18 @@ impl Cluster {
         member.name = name;
         member.client_urls = client_urls;
         vec![member.row()]
+    }
+
+    /// Makes exactly those members learners that raft counts as learners.
+    pub fn set_roles(&mut self, roles: &ConfState) {
+        for member in self.members.values_mut() {
+            member.is_learner = roles.learners.contains(&member.id);
+        }
+    }
+
+    /// The rows of the present and the removed members.
+    pub fn member_rows(&self) -> impl Iterator<Item = Row> {
+        self.members.values().map(Member::row).chain(self.removed.iter().copied().map(removed_row))
     }
 
     pub fn set_version(&mut self, version: String) -> Vec<Row> {
@@ -234,6 +244,10 @@ pub fn has_storage_version(version: &str) -> bool {
 fn at_least(version: &str, wanted: (u64, u64)) -> bool {
     let mut parts = version.split('.').map(|part| part.parse().unwrap_or(0));
     (parts.next().unwrap_or(0), parts.next().unwrap_or(0)) >= wanted
+}
+
+fn removed_row(id: u64) -> Row {
+    (Table::MembersRemoved, hex_key(id), Some(Bytes::from_static(b"removed")))
 }
 
 fn alarm_key(member_id: u64, alarm: i32) -> Bytes {

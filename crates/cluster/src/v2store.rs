@@ -29,7 +29,7 @@ pub fn of(cluster: &Cluster) -> Bytes {
 /// The contents of a v2 store.
 #[derive(Debug, Default)]
 pub struct V2Store {
-    /// The present and the removed members, without their names and client URLs.
+    /// The present and the removed members.
     pub cluster: Cluster,
     /// The paths of the keys, users and roles of the v2 API.
     pub keys: BTreeSet<String>,
@@ -61,10 +61,15 @@ pub fn read(json: &[u8]) -> Option<V2Store> {
     while let Some(StoredNode { path, value, children }) = nodes.pop() {
         match (children, &path.split('/').collect::<Vec<_>>()[..]) {
             (Some(children), _) => nodes.extend(children.into_values()),
-            (None, ["", "0", "members", hex, "raftAttributes"]) => {
-                let mut fields: Map<String, Value> = serde_json::from_str(&value).ok()?;
-                fields.insert("id".to_owned(), id(hex)?.into());
-                store.cluster.members.insert(id(hex)?, serde_json::from_value(fields.into()).ok()?);
+            (None, ["", "0", "members", hex, part @ ("raftAttributes" | "attributes")]) => {
+                let (id, read) = (id(hex)?, serde_json::from_str::<Member>(&value).ok()?);
+                let member = store.cluster.members.entry(id).or_default();
+                member.id = id;
+                if *part == "attributes" {
+                    (member.name, member.client_urls) = (read.name, read.client_urls);
+                } else {
+                    (member.peer_urls, member.is_learner) = (read.peer_urls, read.is_learner);
+                }
             }
             (None, ["", "0", "removed_members", hex]) => {
                 store.cluster.removed.insert(id(hex)?);
@@ -143,7 +148,7 @@ mod tests {
         assert_eq!(value("/0/removed_members/3c"), "");
         assert_eq!(value("/0/version"), "3.7.0");
         let again = read(&of(&cluster)).unwrap();
-        assert_eq!(again.cluster.members[&0x2b], cluster.members[&0x2b]);
+        assert_eq!(again.cluster.members, cluster.members);
         assert_eq!((again.cluster.removed, again.keys.len()), (cluster.removed, 0));
     }
 }

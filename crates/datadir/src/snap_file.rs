@@ -62,7 +62,11 @@ pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> 
         return Ok(());
     }
     let cluster = Cluster::restore(|table| Ok::<_, snapshot::Error>(view.rows(table)?));
-    let cluster = &release.cluster(cluster.map_err(io::Error::other)?);
+    let cluster = &mut release.cluster(cluster.map_err(io::Error::other)?);
+    // etched 0.1.1 stored the stale rows of a snapshot of etcd 3.5.
+    if let Some(roles) = view.conf_state() {
+        cluster.set_roles(roles);
+    }
     let mark =
         &SnapshotMark { index: at.index, term: at.term, conf_state: view.conf_state().cloned() };
     let (index, term, conf_state) = (Some(mark.index), Some(mark.term), mark.conf_state.clone());

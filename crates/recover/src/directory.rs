@@ -7,11 +7,13 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use etched_bolt::etcd;
+use etched_cluster::state::Cluster;
 use etched_datadir::buckets::contents::RestoreSource;
 use etched_datadir::error::RestoreError;
 use etched_datadir::import::{Import, ImportError};
 use etched_datadir::paths::{Paths, resolved};
 use etched_datadir::restore::{self, Restore};
+use etched_datadir::takeover::members;
 use etched_mvcc::Record;
 use etched_proto::etcdserverpb::{AlarmMember, AlarmType};
 use etched_proto::mvccpb::KeyValue;
@@ -168,7 +170,7 @@ impl Opened {
         refuse_others(path, &paths)?;
         let (mut file, mut applied) = StateFile::open(&paths.store)?;
         if !has_log {
-            return Self::new(file, applied, Log::lost(applied));
+            return Self::new(file, applied, Log::lost(applied), None);
         }
         if !etched_wal::exists(&RealDisk, &paths.wal)? {
             return Err(Unreadable::NoLog);
@@ -186,14 +188,27 @@ impl Opened {
         // Without any readable entry, only the damage explains why the log cannot be used.
         let log = Log::read(&paths.wal, marks, applied)
             .map_err(|error| damage.map_or(error, Unreadable::from))?;
-        Self::new(file, applied, log)
+        let members = match file.software() {
+            Software::Etcd => {
+                let rows = Cluster::restore(|table| file.rows(table))?;
+                members::from_directory(&RealDisk, &paths, &rows, applied.index)
+            }
+            Software::Etched => None,
+        };
+        Self::new(file, applied, log, members)
     }
 
-    fn new(file: StateFile, applied: Applied, log: Log) -> Result<Self, Unreadable> {
+    fn new(
+        file: StateFile,
+        applied: Applied,
+        log: Log,
+        members: Option<Cluster>,
+    ) -> Result<Self, Unreadable> {
         if log.terms.last == 0 {
             return Err(Unreadable::NoData);
         }
-        let replayed = replay(&file, &log.later, log.hard_state.commit.max(applied.index))?;
+        let replayed =
+            replay(&file, members, &log.later, log.hard_state.commit.max(applied.index))?;
         Ok(Self { file, applied, log, replayed })
     }
 

@@ -73,13 +73,18 @@ pub(crate) fn applier(
     Ok((Applier::new(store, state, SETTINGS, unswept, first_rows), cluster))
 }
 
-/// Applies `entries` to the state in `file`. Those up to index `committed` are surely committed.
+/// Applies `entries` to the state in `file`. Those up to index `committed` are surely committed. `members` replace
+/// those in the file.
 pub(crate) fn replay(
     file: &StateFile,
+    members: Option<Cluster>,
     entries: &[Entry],
     committed: u64,
 ) -> Result<Replayed, StartError> {
     let (mut applier, cluster) = applier(file, (HEARTBEAT, ELECTION_TIMEOUT))?;
+    if let Some(members) = members {
+        *cluster.write() = members;
+    }
     let store_revision = applier.revision();
     let mut voters = Vec::new();
     for entry in entries {

@@ -148,9 +148,10 @@ pub enum TakeOverError {
         /// Term in the database.
         database: u64,
     },
-    /// Membership kept twice, differently.
+    /// The rows of members are stale, and the v2 store is lost.
     #[error(
-        "members are {log} by the write-ahead log and {database} by the database: bring them together with etcd first"
+        "members are {log} by the write-ahead log and {database} by the database, and the .snap file that would \
+         decide is missing: put the files member/snap/*.snap back, or replace this member"
     )]
     Disagree {
         /// By the log.

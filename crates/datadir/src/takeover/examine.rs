@@ -1,7 +1,7 @@
 //! Examines a data directory of etcd without changing it.
 //!
-//! Index and members come from the database, the term and later entries from the log. Both must belong to one
-//! history. Only with etcd 3.5 do differing member lists stop the start. With 3.4, the members come from the v2 store.
+//! The index comes from the database, the term and later entries from the log. Both must belong to one history. The
+//! members come from the database, or [from the v2 store](super::members) before etcd 3.6.
 
 use std::io;
 
@@ -22,6 +22,7 @@ use etched_wal::{Contents, Entry, EntryKind, SnapshotMark};
 use prost::Message as _;
 
 use super::error::TakeOverError;
+use super::members::{self, OLD_LEARNERS_MAX};
 use super::rows::check_rows;
 use super::{two_logs, v2};
 use crate::known_versions::known;
@@ -33,8 +34,6 @@ use crate::takeover::Ids;
 const OLD: &str = "3.5";
 /// The version that stores no term, and whose index can be behind its leases, alarms and members.
 pub const OLDEST: &str = "3.4";
-/// The number of learners in a cluster of these versions, which have no flag for it.
-const OLD_LEARNERS_MAX: usize = 1;
 
 /// A data directory of etcd that can be converted.
 #[derive(Debug, Clone, PartialEq)]
@@ -76,7 +75,7 @@ pub struct Examined {
     /// The last index that the log calls committed.
     pub committed: u64,
     /// The present and removed members at the database's index, if they replace those in the database.
-    pub(super) members: Option<Cluster>,
+    pub members: Option<Cluster>,
 }
 
 /// A file as the source of a [`Database`].
@@ -120,13 +119,13 @@ pub fn examine<D: Disk, S: Source>(
     if !state.cluster.version_at_least(3, 6) {
         v2::refuse_keys(disk, paths, &mark, state.index + behind.len() as u64)?;
     }
-    if state.is_oldest() {
-        state.cluster = members_of_oldest(disk, paths, &mark, before, state.cluster)?;
+    let members = state.members_in_v2_store(disk, paths);
+    if let Some(cluster) = &members {
+        state.cluster.clone_from(cluster);
     } else {
         compare(&state, &Ids::of(&members_by_log(&mark, before, &state.cluster, learners_max)?))?;
     }
-    let (at_index, members) =
-        (Ids::of(&state.cluster), state.is_oldest().then(|| state.cluster.clone()));
+    let at_index = Ids::of(&state.cluster);
     if state.index > 0 {
         is_member(member_id, &at_index)?;
     }
@@ -150,6 +149,27 @@ pub fn examine<D: Disk, S: Source>(
     Ok(Examined { found, committed: log.hard_state.commit, members })
 }
 
+/// The cluster in the rows of a database.
+///
+/// # Errors
+/// The rows cannot be read.
+pub fn cluster_rows<S: Source>(database: &Database<S>) -> Result<Cluster, TakeOverError> {
+    Cluster::restore(|table| table_rows(database, table))
+}
+
+/// The cluster at the index of the database, without the checks of [`examine`]. The log of a single server is not read.
+pub(super) fn read_cluster<S: Source>(
+    disk: &impl Disk,
+    paths: &Paths,
+    database: &Database<S>,
+) -> Result<Cluster, TakeOverError> {
+    let state = DatabaseState::read(database)?;
+    if state.cluster.members.len() < 2 {
+        return Ok(state.cluster);
+    }
+    Ok(state.members_in_v2_store(disk, paths).unwrap_or(state.cluster))
+}
+
 /// The position, version and members in the database.
 struct DatabaseState {
     index: u64,
@@ -164,7 +184,7 @@ impl DatabaseState {
         let rows = rows.ok_or(TakeOverError::NoMeta)?;
         let index = number(&rows, meta::CONSISTENT_INDEX)?;
         let term = number(&rows, meta::TERM)?;
-        let cluster = Cluster::restore(|table| table_rows(database, table))?;
+        let cluster = cluster_rows(database)?;
         let version = rows.get(meta::STORAGE_VERSION.as_bytes())?;
         let version = match version.map(|text| String::from_utf8_lossy(&text).into_owned()) {
             // That release leaves a version and a term as they are, if a restored snapshot had them.
@@ -182,7 +202,19 @@ impl DatabaseState {
 
     /// The allowed number of learners, if the version has no flag for it.
     fn learners_max(&self) -> Option<usize> {
-        matches!(self.version.as_deref(), Some(OLD | OLDEST)).then_some(OLD_LEARNERS_MAX)
+        self.is_before_3_6().then_some(OLD_LEARNERS_MAX)
+    }
+
+    fn is_before_3_6(&self) -> bool {
+        matches!(self.version.as_deref(), Some(OLD | OLDEST))
+    }
+
+    fn members_in_v2_store(&self, disk: &impl Disk, paths: &Paths) -> Option<Cluster> {
+        // A restored database has no cluster version at first. Then the version of its schema decides.
+        if self.cluster.version.is_empty() && !self.is_before_3_6() {
+            return None;
+        }
+        members::from_directory(disk, paths, &self.cluster, self.index)
     }
 
     fn is_oldest(&self) -> bool {
@@ -250,26 +282,6 @@ fn members_of_snap_file<D: Disk>(
     metadata.and_then(|at| at.conf_state).ok_or_else(|| none(io::ErrorKind::InvalidData.into()))
 }
 
-/// The members of etcd 3.4 after `entries`, which follow the mark.
-///
-/// That release goes by its v2 store. Its database may have former members. It may also have later ones, because its index
-/// only counts changes of keys and users. So only names and client URLs come from `database`.
-fn members_of_oldest<D: Disk>(
-    disk: &D,
-    paths: &Paths,
-    mark: &SnapshotMark,
-    entries: &[Entry],
-    database: Cluster,
-) -> Result<Cluster, TakeOverError> {
-    let none = |source| TakeOverError::NoMembers { path: snap_file::path(paths, mark), source };
-    let mut cluster = v2::at_mark(disk, paths, mark).map_err(none)?.cluster;
-    cluster.follow(entries, OLD_LEARNERS_MAX)?;
-    for Member { id, name, client_urls, .. } in database.members.into_values() {
-        cluster.set_attributes(id, name, client_urls);
-    }
-    Ok(Cluster { version: database.version, ..cluster })
-}
-
 /// Ids of the member and of its cluster.
 fn ids(log: &Contents) -> Result<(u64, u64), TakeOverError> {
     let metadata = Metadata::decode(log.metadata.clone()).map_err(|_| TakeOverError::Metadata)?;
@@ -323,14 +335,14 @@ fn members_by_log(
     Ok(cluster)
 }
 
-/// Compares the members in the log and in the database. etcd 3.5 stores them twice, and in some directories one of both
-/// lists still has removed members. Later releases use those in the database.
+/// Compares the members in the log and in the database, where no v2 store decides. Before etcd 3.6 that store is then
+/// lost, and rows that differ are stale. Later releases use the rows.
 fn compare(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError> {
     let database = Ids::of(&state.cluster);
     if *log == database {
         return Ok(());
     }
-    if state.version.as_deref() == Some(OLD) {
+    if state.is_before_3_6() {
         return Err(TakeOverError::Disagree { log: log.clone(), database });
     }
     tracing::warn!(
@@ -394,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn two_answers_who_the_members_are_matter_only_to_etcd_3_5() {
+    fn without_a_v2_store_rows_that_differ_from_the_log_are_refused_only_before_3_6() {
         let (one, more) = (Ids(vec![(1, false)]), Ids(vec![(1, false), (0x2f, true)]));
         assert!(compare(&state_of("3.5", &one.0), &one).is_ok());
         let error = compare(&state_of("3.5", &more.0), &one).expect_err("another member");

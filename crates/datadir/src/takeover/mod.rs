@@ -16,6 +16,7 @@
 
 pub mod error;
 pub mod examine;
+pub mod members;
 pub mod rows;
 pub mod two_logs;
 mod v2;
@@ -25,7 +26,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etched_bolt::{Database, Source as _};
-use etched_cluster::member::Member;
 use etched_cluster::state::Cluster;
 use etched_mvcc::IndexLoader;
 use etched_storage::{BlockChecksums, Durability, Options, Storage, Table};
@@ -102,7 +102,7 @@ pub fn check(
     Ok(check_paths(&Paths::below(data_dir, wal_dir), progress)?.map(|examined| examined.found))
 }
 
-/// The members and versions in etcd's database, and whether authentication is enabled.
+/// The members and versions at the index of etcd's database, and whether authentication is enabled.
 /// None if there is no such database, or if it is in use.
 pub fn cluster_of(paths: &Paths) -> Option<(Cluster, bool)> {
     let (disk, progress) = (&etched_wal::disk::RealDisk, &Progress::default());
@@ -113,7 +113,7 @@ pub fn cluster_of(paths: &Paths) -> Option<(Cluster, bool)> {
     let [auth, users, roles] =
         [Table::Auth, Table::AuthUsers, Table::AuthRoles].map(|table| rows(table).ok());
     let users = etched_auth_store::Store::restore(auth?, users?, roles?).ok()?;
-    Some((Cluster::restore(rows).ok()?, users.is_enabled()))
+    Some((examine::read_cluster(disk, paths, &database).ok()?, users.is_enabled()))
 }
 
 /// As [`check`], with all results.
@@ -251,14 +251,7 @@ impl<D: Disk> Conversion<'_, D> {
             // The start needs this memory next anyway.
             filling.indexing_bytes_max = usize::MAX;
             filling.take(database)?;
-            if let Some(Cluster { members, removed, .. }) = members {
-                let row =
-                    |id| (Table::MembersRemoved, format!("{id:x}").into(), Some("removed".into()));
-                filling
-                    .commit
-                    .rows
-                    .extend(members.values().map(Member::row).chain(removed.iter().map(row)));
-            }
+            filling.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));
             (filling.commit.applied, filling.commit.conf_state) =
                 (found.applied(), found.conf_state.clone());
             filling.commit(Durability::Checkpoint)

@@ -1,4 +1,4 @@
-//! The v2 store of etcd 3.4 and 3.5: it has the members, and may have keys that a conversion would leave behind.
+//! Finds keys in the v2 store of etcd 3.4 and 3.5, which a conversion would leave behind.
 //!
 //! The store is not in the database. etcd makes it from its last `.snap` file and the later entries, and so does this module.
 
@@ -19,7 +19,7 @@ use crate::snap_file;
 const CONSENT: &str = "drop-v2-data";
 
 /// The store at a mark.
-pub(super) fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V2Store> {
+fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V2Store> {
     if mark.index == 0 {
         return Ok(V2Store::default());
     }

@@ -28,10 +28,6 @@ enum Reason {
     #[error("would crash on the log entries of etched. Stop all members")]
     TooOld,
     #[error(
-        "can send snapshots in which voters are still learners. Upgrade it to 3.5.33 or later. Or stop all members"
-    )]
-    StaleLearners,
-    #[error(
         "applies transactions without permission that etched refuses. Upgrade it to 3.5.33 or later. Or stop all members"
     )]
     MissingPermissions,
@@ -49,27 +45,47 @@ pub fn check(name: &str, release: &str, own: Situation) -> Result<(), UnsafeRele
     // A member of etched that holds the cluster version adds this suffix.
     let version = Version::parse(release).filter(|_| !release.ends_with("+held"));
     let Some(version) = version else { return Ok(()) };
-    let is_below = |other| Some(version) < Version::parse(other);
-    let is_3_5 = is_below("3.6.0");
-    let reason = if version < OLDEST_MEMBER {
-        Reason::TooOld
-    } else if is_below("3.5.20") {
-        Reason::StaleLearners
-    } else if is_below("3.5.30") && own.has_users {
-        Reason::MissingPermissions
-    } else if is_3_5 && own.has_alarm && own.has_users {
-        Reason::Alarm
-    } else if is_3_5 && own.max_learners != 1 {
-        Reason::Learners
-    } else {
-        let advised = if is_3_5 { "3.5.33" } else { "3.6.14" };
-        if is_below(advised) {
-            tracing::warn!(
-                "member {name} runs etcd {release}. Upgrade it to {advised} or later: it may apply a transaction of its own \
-                 clients that etched refuses for a missing permission or for the alarm NOSPACE"
-            );
-        }
-        return Ok(());
+    if let Some(reason) = reason(version, own) {
+        return Err(UnsafeRelease { name: name.to_owned(), release: release.to_owned(), reason });
+    }
+    let advised = if is_below(version, "3.6.0") { "3.5.33" } else { "3.6.14" };
+    if is_below(version, advised) {
+        tracing::warn!(
+            "member {name} runs etcd {release}. Upgrade it to {advised} or later: it may apply a transaction of its own \
+             clients that etched refuses for a missing permission or for the alarm NOSPACE"
+        );
+    }
+    Ok(())
+}
+
+/// What [`check`] could refuse in a cluster of this version, if the releases of its members are not known.
+pub fn possible_refusal(cluster_version: &str, own: Situation) -> Option<String> {
+    // A new cluster has no version, or 3.0, for some seconds.
+    let oldest = Version::parse(cluster_version).filter(|version| !is_below(*version, "3.4.0"));
+    let reason = reason(oldest.unwrap_or(OLDEST_MEMBER), own)?;
+    let releases = match reason {
+        Reason::TooOld => "3.4",
+        Reason::MissingPermissions => "before 3.5.30",
+        Reason::Alarm | Reason::Learners => "3.5",
     };
-    Err(UnsafeRelease { name: name.to_owned(), release: release.to_owned(), reason })
+    Some(format!(
+        "etched does not start beside etcd {releases}, which {reason}, and then start etched on each"
+    ))
+}
+
+fn reason(version: Version, own: Situation) -> Option<Reason> {
+    let is_3_5 = is_below(version, "3.6.0");
+    if version < OLDEST_MEMBER {
+        Some(Reason::TooOld)
+    } else if is_3_5 && own.has_alarm && own.has_users {
+        Some(Reason::Alarm)
+    } else if is_3_5 && own.max_learners != 1 {
+        Some(Reason::Learners)
+    } else {
+        (is_below(version, "3.5.30") && own.has_users).then_some(Reason::MissingPermissions)
+    }
+}
+
+fn is_below(version: Version, other: &str) -> bool {
+    Some(version) < Version::parse(other)
 }

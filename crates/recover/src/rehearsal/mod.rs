@@ -207,6 +207,7 @@ impl Inputs {
                 "the snapshot and the copy are of different clusters".to_owned(),
             ));
         }
+        let cluster = examined.members.clone().unwrap_or(cluster);
         Ok(Self { snapshot, copy, paths, examined, cluster })
     }
 

@@ -193,7 +193,8 @@ impl Raft for TransportEvents {
             let shared = shared.ok_or_else(|| SnapshotRefused::Save(STOPPING.to_owned()))?;
             let mark = send_snapshot::announced_mark(&message).unwrap_or_default();
             let index = mark.index;
-            receive_snapshot::receive(&shared, mark, database)
+            let v2_store = message.snapshot.as_ref().and_then(|snapshot| snapshot.data.clone());
+            receive_snapshot::receive(&shared, mark, v2_store.unwrap_or_default(), database)
                 .await
                 .map_err(|error| SnapshotRefused::Save(error.to_string()))?;
             tracing::info!("snapshot-index" = index, "received and saved database snapshot");

@@ -21,15 +21,17 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etched_bolt::{Database, Source};
+use etched_cluster::state::Cluster;
 use etched_datadir::error::StartError;
 use etched_datadir::import::{self, Import, ImportError, Members};
 use etched_datadir::load::OpenStore;
 use etched_datadir::paths::Paths;
 use etched_datadir::prepared::PreparedIndex;
 use etched_datadir::rows;
-use etched_datadir::takeover::DiskSource;
 use etched_datadir::takeover::error::TakeOverError;
+use etched_datadir::takeover::examine::cluster_rows;
 use etched_datadir::takeover::rows::check_rows;
+use etched_datadir::takeover::{DiskSource, members};
 use etched_failpoints::{Failpoint, hit};
 use etched_metrics::received;
 use etched_mvcc::IndexLoader;
@@ -71,6 +73,7 @@ pub fn discard(shared: &Arc<MemberState>, disk: impl Disk, index: u64) {
 pub async fn receive(
     shared: &Arc<MemberState>,
     mark: SnapshotMark,
+    v2_store: Bytes,
     mut database: SnapshotBody,
 ) -> io::Result<()> {
     let (pieces, taken) = mpsc::channel(PIECES);
@@ -83,7 +86,8 @@ pub async fn receive(
         let builder = StoreBuilder { disk: &RealDisk, open: &Storage::open, goes_on: &goes_on };
         let incoming = IncomingSnapshot { are_rows, pieces: taken };
         let began = Instant::now();
-        let written = builder.build(&of.peers.received, &folder_of(&of.config), &mark, incoming);
+        let (announced, folder) = (&of.peers.received, folder_of(&of.config));
+        let written = builder.build_with_v2_store(announced, &folder, &mark, &v2_store, incoming);
         let is_there = written.is_ok();
         if is_there {
             received::saved(began.elapsed());
@@ -141,6 +145,18 @@ impl<D: Disk> StoreBuilder<'_, D> {
         mark: &SnapshotMark,
         incoming: IncomingSnapshot,
     ) -> io::Result<()> {
+        self.build_with_v2_store(announced, folder, mark, &[], incoming)
+    }
+
+    /// As [`Self::build`], with the data of the snapshot message. etcd 3.5 has its members there.
+    fn build_with_v2_store(
+        &self,
+        announced: &ReceivedSnapshots,
+        folder: &Path,
+        mark: &SnapshotMark,
+        v2_store: &[u8],
+        incoming: IncomingSnapshot,
+    ) -> io::Result<()> {
         // Two snapshots can arrive at the same time: a leader that sends one again has given up the first one, but this
         // member may not know that yet.
         static RECEIPTS: AtomicU64 = AtomicU64::new(0);
@@ -150,7 +166,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
         // The store is complete before raft gets the message. Once the log has a mark for it, no start would succeed
         // without it.
         let made = self
-            .fill(incoming, &database, &store, mark)
+            .fill(incoming, &database, &store, mark, v2_store)
             .map_err(io::Error::other)
             .and_then(|known| announced.add(self.disk, mark.index, &store, folder, known));
         let _ = self.disk.remove(&database);
@@ -175,9 +191,10 @@ impl<D: Disk> StoreBuilder<'_, D> {
         database: &Path,
         store: &Path,
         mark: &SnapshotMark,
+        v2_store: &[u8],
     ) -> Result<Option<PreparedIndex>, BoxError> {
         if incoming.are_rows {
-            return self.make(store, mark, |import| {
+            return self.make(store, mark, None, |import| {
                 let mut next = || match (self.goes_on)() {
                     true => incoming.next(),
                     false => Err(stopping()),
@@ -188,14 +205,19 @@ impl<D: Disk> StoreBuilder<'_, D> {
         write_whole(self.disk, database, incoming)?;
         let file = DiskSource(self.disk.open(database, OpenMode::Read)?);
         let database = Database::open(CancellableSource { file, goes_on: self.goes_on })?;
-        self.make(store, mark, |import| import.take(&database))
+        // `make` reports rows that cannot be read.
+        let cluster = cluster_rows(&database)
+            .ok()
+            .and_then(|rows| members::from_v2_store(&rows, v2_store, mark.conf_state.as_ref()));
+        self.make(store, mark, cluster.as_ref(), |import| import.take(&database))
     }
 
-    /// Makes the store of the rows that `fill` gives, checks it and syncs it.
+    /// Makes the store of the rows that `fill` gives, checks it and syncs it. `members` replace those in the rows.
     fn make(
         &self,
         store: &Path,
         mark: &SnapshotMark,
+        members: Option<&Cluster>,
         fill: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
     ) -> Result<Option<PreparedIndex>, BoxError> {
         let began = Instant::now();
@@ -203,8 +225,10 @@ impl<D: Disk> StoreBuilder<'_, D> {
         let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
         let options = Options { sums: Some(sums.clone()), ..import::options() };
         let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
-        import::fill(Some(&storage), Members::Kept, &mut indexing, &mut |_| (), |import| {
+        let kept = if members.is_some() { Members::Others } else { Members::Kept };
+        import::fill(Some(&storage), kept, &mut indexing, &mut |_| (), |import| {
             fill(import)?;
+            import.commit.rows.extend(members.into_iter().flat_map(Cluster::member_rows));
             import.commit.applied = Applied { index: mark.index, term: mark.term };
             check_position(import.said, import.commit.applied)?;
             import.commit.conf_state.clone_from(&mark.conf_state);

@@ -1,0 +1,91 @@
+//! Finds the members where etcd 3.4 and 3.5 find them: in the v2 store of a raft snapshot, and in the later entries.
+//!
+//! These releases write rows of members into their database, but do not read them. Up to 3.5.19 a row never changes after
+//! the member was added, and an upgrade does not correct all rows. Rows of former members can remain too.
+
+use std::ops::ControlFlow;
+
+use etched_apply::entry::with_decoded;
+use etched_apply::raft_request::Request;
+use etched_cluster::state::Cluster;
+use etched_cluster::{conf_change, v2store};
+use etched_proto::raftpb::ConfState;
+use etched_wal::disk::Disk;
+use etched_wal::{Entry, EntryKind, SnapshotMark};
+
+use crate::paths::Paths;
+use crate::snap_file;
+
+/// The number of learners in a cluster of these releases, which have no flag for it.
+pub(super) const OLD_LEARNERS_MAX: usize = 1;
+
+/// The cluster in the `rows` of a database, with the members of the v2 store that belongs to it.
+///
+/// None if the rows count, or if `json` has no members.
+pub fn from_v2_store(rows: &Cluster, json: &[u8], roles: Option<&ConfState>) -> Option<Cluster> {
+    if rows.version_at_least(3, 6) {
+        return None;
+    }
+    let Cluster { members, removed, .. } = v2store::read(json)?.cluster;
+    let mut cluster = Cluster { members, removed, ..rows.clone() };
+    // When a learner gets new peer URLs, the v2 store of 3.5.16 calls it a voter. Raft does not.
+    if let Some(roles) = roles {
+        cluster.set_roles(roles);
+    }
+    (!cluster.members.is_empty()).then_some(cluster)
+}
+
+/// The cluster in the `rows` of a database at `index`, with the members that etcd has there.
+///
+/// None if the rows count, or if the log does not lead from a `.snap` file to `index`.
+pub fn from_directory(
+    disk: &impl Disk,
+    paths: &Paths,
+    rows: &Cluster,
+    index: u64,
+) -> Option<Cluster> {
+    if rows.version_at_least(3, 6) {
+        return None;
+    }
+    let (marks, _) = etched_wal::valid_snapshots_to_damage(disk, &paths.wal).ok()?;
+    // Like etcd, this skips marks without a file. A copy of a running member can lack the newest file.
+    let mut marks = marks.iter().rev().filter(|mark| mark.index <= index);
+    let (first, mut cluster) =
+        marks.find_map(|mark| Some((mark.index + 1, at_mark(disk, paths, rows, mark)?)))?;
+    let next = etched_wal::stream(disk, &paths.wal, first..=index, &mut |entry| {
+        follow(&mut cluster, rows, &entry).map_or(ControlFlow::Break(()), ControlFlow::Continue)
+    });
+    (next.ok()? > index).then_some(cluster)
+}
+
+fn at_mark(
+    disk: &impl Disk,
+    paths: &Paths,
+    rows: &Cluster,
+    mark: &SnapshotMark,
+) -> Option<Cluster> {
+    if mark.index == 0 {
+        return Some(Cluster { members: [].into(), removed: [].into(), ..rows.clone() });
+    }
+    let snapshot = snap_file::read(disk, paths, mark).ok()?;
+    from_v2_store(rows, &snapshot.data?, snapshot.metadata?.conf_state.as_ref())
+}
+
+/// Applies the effect of an entry on the members. None if it is a malformed membership change.
+fn follow(cluster: &mut Cluster, rows: &Cluster, entry: &Entry) -> Option<()> {
+    if entry.kind != EntryKind::Normal {
+        // A row proves that etcd has accepted a learner, whatever its limit or its count was.
+        let id = conf_change::decode(entry).ok()?.node_id;
+        let has_row = rows.members.contains_key(&id) || rows.removed.contains(&id);
+        return cluster.follow([entry], if has_row { usize::MAX } else { OLD_LEARNERS_MAX }).ok();
+    }
+    // etcd has applied the entry, so a request that etched does not know is no error.
+    let _ = with_decoded(entry, |decoded| {
+        if let Some(Request::ClusterMemberAttrSet(set)) = decoded.and_then(|found| found.request) {
+            let attributes = set.member_attributes.unwrap_or_default();
+            cluster.set_attributes(set.member_id, attributes.name, attributes.client_urls);
+        }
+        Ok(())
+    });
+    Some(())
+}
