@@ -32,6 +32,7 @@ use etched_wal::disk::{Disk, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{Contents, Entry, HardState, SnapshotMark, Wal};
 
 use crate::error::RestoreError;
+use crate::owners::Ownership;
 use crate::paths::{self, Paths};
 use crate::progress::Progress;
 use crate::release::Release;
@@ -182,14 +183,16 @@ pub fn export_for(
     let mut source = SourceDirectory::open(plan, release)?;
     let needs_all = source.lower();
     refuse_full(&plan.out_dir)?;
-    RealDisk.create_dir(&plan.out_dir).map_err(failed("mkdir", &plan.out_dir))?;
+    let ownership = Ownership::new(&Paths::below(&plan.data_dir, None), Some(&plan.out_dir))
+        .map_err(failed("stat", &plan.data_dir))?;
+    create_owned(&plan.out_dir, &ownership)?;
     // Locked until the end. So an unfinished folder belongs to an export that was killed, or to this one.
     let held = restore::lock_folder(&plan.out_dir)?;
     refuse_full(&plan.out_dir)?;
     let unfinished = Paths::inside(plan.out_dir.join(Restore::UNFINISHED), None);
     let dir = &unfinished.member;
     RealDisk.remove_dir(dir).map_err(failed("remove", dir))?;
-    let made = source.write(&unfinished, progress).and_then(|made| {
+    let made = source.write(&unfinished, &ownership, progress).and_then(|made| {
         publish(&unfinished, &plan.out_dir)?;
         Ok(made)
     });
@@ -240,13 +243,21 @@ fn refuse_overlap(plan: &Export) -> Result<(), ExportError> {
     Ok(())
 }
 
-/// Refuses a folder with other contents than an unfinished export.
+/// Makes a directory and its missing parents. Those that exist keep their owners.
+fn create_owned(dir: &Path, ownership: &Ownership) -> Result<(), ExportError> {
+    let place = paths::resolved(dir).map_err(failed("open", dir))?;
+    let first_new = place.ancestors().take_while(|dir| dir.symlink_metadata().is_err()).last();
+    RealDisk.create_dir(dir).map_err(failed("mkdir", dir))?;
+    first_new.map_or(Ok(()), |new| ownership.apply(new).map_err(failed("chown", new)))
+}
+
+/// Refuses a folder with other contents than an unfinished export, and the `lost+found` of a new volume.
 fn refuse_full(dir: &Path) -> Result<(), ExportError> {
     let names = match RealDisk.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         names => names.map_err(failed("open", dir))?,
     };
-    if names.iter().all(|name| name == Restore::UNFINISHED) {
+    if names.iter().all(|name| name == Restore::UNFINISHED || name == "lost+found") {
         return Ok(());
     }
     Err(ExportError::NotEmpty { dir: dir.to_owned() })
@@ -326,7 +337,12 @@ impl SourceDirectory {
     }
 
     /// Writes and syncs everything, and checks it like a conversion from etcd.
-    pub(crate) fn write(&self, to: &Paths, progress: &Progress) -> Result<Exported, ExportError> {
+    pub(crate) fn write(
+        &self,
+        to: &Paths,
+        ownership: &Ownership,
+        progress: &Progress,
+    ) -> Result<Exported, ExportError> {
         let snap = to.store.parent().expect("the store lies in a folder");
         for dir in [&*to.member, snap] {
             RealDisk.create_new_dir(dir).map_err(failed("mkdir", dir))?;
@@ -342,6 +358,9 @@ impl SourceDirectory {
                 takeover::examine(&RealDisk, to, &database, takeover::LEARNERS_UNKNOWN)
             })
             .map_err(|reason| ExportError::Unfit(Box::new(reason)))?;
+        for dir in [&to.wal, &to.member] {
+            ownership.apply(dir).map_err(failed("chown", dir))?;
+        }
         Ok(Exported {
             member_id: found.member_id,
             cluster_id: found.cluster_id,

@@ -5,14 +5,16 @@
 //! member ──> member.leaving;  member.restore ──> member;  member.leaving ──> member.etched
 //! ```
 //! Not all file systems can exchange two folders at once. `member.leaving` appears only when the export is complete,
-//! so the next run finishes these renames.
+//! so the next run finishes these renames. A directory with links or mount points needs an [`Exchange`] instead.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use etched_wal::disk::{Disk as _, RealDisk};
 
+use crate::exchange::Exchange;
 use crate::export::{Export, ExportError, SourceDirectory, failed};
 use crate::offline::Offline;
+use crate::owners::Ownership;
 use crate::paths::Paths;
 use crate::progress::Progress;
 use crate::release::Release;
@@ -20,12 +22,13 @@ use crate::restore::{Restore, lock_folder};
 
 const LEAVING: &str = "member.leaving";
 /// The folder in the data directory that keeps the files of etched.
-pub const KEPT: &str = "member.etched";
+const KEPT: &str = "member.etched";
 
 /// What has happened to the directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InPlace {
-    Converted,
+    /// These directories keep the files of etched.
+    Converted(Vec<PathBuf>),
     /// Nothing, because it has no data of etched.
     NotNeeded,
     /// Nothing, because the other members have a cluster version that the release refuses.
@@ -51,6 +54,11 @@ pub fn convert(
         return Ok(InPlace::NotNeeded);
     }
     let _held = lock_folder(data_dir)?;
+    let exchange = Exchange::new(data_dir);
+    let finish_exchange = || exchange.finish().map(|()| InPlace::Converted(exchange.kept().into()));
+    if exchange.is_unfinished() {
+        return finish_exchange();
+    }
     let (own, new) = (Paths::below(data_dir, None), data_dir.join(Restore::UNFINISHED));
     let (leaving, kept) = (data_dir.join(LEAVING), data_dir.join(KEPT));
     let is_etched =
@@ -64,7 +72,12 @@ pub fn convert(
         for dir in [&leaving, &new] {
             RealDisk.remove_dir(dir).map_err(failed("remove", dir))?;
         }
-        if let Err(error) = source.write(&Paths::inside(new.clone(), None), progress) {
+        let ownership = Ownership::new(&own, None).map_err(failed("stat", &own.store))?;
+        if exchange.is_needed() {
+            exchange.prepare(&source, &ownership, progress)?;
+            return finish_exchange();
+        }
+        if let Err(error) = source.write(&Paths::inside(new.clone(), None), &ownership, progress) {
             // The first error is the one to report.
             let _ = RealDisk.remove_dir(&new);
             return Err(error);
@@ -81,5 +94,5 @@ pub fn convert(
         rename(&new, &own.member)?;
     }
     RealDisk.remove_dir(&kept).map_err(failed("remove", &kept))?;
-    rename(&leaving, &kept).map(|()| InPlace::Converted)
+    rename(&leaving, &kept).map(|()| InPlace::Converted(vec![kept]))
 }

@@ -5,6 +5,7 @@
 pub mod buckets;
 pub mod data_below;
 pub mod error;
+pub mod exchange;
 pub mod export;
 pub mod hash;
 pub mod import;
@@ -12,6 +13,7 @@ pub mod in_place;
 pub mod known_versions;
 pub mod load;
 pub mod offline;
+mod owners;
 pub mod paths;
 pub mod prepared;
 pub mod progress;

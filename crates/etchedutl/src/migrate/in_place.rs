@@ -4,7 +4,7 @@ use std::path::Path;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use etched_migrate::Release;
-use etched_migrate::in_place::{InPlace, KEPT, convert};
+use etched_migrate::in_place::{InPlace, convert};
 use serde_json::json;
 
 use super::settings;
@@ -39,7 +39,7 @@ pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Resul
         ))),
         (done, Format::Json) => {
             let report =
-                json!({"converted": done == InPlace::Converted, "etchedOnlySettings": own});
+                json!({"converted": done != InPlace::NotNeeded, "etchedOnlySettings": own});
             Ok(format!("{report}\n"))
         }
         (InPlace::NotNeeded, _) if super::is_of_etcd(dir) => {
@@ -48,12 +48,14 @@ pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Resul
         (InPlace::NotNeeded, _) => {
             Ok(format!("{dir} has no data of etched; nothing has changed\n"))
         }
-        (InPlace::Converted, _) => {
+        (InPlace::Converted(kept), _) => {
+            let kept: Vec<_> = kept.iter().map(|dir| dir.to_string_lossy()).collect();
             let database = std::fs::metadata(etched_server::store_file(Path::new(dir)));
             Ok(format!(
-                "{dir} now is a data directory of {release}\n{}{}remove {dir}/{KEPT} when etcd works, and never start from it\n",
+                "{dir} now is a data directory of {release}\n{}{}remove {} when etcd works, and never start from it\n",
                 super::quota(database.map_or(0, |file| file.len())),
-                super::advice(release, false, &own)
+                super::advice(release, false, &own),
+                kept.join(" and ")
             ))
         }
     }

@@ -1,0 +1,102 @@
+package ctl
+
+// Owners, links and mount points on the way back to etcd.
+
+import (
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"etched.local/compat-tests/harness"
+)
+
+// stoppedEtched returns a data directory with the key a.
+func stoppedEtched(t *testing.T) string {
+	t.Helper()
+	harness.NeedsEtched(t)
+	own := etched(t)
+	own.Put("a", "1")
+	own.Server.Stop(t)
+	return own.Server.DataDir
+}
+
+// scriptIn runs shell commands in a directory. $0 is etchedutl.
+func scriptIn(t *testing.T, dir, script string, through ...string) {
+	t.Helper()
+	words := append(through, "sh", "-ec", script, harness.Binary("etchedutl"))
+	command := exec.Command(words[0], words[1:]...)
+	command.Dir = dir
+	output, err := command.CombinedOutput()
+	require.NoError(t, err, "%s: %s", script, output)
+}
+
+func servesKeyA(t *testing.T, kind harness.Kind, data string) {
+	t.Helper()
+	c := sourceOf(t, kind, "--data-dir", data)
+	require.Equal(t, "a\n1\n", c.Must("get", "a"))
+	c.Server.Stop(t)
+}
+
+func TestTheWayBackAsRootKeepsTheOwnerAndMountPoints(t *testing.T) {
+	t.Parallel()
+	harness.Needs(t, "root")
+	data := stoppedEtched(t)
+	top := filepath.Dir(data)
+	scriptIn(t, top, `cp -a data mounted; mv mounted/member/wal volume; mkdir mounted/member/wal; chown -R 1234:5678 .
+		"$0" migrate --to etcd --data-dir data --out-dir new/data
+		"$0" migrate --to etcd --data-dir data --in-place
+		mount --bind volume mounted/member/wal
+		"$0" migrate --to etcd --data-dir mounted --in-place
+		umount mounted/member/wal; mv -T volume mounted/member/wal`, "unshare", "--mount")
+	require.NoError(t, filepath.Walk(top, func(path string, info fs.FileInfo, err error) error {
+		require.NoError(t, err)
+		found := info.Sys().(*syscall.Stat_t)
+		require.Equal(t, [2]uint32{1234, 5678}, [2]uint32{found.Uid, found.Gid}, path)
+		return nil
+	}))
+	servesKeyA(t, harness.Etcd, top+"/mounted")
+}
+
+func TestTheWayBackTakesTheRootOfANewVolume(t *testing.T) {
+	t.Parallel()
+	out := t.TempDir()
+	require.NoError(t, os.Mkdir(out+"/lost+found", 0o700))
+	etchedutlSays(t, "migrate", "--to", "etcd", "--data-dir", stoppedEtched(t), "--out-dir", out)
+	require.DirExists(t, out+"/lost+found")
+	servesKeyA(t, harness.Etcd, out)
+}
+
+func TestTheWayBackInPlaceKeepsLinksAndCanBeRepeated(t *testing.T) {
+	eachRelease(t, []harness.Kind{etcd35}, func(t *testing.T, kind harness.Kind) {
+		data := stoppedEtched(t)
+		// These scripts undo the last steps, and so make the states that a killed command leaves.
+		const storeIsOld = `mkdir member.moving-in; (cd member/snap; mkdir -p snap.restore/snap; mv db snap.restore/snap; ln snap.etched/db .)`
+		const logIsOld = storeIsOld + `; mv member.moving-in member.moving-out; mv member/snap/*.snap member/snap/snap.restore/snap
+			cd member/wal; mkdir wal.restore; mv *.wal wal.restore; mv wal.etched/* .`
+		for _, row := range [][2]string{{"member", "mkdir member.moving-in"}, {"member/wal", logIsOld}, {"member/snap", storeIsOld}} {
+			link, target := filepath.Join(data, row[0]), filepath.Join(t.TempDir(), "target")
+			require.NoError(t, os.Rename(link, target))
+			require.NoError(t, os.Symlink(target, link))
+			scriptIn(t, data, "touch member/wal/foreign")
+			command := []string{"migrate", "--to", string(kind), "--in-place", "--data-dir", data}
+			etchedutlSays(t, command...)
+			found, err := os.Readlink(link)
+			require.NoError(t, err)
+			require.Equal(t, target, found)
+
+			scriptIn(t, data, row[1])
+			require.Contains(t, refusal(t, data), "was interrupted")
+			require.Contains(t, etchedutlSays(t, command...), "wal/wal.etched")
+			require.FileExists(t, data+"/member/wal/foreign")
+			servesKeyA(t, kind, data)
+			servesKeyA(t, harness.Etched, data)
+			require.NoError(t, os.Remove(link))
+			require.NoError(t, os.Rename(target, link))
+		}
+	})
+}

@@ -1,0 +1,147 @@
+//! Converts a data directory for etcd in place if `member`, `member/wal` or `member/snap` is a link or a mount point.
+//!
+//! These directories must stay, so their files are exchanged. Each file stays on its file system.
+//!
+//! ```text
+//! export ──> wal/wal.restore, snap/snap.restore
+//! marker member.moving-out:  the files of etched ──> member/member.etched, wal/wal.etched, snap/snap.etched
+//! marker member.moving-in:   the exported files ──> wal, snap
+//! ```
+//! Invariants:
+//! - A marker exists only after a complete export, and its step can be repeated.
+//! - The store is replaced last, so etcd refuses the directory until all files are its own.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use etched_wal::disk::{Disk as _, RealDisk};
+
+use crate::export::{ExportError, SourceDirectory, failed};
+use crate::owners::Ownership;
+use crate::paths::Paths;
+use crate::progress::Progress;
+
+const MOVING_OUT: &str = "member.moving-out";
+const MOVING_IN: &str = "member.moving-in";
+
+/// The directories of one exchange.
+#[derive(Debug)]
+pub struct Exchange {
+    data_dir: PathBuf,
+    own: Paths,
+    snap: PathBuf,
+    staged: Paths,
+}
+
+impl Exchange {
+    pub fn new(data_dir: &Path) -> Self {
+        let own = Paths::below(data_dir, None);
+        let snap = own.member.join("snap");
+        let staged = Paths::inside(snap.join("snap.restore"), Some(own.wal.join("wal.restore")));
+        Self { data_dir: data_dir.to_owned(), own, snap, staged }
+    }
+
+    /// Whether a rename of `member` would take a link or a mount point away.
+    pub(crate) fn is_needed(&self) -> bool {
+        let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+        [&self.own.member, &self.own.wal, &self.snap].into_iter().any(|dir| {
+            dir.is_symlink() || device(dir) != device(&self.data_dir) || is_bind_mount(dir)
+        })
+    }
+
+    /// Whether an exchange was interrupted. No server may start then.
+    pub fn is_unfinished(&self) -> bool {
+        [MOVING_OUT, MOVING_IN].iter().any(|marker| self.data_dir.join(marker).exists())
+    }
+
+    /// The directories that keep the files of etched.
+    pub(crate) fn kept(&self) -> [PathBuf; 3] {
+        let Paths { member, wal, .. } = &self.own;
+        [member.join("member.etched"), wal.join("wal.etched"), self.snap.join("snap.etched")]
+    }
+
+    /// Exports `source`, and sets the first marker.
+    pub(crate) fn prepare(
+        &self,
+        source: &SourceDirectory,
+        ownership: &Ownership,
+        progress: &Progress,
+    ) -> Result<(), ExportError> {
+        self.remove_staged()?;
+        source.write(&self.staged, ownership, progress).inspect_err(|_| {
+            // The first error is the one to report.
+            let _ = self.remove_staged();
+        })?;
+        for dir in self.kept().into_iter().chain([self.data_dir.join(MOVING_OUT)]) {
+            RealDisk.remove_dir(&dir).map_err(failed("remove", &dir))?;
+            RealDisk.create_new_dir(&dir).map_err(failed("mkdir", &dir))?;
+            ownership.apply(&dir).map_err(failed("chown", &dir))?;
+        }
+        Ok(())
+    }
+
+    /// Does the steps that remain.
+    pub(crate) fn finish(&self) -> Result<(), ExportError> {
+        let [first, second] = [MOVING_OUT, MOVING_IN].map(|marker| self.data_dir.join(marker));
+        if first.try_exists().map_err(failed("stat", &first))? {
+            self.move_out()?;
+            RealDisk.rename(&first, &second).map_err(failed("rename", &first))?;
+        }
+        sync(&self.data_dir)?;
+        let staged_snap = self.staged.member.join("snap");
+        move_files(&self.staged.wal, &self.own.wal, |_| true)?;
+        move_files(&staged_snap, &self.snap, |name| name != "db")?;
+        move_files(&staged_snap, &self.snap, |_| true)?;
+        self.remove_staged()?;
+        RealDisk.remove_dir(&second).map_err(failed("remove", &second))?;
+        sync(&self.data_dir)
+    }
+
+    /// A linked directory can have files of other programs, which stay.
+    fn move_out(&self) -> Result<(), ExportError> {
+        let [member, wal, snap] = self.kept();
+        move_files(&self.own.member, &member, |_| true)?;
+        move_files(&self.own.wal, &wal, |name| {
+            name.contains(".wal") || name.starts_with("lost-entries") || name == "0.tmp"
+        })?;
+        move_files(&self.snap, &snap, |name| name.starts_with("db.") || name.contains(".snap"))?;
+        let (store, kept) = (&self.own.store, snap.join("db"));
+        if kept.try_exists().map_err(failed("stat", &kept))? {
+            RealDisk.remove(&kept).map_err(failed("remove", &kept))?;
+        }
+        let linked = RealDisk.link(store, &kept).or_else(|_| std::fs::copy(store, &kept).map(drop));
+        linked.map_err(failed("link", &kept))?;
+        sync(&snap)
+    }
+
+    fn remove_staged(&self) -> Result<(), ExportError> {
+        [&self.staged.member, &self.staged.wal]
+            .into_iter()
+            .try_for_each(|dir| RealDisk.remove_dir(dir).map_err(failed("remove", dir)))
+    }
+}
+
+/// Such a mount point can have the device of its parent. Only Linux has this file, and such mounts.
+fn is_bind_mount(dir: &Path) -> bool {
+    let Ok(dir) = dir.canonicalize() else { return false };
+    let name = dir.to_string_lossy().replace(' ', "\\040");
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    mounts.lines().any(|line| line.split(' ').nth(4) == Some(&name))
+}
+
+fn move_files(from: &Path, to: &Path, is_wanted: fn(&str) -> bool) -> Result<(), ExportError> {
+    if !from.try_exists().map_err(failed("stat", from))? {
+        return Ok(());
+    }
+    for name in RealDisk.list(from).map_err(failed("open", from))? {
+        let path = from.join(&name);
+        if is_wanted(&name) && !path.is_dir() {
+            RealDisk.rename(&path, &to.join(name)).map_err(failed("rename", &path))?;
+        }
+    }
+    sync(to).and_then(|()| sync(from))
+}
+
+fn sync(dir: &Path) -> Result<(), ExportError> {
+    RealDisk.sync_dir(dir).map_err(failed("sync", dir))
+}
