@@ -12,6 +12,8 @@ use std::time::Duration;
 pub struct Review {
     /// Why the server would not start.
     pub refused: Vec<String>,
+    /// What it would refuse at other members that were not asked. It starts if they are all stopped.
+    pub condition: Option<String>,
     /// Warnings of the server, and what could not be checked.
     pub notes: Vec<String>,
     /// The settings in the file that only etched knows.
@@ -29,6 +31,8 @@ pub struct MemberSettings {
     pub wal_dir: Option<PathBuf>,
     /// Whether the settings come from a config file, so that flags have no effect.
     pub has_config_file: bool,
+    /// Whether `ETCD_FEATURE_GATES` is set, so that the flag would be refused.
+    pub has_gates_variable: bool,
     /// Whether etcd serves the v2 API with these settings.
     pub serves_v2: bool,
     /// None is no limit.
@@ -37,11 +41,22 @@ pub struct MemberSettings {
     pub timing: (Duration, Duration),
 }
 
+/// The data directory of etcd that the server would start on, in place of the one in its settings.
+#[derive(Debug, Clone)]
+pub struct Directory {
+    /// `--data-dir`.
+    pub data_dir: PathBuf,
+    /// `--wal-dir`.
+    pub wal_dir: Option<PathBuf>,
+    /// Whether it is a copy for a rehearsal, so that no other member is asked.
+    pub is_copy: bool,
+}
+
 /// The server's functions.
 #[derive(Debug, Clone, Copy)]
 pub struct Reviewer {
-    /// Reads a config file, a file of variables or a static pod. Fails if the file is none of these.
-    pub review: fn(&Path) -> Result<Review, String>,
+    /// Reviews the settings in a file, or the defaults. Fails if the file does not show all settings.
+    pub review: fn(Option<&Path>, Option<&Directory>) -> Result<Review, String>,
     /// Names all settings that only etched knows.
     pub own_settings: fn() -> Vec<String>,
 }

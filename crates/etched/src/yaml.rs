@@ -68,6 +68,20 @@ impl Node {
         entries.filter(move |(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, node)| node)
     }
 
+    /// The node under a key that counts.
+    pub(crate) fn get<'n>(&'n self, key: &'n str) -> Option<&'n Self> {
+        self.get_all(key).last()
+    }
+
+    /// The list under a key. Another node is a list of one.
+    pub(crate) fn items<'n>(&'n self, key: &'n str) -> &'n [Self] {
+        match self.get(key) {
+            None | Some(Self::Null) => &[],
+            Some(Self::List(items)) => items,
+            Some(node) => std::slice::from_ref(node),
+        }
+    }
+
     /// The node as the value of a flag on the command line. None for null and for a map.
     pub(crate) fn as_argument(&self) -> Option<String> {
         match self {

@@ -80,7 +80,10 @@ pub use {
     etched_migrate::plan::{Copied, CopyError, CopyPlan},
     etched_mvcc::KvHash,
     etched_tls::{check_cipher_suites, self_signed},
-    preflight::{check_older_members, refused_certificates, try_memory_lock},
+    preflight::{
+        MoveStep, MoveVerdict, check_move, check_older_members, refused_certificates,
+        try_memory_lock,
+    },
     run::report_damage_on_panic,
     terminal::has_window,
 };

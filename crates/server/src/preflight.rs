@@ -1,9 +1,13 @@
 //! Checks of a move from etcd that change no data: the certificates, locked memory, and the releases that the other members run.
+//!
+//! A rehearsal, `migrate --check` and the start all ask [`check_move`]. They differ only in whether they ask other members.
 
 use std::time::Duration;
 
 use etched_authentication::TokenProvider;
 use etched_cluster::member::Member;
+use etched_datadir::error::StartError;
+use etched_datadir::exchange::Exchange;
 use etched_datadir::takeover;
 use etched_member::jobs::peer_versions::versions_of;
 use etched_member::state::config::Config;
@@ -11,7 +15,7 @@ use etched_member::state::older_releases::{self, Situation};
 use etched_member::state::peers::ask::PeerClient;
 use tokio::task::JoinSet;
 
-use crate::tls_settings::TlsSettings;
+use crate::tls_settings::read_only_dialer;
 
 /// The time for the answer of another member. One that does not answer does not prevent the start.
 fn wait(config: &Config) -> Duration {
@@ -29,7 +33,24 @@ pub fn refused_certificates(config: &Config) -> Vec<String> {
         });
     let tokens =
         TokenProvider::new(&config.auth).err().map(|reason| format!("--auth-token: {reason}"));
-    refused.chain(tokens).collect()
+    let mut refused: Vec<String> =
+        refused.chain(tokens).chain(missing_certificate(config)).collect();
+    if refused.is_empty() {
+        refused.extend(
+            read_only_dialer(config).err().map(|error| format!("TLS for members: {error}")),
+        );
+    }
+    refused
+}
+
+fn missing_certificate(config: &Config) -> Option<String> {
+    let for_clients = [&config.client, &config.client_http, &config.metrics];
+    let sides = for_clients.into_iter().map(|addresses| (addresses, &config.client_tls));
+    let address = sides
+        .chain([(&config.peer, &config.peer_tls)])
+        .filter(|(_, tls)| tls.info.is_empty() && tls.auto_years.is_none())
+        .find_map(|(addresses, _)| addresses.iter().find(|address| address.secure))?;
+    Some(StartError::NoCertificate { address: address.place.to_string() }.to_string())
 }
 
 /// Locks the memory now, as `--memory-mlock` does later in the start.
@@ -41,23 +62,66 @@ pub fn try_memory_lock() -> Result<(), String> {
     crate::system::lock_memory(&config).map_err(|error| error.to_string())
 }
 
-/// Asks the other members for their releases, if the data directory is still that of etcd 3.4 to 3.6.
-///
-/// # Errors
-/// The release of another member is not safe in one cluster with this server.
-pub fn check_older_members(config: &Config) -> Result<(), String> {
-    let Some((cluster, has_users)) = takeover::cluster_of(&config.paths()) else { return Ok(()) };
+/// The caller of [`check_move`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveStep {
+    /// It connects to nothing.
+    Rehearsal,
+    /// It asks the other members only if their releases can prevent the start.
+    Check,
+    /// It always asks them, and warns of old patch releases.
+    Start,
+}
+
+/// What a start makes of its settings and of the other members.
+#[derive(Debug, Default)]
+pub struct MoveVerdict {
+    /// Why it would not start.
+    pub refused: Vec<String>,
+    /// What it would refuse at members that could not be asked. It starts if they are all stopped.
+    pub condition: Option<String>,
+}
+
+/// Decides whether a server with these settings may convert its data directory. The conversion checks the files.
+pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
+    let mut verdict = MoveVerdict::default();
+    if Exchange::new(&config.data_dir).is_unfinished() {
+        verdict
+            .refused
+            .push("etchedutl migrate --in-place was interrupted: run it again".to_owned());
+        return verdict;
+    }
+    let Some((cluster, has_users)) = takeover::cluster_of(&config.paths()) else { return verdict };
+    verdict.refused = refused_certificates(config);
     if cluster.members.len() < 2 || cluster.version_at_least(3, 7) || config.force_new_cluster {
-        return Ok(());
+        return verdict;
     }
     let has_alarm = !cluster.alarms.is_empty();
     let own = Situation { has_users, has_alarm, max_learners: config.max_learners };
-    // The start itself reports why there can be no connections.
-    for (name, release) in releases(config, cluster.members.into_values()).unwrap_or_default() {
-        older_releases::check(&name, &release, own)
-            .map_err(|reason| format!("{reason}. The data directory has not changed"))?;
+    let condition = older_releases::possible_refusal(&cluster.version, own);
+    if step == MoveStep::Rehearsal || (step == MoveStep::Check && condition.is_none()) {
+        return MoveVerdict { condition, ..verdict };
     }
-    Ok(())
+    let mut urls = cluster.members.values().flat_map(|member| &member.peer_urls);
+    let lacks_tls = config.peer_tls.info.is_empty()
+        && config.peer_tls.auto_years.is_none()
+        && urls.any(|url| url.starts_with("https://"));
+    let answers = releases(config, cluster.members.into_values()).unwrap_or_default();
+    let refusal =
+        answers.iter().find_map(|(name, release)| older_releases::check(name, release, own).err());
+    verdict.refused.extend(refusal.map(|reason| reason.to_string()));
+    MoveVerdict { condition: condition.filter(|_| lacks_tls), ..verdict }
+}
+
+/// [`check_move`] for a start.
+///
+/// # Errors
+/// The first reason against it.
+pub fn check_older_members(config: &Config) -> Result<(), String> {
+    match check_move(config, MoveStep::Start).refused.first() {
+        Some(reason) => Err(format!("{reason}. The data directory has not changed")),
+        None => Ok(()),
+    }
 }
 
 /// The names and releases of the members that answer.
@@ -67,10 +131,7 @@ fn releases(
 ) -> Option<Vec<(String, String)>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let found = runtime.block_on(async {
-        let client = TlsSettings::new(config)
-            .and_then(|tls| tls.dialing(config))
-            .map(PeerClient::new)
-            .ok()?;
+        let client = PeerClient::new(read_only_dialer(config).ok()?);
         let mut asked = JoinSet::new();
         for member in members.filter(|member| member.peer_urls != config.advertise_peer_urls) {
             let (client, wait) = (client.clone(), wait(config));

@@ -1,89 +1,79 @@
-//! Reads a member's settings from a config file, a file of variables, or the manifest of a static pod.
+//! Finds the kind of a file with settings. Reads files of variables and static pods itself.
+//!
+//! Invariant: a file in which the settings are not found is an error. Otherwise it would pass with the defaults.
 
-use std::io::Read as _;
 use std::path::Path;
 
-use etched_cli::go_values::io_reason;
-
+use super::invocation::{Invocation, is_server};
+use super::{compose, unit, variables, words};
 use crate::environment::Environment;
+use crate::flags::{self, old};
 use crate::yaml::Node;
 
-/// A larger file is refused.
-const BYTES_MAX: u64 = 1 << 20;
+const UNKNOWN: &str = "it has no setting of etcd: it is no config file, file of variables, static pod, systemd unit or compose file";
 
-/// How a server would be started.
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct Invocation {
-    /// The arguments after the name of the program.
-    pub(super) arguments: Vec<String>,
-    pub(super) environment: Environment,
+/// The servers that the file starts; at least one.
+pub(super) fn read(path: &Path) -> Result<Vec<Invocation>, String> {
+    let text = variables::read_text(path)?;
+    let found = match (variables::parse(&text), Node::parse(text.as_bytes())) {
+        (Some(environment), _) => from_variables(environment),
+        (_, Ok(root)) if root.get("services").is_some() => return compose::read(path, &root),
+        (_, Ok(root)) if root.get("kind").is_some() => pod(&root),
+        _ if unit::is_unit(&text) => unit::read(path, &text),
+        (_, Ok(Node::Map(keys))) if keys.keys().any(|key| is_config_key(key)) => config_file(path),
+        (_, Ok(_)) => Err(UNKNOWN.to_owned()),
+        (_, Err(reason)) => Err(format!("{UNKNOWN} (as YAML: {reason})")),
+    };
+    Ok(vec![found?])
 }
 
-pub(super) fn read(path: &Path) -> Result<Invocation, String> {
-    let mut bytes = Vec::new();
-    let read =
-        std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| io_reason(&error))? as u64 > BYTES_MAX {
-        return Err("it is too large for a file of settings".to_owned());
-    }
-    if let Some(found) = variables(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}')) {
-        return Ok(found);
-    }
-    match Node::parse(&bytes) {
-        Ok(root) if root.get_all("kind").next().is_some() => pod(&root),
-        Ok(Node::Map(_)) => {
-            let arguments = vec![format!("--config-file={}", path.display())];
-            Ok(Invocation { arguments, ..Invocation::default() })
-        }
-        _ => Err("it is no config file, file of variables or static pod".to_owned()),
-    }
+fn is_config_key(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    old::successor(&key).is_some()
+        || flags::all().filter_map(|flag| flag.yaml?.split('.').next()).any(|known| known == key)
 }
 
-/// Reads lines such as `ETCD_NAME="a"`. None if there is a line of another form.
-fn variables(text: &str) -> Option<Invocation> {
-    let mut environment = Environment::new();
-    let text = text.replace("\\\n", "");
-    let lines = text.lines().map(str::trim);
-    for line in lines.filter(|line| !line.is_empty() && !line.starts_with(['#', ';'])) {
-        let (name, value) = line.trim_start_matches("export ").split_once('=')?;
-        let (name, value) = (name.trim(), value.trim());
-        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-            return None;
-        }
-        let inside = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
-        let value = inside('"').or_else(|| inside('\'')).unwrap_or(value);
-        environment.insert(name.to_owned(), value.to_owned());
+fn config_file(path: &Path) -> Result<Invocation, String> {
+    if !path.is_file() {
+        return Err("a config file is read twice, so it cannot be a pipe".to_owned());
     }
-    // Debian's unit passes the first variable as arguments. Units that people write often pass one of the others.
-    let lists = ["DAEMON_ARGS", "ETCD_OPTS", "ETCD_ARGS"].map(|name| environment.remove(name));
-    let arguments = lists.iter().flatten().flat_map(|list| list.split_whitespace());
-    let arguments = arguments.map(str::to_owned).collect();
-    Some(Invocation { arguments, environment })
+    let arguments = vec![format!("--config-file={}", path.display())];
+    Ok(Invocation { arguments, ..Invocation::default() })
 }
 
-fn items<'n>(node: &'n Node, key: &'n str) -> &'n [Node] {
-    match node.get_all(key).last() {
-        Some(Node::List(items)) => items,
-        _ => &[],
+fn from_variables(all: Environment) -> Result<Invocation, String> {
+    let is_known = |name: &str| name == "DAEMON_ARGS" || name.starts_with("ETC");
+    if !all.is_empty() && !all.iter().any(|(name, value)| is_known(name) || value.starts_with("--"))
+    {
+        return Err(UNKNOWN.to_owned());
     }
+    // Debian's unit passes `DAEMON_ARGS` as arguments. Units that people write have other names.
+    let (lists, environment): (Environment, Environment) =
+        all.into_iter().partition(|(name, value)| {
+            matches!(name.as_str(), "DAEMON_ARGS" | "ETCD_OPTS" | "ETCD_ARGS")
+                || (value.starts_with("--") && !name.ends_with("PASSWORD"))
+        });
+    let arguments = words::split(&Vec::from_iter(lists.into_values()).join(" "))?;
+    Ok(Invocation { arguments, environment, ..Invocation::default() })
+}
+
+fn command(container: &Node) -> Vec<String> {
+    let words = container.items("command").iter().chain(container.items("args"));
+    words.filter_map(Node::as_argument).collect()
 }
 
 fn pod(root: &Node) -> Result<Invocation, String> {
-    let text = |node: &Node, key| node.get_all(key).last().and_then(Node::as_argument);
-    let is_server = |word: String| matches!(word.rsplit('/').next(), Some("etcd" | "etched"));
-    let mut containers = root.get_all("spec").flat_map(|spec| items(spec, "containers"));
-    let words = |container| items(container, "command").iter().chain(items(container, "args"));
+    let text = |node: &Node, key| node.get(key).and_then(Node::as_argument);
+    let mut containers = root.get_all("spec").flat_map(|spec| spec.items("containers"));
     let container = containers
-        .find(|container| {
-            words(container).next().and_then(Node::as_argument).is_some_and(is_server)
-        })
+        .find(|container| command(container).first().is_some_and(|word| is_server(word)))
         .ok_or("it is no pod with a container whose command is etcd")?;
-    if !items(container, "envFrom").is_empty() {
+    if !container.items("envFrom").is_empty() {
         return Err("the variables of envFrom are not in the file".to_owned());
     }
-    let mut words: Vec<String> = words(container).skip(1).filter_map(Node::as_argument).collect();
+    let mut words = command(container);
     let mut environment = Environment::new();
-    for variable in items(container, "env") {
+    for variable in container.items("env") {
         let name = text(variable, "name").unwrap_or_default();
         let reference = format!("$({name})");
         let is_used =
@@ -97,5 +87,5 @@ fn pod(root: &Node) -> Result<Invocation, String> {
         }
         environment.insert(name, value);
     }
-    Ok(Invocation { arguments: words, environment })
+    Ok(Invocation { is_pod: true, ..Invocation::from_command(words, environment)? })
 }

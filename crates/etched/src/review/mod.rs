@@ -2,38 +2,83 @@
 //!
 //! The settings go through the same steps as in a start. Nothing is written, and no log or port is opened.
 
+mod compose;
 mod file;
+mod invocation;
+#[cfg(test)]
+mod tests;
+mod unit;
+mod variables;
+mod words;
 
 use std::fmt::{Debug, Write as _};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 
-use etched_cli::settings_review::{MemberSettings, Review, Reviewer};
-use etched_server::Gate;
+use etched_cli::settings_review::{Directory, MemberSettings, Review, Reviewer};
+use etched_server::{Config, Gate, MoveStep, check_move};
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::flags::{self, Group};
+use crate::logging::Output;
 use crate::old_settings::{self, Data};
-use crate::settings::{Settings, logging};
+use crate::settings::{Logging, Settings, logging};
 use crate::values::Values;
 use crate::{arguments, command, environment, feature_gates};
-use file::Invocation;
+use invocation::Invocation;
 
 /// The functions for [`etched_cli::settings_review::REVIEWER`].
 pub const REVIEWER: Reviewer = Reviewer { review, own_settings: || own_settings(None) };
 
-fn review(path: &Path) -> Result<Review, String> {
-    let invocation = file::read(path)?;
-    let (mut review, (sender, warnings)) = (Review::default(), channel());
-    let checked =
-        tracing::subscriber::with_default(Warnings(sender), || check(&invocation, &mut review));
-    review.refused.extend(checked.err());
-    review.notes.extend(warnings.try_iter());
+fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Review, String> {
+    let (sender, warnings) = channel();
+    let mut review = tracing::subscriber::with_default(Warnings(sender), || {
+        let invocations = path.map_or_else(|| Ok(vec![Invocation::default()]), file::read);
+        invocations.map(|invocations| check_all(&invocations, directory))
+    })?;
+    if path.is_none() {
+        review.member = None;
+        return Ok(review);
+    }
+    for warning in warnings.try_iter() {
+        if !review.notes.contains(&warning) {
+            review.notes.push(warning);
+        }
+    }
     Ok(review)
 }
 
-fn check(invocation: &Invocation, review: &mut Review) -> Result<(), String> {
+/// A compose file can have several members. The directory may belong to any of them, so all must pass.
+fn check_all(invocations: &[Invocation], directory: Option<&Directory>) -> Review {
+    let mut all = Review::default();
+    for invocation in invocations {
+        let mut one = Review::default();
+        let checked = check(invocation, directory, &mut one);
+        let service = invocation.service.as_ref();
+        let prefix = service.map(|name| format!("service {name}: ")).unwrap_or_default();
+        let refused = one.refused.into_iter().chain(checked.err());
+        all.refused.extend(refused.map(|reason| format!("{prefix}{reason}")));
+        one.own.retain(|name| !all.own.contains(name));
+        all.own.extend(one.own);
+        all.condition = all.condition.or(one.condition);
+        all.member =
+            all.member.into_iter().chain(one.member).reduce(|first, next| MemberSettings {
+                data_dir: None,
+                wal_dir: None,
+                serves_v2: first.serves_v2 || next.serves_v2,
+                quota_bytes: first.quota_bytes.into_iter().chain(next.quota_bytes).min(),
+                ..first
+            });
+    }
+    all
+}
+
+fn check(
+    invocation: &Invocation,
+    directory: Option<&Directory>,
+    review: &mut Review,
+) -> Result<(), String> {
     let mut values = Values::default();
     let words = arguments::parse(&invocation.arguments, &mut values);
     if let Some(word) = words.map_err(|error| error.to_string().replace('\n', "; "))?.first() {
@@ -47,17 +92,41 @@ fn check(invocation: &Invocation, review: &mut Review) -> Result<(), String> {
     let serves_v2 = old_settings::asks_for_v2(values.clone());
     old_settings::translate(&mut values, Data::Etcd, |_, _| Ok(()))?;
     let settings = logging(&values).and_then(|logging| Settings::new(&values, logging));
-    let config = settings.map_err(|error| error.to_string())?.config;
-    review.refused.extend(etched_server::refused_certificates(&config));
+    let Settings { config, logging, .. } = settings.map_err(|error| error.to_string())?;
+    review.refused.extend(missing_log_directory(invocation, &logging));
+    if let Some(Directory { data_dir, wal_dir, is_copy }) = directory.cloned() {
+        // The members of a compose file reach each other in a network of their own.
+        let cannot_ask = is_copy || invocation.service.is_some();
+        let step = if cannot_ask { MoveStep::Rehearsal } else { MoveStep::Check };
+        let verdict = check_move(&Config { data_dir, wal_dir, ..config.clone() }, step);
+        review.refused.extend(verdict.refused);
+        review.condition = verdict.condition;
+    }
     review.member = Some(MemberSettings {
-        wal_dir: config.wal_dir,
+        wal_dir: config
+            .wal_dir
+            .map(|dir| if invocation.shares(&dir) { dir } else { "WAL_DIR".into() }),
+        has_gates_variable: invocation.environment.contains_key("ETCD_FEATURE_GATES"),
         has_config_file,
         serves_v2,
         quota_bytes: config.quota_bytes,
         timing: (config.heartbeat_interval, config.election_timeout),
-        data_dir: Some(config.data_dir).filter(|_| !values.text("data-dir").is_empty()),
+        data_dir: Some(config.data_dir)
+            .filter(|dir| !values.text("data-dir").is_empty() && invocation.shares(dir)),
     });
     Ok(())
+}
+
+/// The start would create a log file, but its directory only for a rotated one.
+fn missing_log_directory(invocation: &Invocation, logging: &Logging) -> Option<String> {
+    logging.outputs.iter().find_map(|output| {
+        let Output::File(path) = output else { return None };
+        let dir = path
+            .parent()
+            .filter(|dir| dir.is_absolute() && !invocation.is_pod && invocation.shares(dir))?;
+        (logging.rotation.is_none() && matches!(dir.try_exists(), Ok(false)))
+            .then(|| format!("--log-outputs: the directory {} is missing", dir.display()))
+    })
 }
 
 /// The flags and gates that etcd refuses: those that `values` set, or all.

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_cli::go_values::io_reason;
+use etched_cli::settings_review::Directory;
 use etched_migrate::{Release, export_for};
 use etched_server::{
     EtcdDirectory, Export, Exported, Offline, Progress, check_take_over, free_beside, store_file,
@@ -104,7 +105,10 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
             "--rehearse cannot be used together with --check, --from, --to or --out-dir",
         ),
         (has(&rehearse::WORK_DIR) && !rehearses, "--work-dir needs --rehearse"),
-        (has(&settings::FILE) && !rehearses && !has(&TO), "--settings needs --rehearse or --to"),
+        (
+            has(&settings::FILE) && !rehearses && !checks && !has(&TO),
+            "--settings needs --rehearse, --check or --to",
+        ),
     ] {
         if is_wrong {
             return Err(Failure::BadArguments(text.to_owned()));
@@ -242,6 +246,7 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let format = Format::simple_or_json(given)?;
     let store = store_file(Path::new(data_dir));
     exists(&store)?;
+    let caveats = review_start(given)?;
     if Offline::is_store(&store).unwrap_or(false) {
         return Ok(match format {
             Format::Json => "{\"isEtched\":true}\n".to_owned(),
@@ -263,7 +268,28 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let free_bytes = free_beside(&store).map_err(|error| {
         Failure::Failed(format!("statfs {}: {}", store.display(), io_reason(&error)))
     })?;
-    Ok(text(&found, took, free_bytes, format))
+    Ok(text(&found, took, free_bytes, &caveats, format))
+}
+
+/// Fails if the start would refuse its settings or another member. Returns what the check cannot decide.
+fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
+    let data_dir = given.text(&DATA_DIR).into();
+    let directory = Directory { data_dir, wal_dir: wal_dir(given), is_copy: false };
+    let review = settings::review(given, Some(&directory))?;
+    if !review.refused.is_empty() {
+        return Err(Failure::Failed(format!(
+            "etched would not start: {}",
+            review.refused.join("; ")
+        )));
+    }
+    let condition = review
+        .condition
+        .map(|text| format!("WARNING: the other members could not be asked. {text}"));
+    let unread = review
+        .member
+        .is_none()
+        .then(|| "settings and certificates were not checked: add --settings".to_owned());
+    Ok(condition.into_iter().chain(unread).collect())
 }
 
 fn take_over_time(database_bytes: u64) -> Duration {
@@ -280,7 +306,13 @@ fn shortage(database_bytes: u64, free_bytes: u64) -> String {
     )
 }
 
-fn text(found: &EtcdDirectory, took: Duration, free_bytes: u64, format: Format) -> String {
+fn text(
+    found: &EtcdDirectory,
+    took: Duration,
+    free_bytes: u64,
+    caveats: &[String],
+    format: Format,
+) -> String {
     let EtcdDirectory {
         version, member_id, cluster_id, index, term, waiting, database_bytes, ..
     } = found;
@@ -288,12 +320,13 @@ fn text(found: &EtcdDirectory, took: Duration, free_bytes: u64, format: Format) 
     let start = take_over_time(*database_bytes);
     match format {
         Format::Json => {
-            let name = serde_json::Value::from(version);
+            let (name, caveats) =
+                (serde_json::Value::from(version), serde_json::Value::from(caveats));
             format!(
                 "{{\"storageVersion\":{name},\"memberID\":{member_id},\"clusterID\":{cluster_id},\
                  \"index\":{index},\"term\":{term},\"entriesBehind\":{waiting},\
                  \"databaseBytes\":{database_bytes},\"freeBytes\":{free_bytes},\
-                 \"lookSeconds\":{:.3},\"takeOverSeconds\":{:.3}}}\n",
+                 \"lookSeconds\":{:.3},\"takeOverSeconds\":{:.3},\"warnings\":{caveats}}}\n",
                 took.as_secs_f64(),
                 start.as_secs_f64()
             )
@@ -303,11 +336,12 @@ fn text(found: &EtcdDirectory, took: Duration, free_bytes: u64, format: Format) 
              member {member_id:x} of cluster {cluster_id:x}\n\
              database of {database_bytes} bytes at index {index} of term {term}, {waiting} later entries in the write-ahead log\n\
              etched can convert this directory; it will keep etcd's database as {}\n\
-             the check took {:.1} s; the conversion will take about {:.1} s and needs free disk space for a second copy of the database\n{}",
+             the check took {:.1} s; the conversion will take about {:.1} s and needs free disk space for a second copy of the database\n{}{}",
             found.kept_name(),
             took.as_secs_f64(),
             start.as_secs_f64(),
-            shortage(*database_bytes, free_bytes)
+            shortage(*database_bytes, free_bytes),
+            caveats.iter().flat_map(|line| [line.as_str(), "\n"]).collect::<String>()
         ),
     }
 }

@@ -6,7 +6,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
-use etched_cli::settings_review::{MemberSettings, Review};
+use etched_cli::settings_review::{Directory, MemberSettings, Review};
 use etched_migrate::Release;
 use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, Rehearsed, rehearse};
 use serde_json::{Value, json};
@@ -38,12 +38,13 @@ pub(super) fn run(
     wal_dir: Option<PathBuf>,
 ) -> Result<String, Failure> {
     let format = Format::simple_or_json(given)?;
-    let review = settings::review(given)?;
+    let copy = Directory { data_dir: data_dir.clone(), wal_dir: wal_dir.clone(), is_copy: true };
+    let review = settings::review(given, Some(&copy))?;
     let work_dir = match given.text(&WORK_DIR) {
         "" => std::env::temp_dir(),
         dir => dir.into(),
     };
-    let timing = review.as_ref().and_then(|review| Some(review.member.as_ref()?.timing));
+    let timing = review.member.as_ref().map(|member| member.timing);
     let plan =
         Rehearsal { snapshot: given.text(&SNAPSHOT).into(), data_dir, wal_dir, work_dir, timing };
     // On a terminal, the line takes the place of the bar.
@@ -51,7 +52,7 @@ pub(super) fn run(
     let result = with_progress_bar(|progress| {
         rehearse(&plan, progress, &mut |step| eprintln!("{clear}{step}"))
     });
-    let report = Report { result, review };
+    let report = Report { result, review, settings: given.text(&settings::FILE).to_owned() };
     let text = match format {
         Format::Json => format!("{}\n", report.json()),
         _ => report.page(),
@@ -64,7 +65,9 @@ pub(super) fn run(
 
 struct Report {
     result: Result<Rehearsed, Inconclusive>,
-    review: Option<Review>,
+    review: Review,
+    /// The value of `--settings`.
+    settings: String,
 }
 
 impl Report {
@@ -77,7 +80,7 @@ impl Report {
     }
 
     fn member(&self) -> Option<&MemberSettings> {
-        self.review.as_ref()?.member.as_ref()
+        self.review.member.as_ref()
     }
 
     fn quota(&self) -> Option<u64> {
@@ -105,13 +108,14 @@ impl Report {
                 }
             }
         }
-        let refused = self.review.iter().flat_map(|review| &review.refused);
+        let refused = self.review.refused.iter();
         found.extend(refused.map(|reason| format!("etched would not start: {reason}")));
         found
     }
 
     fn warnings(&self) -> Vec<String> {
-        let mut found = self.review.as_ref().map(|review| review.notes.clone()).unwrap_or_default();
+        let mut found = self.review.notes.clone();
+        found.extend(self.review.condition.clone());
         let Ok(done) = &self.result else { return found };
         if self.quota().is_some_and(|quota| done.store_bytes >= quota / 5 * 4) {
             found.push("the store needs more than 80 % of the quota".to_owned());
@@ -146,7 +150,7 @@ impl Report {
             ),
             (true, "revisions that etcd had compacted before the copy"),
             (is_oldest, "passwords, because etcd 3.4 hashes them at random"),
-            (self.review.is_none(), "settings, certificates and your own quota: add --settings"),
+            (self.settings.is_empty(), "settings, certificates and your own quota: add --settings"),
         ];
         lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()).collect()
     }
@@ -165,12 +169,18 @@ impl Report {
         let (stop, gates) = match done.members {
             1 => ("etcd", ""),
             _ if to == Release::OLDEST => ("all members", ""),
+            _ if self.review.condition.is_some() => {
+                ("all members (see the warnings)", "HoldClusterVersion=true")
+            }
             _ => ("one member that does not lead", "HoldClusterVersion=true,AvoidLeadership=true"),
         };
         let start = match self.member().is_some_and(|member| member.has_config_file) {
             _ if gates.is_empty() => "etched SETTINGS_OF_ETCD".to_owned(),
             true => {
                 format!("etched --config-file FILE    # first add to FILE: feature-gates: {gates}")
+            }
+            false if self.member().is_some_and(|member| member.has_gates_variable) => {
+                format!("ETCHED_FEATURE_GATES={gates} etched SETTINGS_OF_ETCD")
             }
             false => format!("etched --feature-gates={gates} SETTINGS_OF_ETCD"),
         };
@@ -180,9 +190,13 @@ impl Report {
             }
             _ => format!("migrate --to {to} --data-dir {dir} --out-dir NEW_DIR"),
         };
+        let settings = match self.settings.as_str() {
+            "" => String::new(),
+            file => format!(" --settings {file}"),
+        };
         vec![
             format!("etcdctl snapshot save before.db    # then stop {stop}"),
-            format!("etchedutl migrate --check --data-dir {dir}"),
+            format!("etchedutl migrate{settings} --check --data-dir {dir}"),
             start,
             format!("etchedutl {back}    # only to go back"),
         ]

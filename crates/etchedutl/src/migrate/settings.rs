@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
-use etched_cli::settings_review::{REVIEWER, Review, Reviewer};
+use etched_cli::settings_review::{Directory, REVIEWER, Review, Reviewer};
 
 use crate::Failure;
 
@@ -12,25 +12,25 @@ pub(super) const FILE: Flag = Flag {
     short: None,
     kind: Kind::Text,
     default: "",
-    help: "With --rehearse or --to: check the member's settings in this config file, file of variables or static pod",
+    help: "With --rehearse, --check or --to: check the member's settings in this config file, file of variables, static pod, systemd unit or compose file",
 };
 
 fn reviewer() -> &'static Reviewer {
     REVIEWER.get().expect("the program installs it before it runs a command")
 }
 
-/// What the server makes of the file; None without the flag.
-pub(super) fn review(given: &ParsedArguments) -> Result<Option<Review>, Failure> {
-    match given.text(&FILE) {
-        "" => Ok(None),
-        path => (reviewer().review)(Path::new(path)).map(Some).map_err(|reason| {
-            Failure::Failed(format!("cannot read the settings in {path}: {reason}"))
-        }),
-    }
+/// What a start on `directory` makes of the file, or of the defaults without the flag.
+pub(super) fn review(
+    given: &ParsedArguments,
+    directory: Option<&Directory>,
+) -> Result<Review, Failure> {
+    let path = given.text(&FILE);
+    (reviewer().review)((!path.is_empty()).then(|| Path::new(path)), directory)
+        .map_err(|reason| Failure::Failed(format!("cannot read the settings in {path}: {reason}")))
 }
 
 /// The settings that only etched knows: those in the file, or all of them if no valid file is given.
 pub(super) fn only_of_etched(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
-    let review = review(given)?.filter(|review| review.member.is_some());
+    let review = Some(review(given, None)?).filter(|review| review.member.is_some());
     Ok(review.map_or_else(reviewer().own_settings, |review| review.own))
 }

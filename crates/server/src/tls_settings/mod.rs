@@ -18,6 +18,23 @@ use crate::service::Service;
 use etched_net::tls_accept::{TlsAcceptor, warn_of_suites};
 use side::Side;
 
+/// As [`TlsSettings::dialing`], but generates no certificate. Members with generated certificates ask for none.
+pub(crate) fn read_only_dialer(config: &Config) -> Result<Dialer, etched_tls::Error> {
+    let tls = &config.peer_tls;
+    let client = match tls.auto_years {
+        Some(_) if tls.info.is_empty() => side::dialing(config, &Default::default(), true),
+        _ => side::dialing(config, &tls.info, false),
+    };
+    Ok(dialer(config, Arc::new(client?)))
+}
+
+fn dialer(config: &Config, client: Arc<etched_tls::Client>) -> Dialer {
+    let config_now = Arc::new(move || client.config().map_err(io::Error::other));
+    let tls = ClientTls { config: config_now, reason: etched_tls::reason };
+    let timeout = config.election_timeout + Duration::from_secs(1);
+    Dialer::new(timeout, Some(tls)).with_local_address(local_address(config))
+}
+
 /// The settings for clients and for members, if they have certificates.
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
@@ -50,11 +67,7 @@ impl TlsSettings {
             Some(client) => client,
             None => Arc::new(side::dialing(config, &config.peer_tls.info, false)?),
         };
-        let config_now = Arc::new(move || client.config().map_err(io::Error::other));
-        let tls = ClientTls { config: config_now, reason: etched_tls::reason };
-        let timeout = config.election_timeout + Duration::from_secs(1);
-        let dialer = Dialer::new(timeout, Some(tls));
-        Ok(dialer.with_local_address(local_address(config)))
+        Ok(dialer(config, client))
     }
 
     /// The state of the certificates for clients and for members, for the metrics.

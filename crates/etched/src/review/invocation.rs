@@ -1,0 +1,96 @@
+//! The arguments and variables with which a server would be started.
+
+use std::path::{Path, PathBuf};
+
+use super::{variables, words};
+use crate::environment::Environment;
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Invocation {
+    /// The arguments after the name of the program.
+    pub(super) arguments: Vec<String>,
+    pub(super) environment: Environment,
+    /// The name in a compose file.
+    pub(super) service: Option<String>,
+    /// Whether it runs in a pod, whose volumes are not followed.
+    pub(super) is_pod: bool,
+    /// For a service of a compose file, the directories of this machine that it sees. Its other paths mean nothing here.
+    pub(super) mounts: Option<Vec<PathBuf>>,
+}
+
+/// The last component of a path.
+pub(super) fn base_name(word: &str) -> &str {
+    word.rsplit('/').next().unwrap_or(word)
+}
+
+pub(super) fn is_server(word: &str) -> bool {
+    matches!(base_name(word), "etcd" | "etched")
+}
+
+impl Invocation {
+    /// Reads a command that starts the server, directly or as the only command of a shell.
+    pub(super) fn from_command(
+        command: Vec<String>,
+        mut environment: Environment,
+    ) -> Result<Self, String> {
+        let command = match &command[..] {
+            [shell, .., option, script]
+                if matches!(base_name(shell), "sh" | "bash") && option.ends_with('c') =>
+            {
+                script_words(script, &environment)?
+            }
+            _ => command,
+        };
+        let mut rest = command.into_iter();
+        while let Some(word) = rest.next() {
+            if let Some((name, value)) = words::assignment(&word) {
+                environment.insert(name, value);
+            } else if is_server(&word) {
+                return Ok(Self { arguments: rest.collect(), environment, ..Self::default() });
+            } else if !matches!(base_name(&word), "exec" | "env") {
+                return Err(format!("it starts {word}, and not etcd. {ADVICE}"));
+            }
+        }
+        Err("it has no command".to_owned())
+    }
+
+    /// Replaces the files and directories in the settings for which `map` knows another path.
+    pub(super) fn map_paths(&mut self, map: impl Fn(&Path) -> Option<PathBuf>) {
+        let mapped = |name: &str, value: &str| {
+            let is_path = ["-file", "-dir", "_FILE", "_DIR"].iter().any(|end| name.ends_with(end));
+            let path = map(Path::new(value)).filter(|_| is_path && !value.is_empty());
+            path.map_or_else(
+                || value.to_owned(),
+                |path| path.components().as_path().display().to_string(),
+            )
+        };
+        let mut flag = String::new();
+        for word in &mut self.arguments {
+            let previous = std::mem::take(&mut flag);
+            match word.split_once('=') {
+                _ if !word.starts_with('-') => *word = mapped(&previous, word),
+                Some((name, value)) => *word = format!("{name}={}", mapped(name, value)),
+                None => flag.clone_from(word),
+            }
+        }
+        for (name, value) in &mut self.environment {
+            *value = mapped(name, value);
+        }
+    }
+
+    /// Whether the server would find at `path` what this process finds there.
+    pub(super) fn shares(&self, path: &Path) -> bool {
+        self.mounts.as_ref().is_none_or(|mounts| mounts.iter().any(|mount| path.starts_with(mount)))
+    }
+}
+
+const ADVICE: &str = "Write the settings into a file of variables, with the flags in ETCD_OPTS";
+
+fn script_words(script: &str, environment: &Environment) -> Result<Vec<String>, String> {
+    // Red Hat's unit has this assignment, which is no setting of etcd.
+    let script = variables::join_lines(script, "").replace("GOMAXPROCS=$(nproc)", "");
+    if script.trim().contains(['\n', ';', '&', '|', '<', '>', '`', '(']) {
+        return Err(format!("its shell script is more than one plain command. {ADVICE}"));
+    }
+    words::split(&words::substitute(&script, &|name| environment.get(name).cloned())?)
+}

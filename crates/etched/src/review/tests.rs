@@ -1,0 +1,118 @@
+//! Files of settings in their ordinary spellings.
+
+use etched_fuzz::{Target, shape};
+
+use super::*;
+
+/// Reviews the first of these files. `<dir>` stands for their directory.
+fn reviewed(files: &[(&str, &str)]) -> Result<Review, String> {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, text) in files {
+        let path = dir.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text.replace("<dir>", dir.path().to_str().unwrap())).unwrap();
+    }
+    review(Some(&dir.path().join(files[0].0)), None)
+}
+
+#[test]
+fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
+    let unit = |rest| format!("[Unit]\nDescription=100%x\n[Service]\n{rest}\n");
+    let compose = |rest| {
+        format!(
+            "services:\n  app: {{image: $UNSET}}\n  db:\n    image: example.com:5000/etcd:v3.5.16\n    {rest}\n"
+        )
+    };
+    for text in [
+        unit("ExecStart=/usr/bin/etcd \\\n# --no-such-flag \\\n  --quota-backend-bytes '7' $UNSET"),
+        unit("Environment=A=b \"ETCD_QUOTA_BACKEND_BYTES=7\"\nExecStart=-/usr/bin/etcd"),
+        unit("EnvironmentFile=-<dir>/%p\nEnvironment=ETCD_QUOTA_BACKEND_BYTES=1\nExecStart=etcd"),
+        unit("EnvironmentFile=<dir>/.env\nEnvironmentFile=-<dir>/none\nExecStart=etcd $FLAGS"),
+        unit(
+            "Environment=N=7\nExecStart=/bin/bash -c \"GOMAXPROCS=$(nproc) etcd --quota-backend-bytes=\\\"${N}\\\"\"",
+        ),
+        unit("WorkingDirectory=<dir>\nExecStart=etcd --config-file conf/etcd.yml"),
+        compose("command: >\n      etcd --name a\n      --quota-backend-bytes ${UNSET:-7}"),
+        compose("entrypoint: /usr/local/bin/etcd\n    command: [--quota-backend-bytes, 7]"),
+        compose("command: $FLAGS"),
+        compose(
+            "command: [sh, -ec, 'exec etcd --quota-backend-bytes=$$N']\n    environment: [N=7]",
+        ),
+        compose(
+            "environment: {ETCD_QUOTA_BACKEND_BYTES: 7}\n  init: {image: etcd, command: etcdctl version}",
+        ),
+        compose("env_file: etcd"),
+        compose("command: etcd --config-file=/c/etcd.yml\n    volumes: ['./conf:/c:ro']"),
+        compose(
+            "environment: [ETCD_CONFIG_FILE=/c]\n    volumes: [{source: ./conf/etcd.yml, target: /c}]",
+        ),
+        "OPTIONS=\"--name a \\\n --quota-backend-bytes=7\"".to_owned(),
+    ] {
+        for text in [format!("\u{feff}{}", text.replace('\n', "\r\n")), text] {
+            let found = reviewed(&[
+                ("etcd.service", &text),
+                ("etcd", "ETCD_QUOTA_BACKEND_BYTES=7"),
+                (".env", "FLAGS='--name a --quota-backend-bytes 7'"),
+                ("conf/etcd.yml", "quota-backend-bytes: 7"),
+            ]);
+            let found = found.expect(&text);
+            assert!(found.refused.is_empty(), "{text}: {found:?}");
+            assert_eq!(found.member.unwrap().quota_bytes, Some(7), "{text}");
+        }
+    }
+}
+
+#[test]
+fn a_refused_flag_counts_in_a_drop_in_and_in_any_service() {
+    let drop_in = ("a.service.d/v2.conf", "[Service]\nExecStart=\nExecStart=etcd --enable-v2");
+    for (text, start) in [
+        ("[Service]\nExecStart=etcd", "--enable-v2"),
+        ("services: {a: {image: etcd}, b: {command: etcd --enable-v2}}", "service b: --enable-v2"),
+    ] {
+        let refused = reviewed(&[("a.service", text), drop_in]).unwrap().refused;
+        assert!(matches!(&refused[..], [only] if only.starts_with(start)), "{refused:?}");
+    }
+}
+
+#[test]
+fn a_file_that_does_not_show_all_settings_is_an_error() {
+    for (text, cause) in [
+        ("[Service]\nExecStart=/opt/start.sh", "it starts /opt/start.sh"),
+        ("[Service]\nEnvironment=ETCD_NAME=a", "exactly one ExecStart"),
+        ("[Service]\nEnvironmentFile=<dir>/none\nExecStart=etcd", "none: no such file"),
+        ("[Service]\nEnvironmentFile=-<dir>/%p\nExecStart=etcd", "%p"),
+        ("[Service]\nExecStart=sh -c '. ./flags; etcd'", "more than one plain command"),
+        ("services: {a: {image: nginx}}", "no service"),
+        ("services: {a: {image: etcd, extends: b}}", "another file"),
+        ("services: {a: {image: etcd, command: etcd $UNSET}}", "UNSET"),
+        ("etcd: {extraArgs: [--enable-v2]}", "no setting of etcd"),
+        ("ExecStart=etcd --enable-v2", "no setting of etcd"),
+    ] {
+        let error = reviewed(&[("settings", text)]).expect_err(text);
+        assert!(error.contains(cause), "{text}: {error}");
+    }
+}
+
+#[test]
+fn a_data_directory_in_a_container_is_named_only_by_its_path_on_this_machine() {
+    for (source, wanted) in [("/srv/etcd", Some("/srv/etcd/a")), ("named", None)] {
+        let text =
+            format!("services: {{a: {{command: etcd --data-dir /d/a, volumes: ['{source}:/d']}}}}");
+        let member = reviewed(&[("settings", &text)]).unwrap().member.unwrap();
+        assert_eq!(member.data_dir.as_deref(), wanted.map(Path::new));
+    }
+}
+
+#[test]
+fn fuzzed_command_lines_are_read_or_refused() {
+    let seeds = [br#"sh -c "A=$$b exec etcd --name='${N:-a}' \"$N\"""#.to_vec()];
+    Target::new(env!("CARGO_MANIFEST_DIR"), "command-lines").seeds(seeds).run(|input| {
+        let found =
+            words::substitute(&String::from_utf8_lossy(input), &|name| Some(name.to_owned()))
+                .and_then(|line| words::split(&line))
+                .and_then(|command| {
+                    Invocation::from_command(command, [("b".into(), "c".into())].into())
+                });
+        shape(&[found.map_or(0, |found| 1 + found.arguments.len())])
+    });
+}

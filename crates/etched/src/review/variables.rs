@@ -1,0 +1,58 @@
+//! Reads text files, and the lines `NAME=value` in them.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use etched_cli::go_values::io_reason;
+
+use super::words;
+use crate::environment::Environment;
+use crate::yaml;
+
+/// A larger file is refused.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The text of a file, without a byte order mark and carriage returns.
+pub(super) fn read_text(path: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| io_reason(&error))? as u64 > BYTES_MAX {
+        return Err("it is too large for a file of settings".to_owned());
+    }
+    let text = yaml::utf8(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
+    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
+}
+
+/// The text without comment lines. A line that ends with a backslash is joined to the next one with `separator`.
+pub(super) fn join_lines(text: &str, separator: &str) -> String {
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']));
+    (lines.collect::<Vec<_>>().join("\n") + "\n").replace("\\\n", separator)
+}
+
+/// Reads lines such as `ETCD_NAME="a"`. None if there is a line of another form.
+pub(super) fn parse(text: &str) -> Option<Environment> {
+    let variable = |line: &str| {
+        let (name, value) = line.trim_start_matches("export ").split_once('=')?;
+        let (name, value) = (name.trim(), value.trim());
+        let inside = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
+        let value = inside('"').or_else(|| inside('\'')).unwrap_or(value);
+        words::is_name(name).then(|| (name.to_owned(), value.to_owned()))
+    };
+    join_lines(text, "")
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+        .map(variable)
+        .collect()
+}
+
+/// Reads a file of variables that another file names. An optional one may be missing, but not unreadable.
+pub(super) fn load(path: &Path, is_optional: bool) -> Result<Environment, String> {
+    if is_optional && matches!(path.try_exists(), Ok(false)) {
+        return Ok(Environment::new());
+    }
+    read_text(path)
+        .and_then(|text| parse(&text).ok_or_else(|| "a line is not NAME=value".to_owned()))
+        .map_err(|reason| format!("{}: {reason}", path.display()))
+}
