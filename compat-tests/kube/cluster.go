@@ -15,6 +15,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"etched.local/compat-tests/harness"
@@ -36,7 +37,7 @@ type Options struct {
 	Flags []string
 	// StoreFlags are those of the store.
 	StoreFlags []string
-	// Members of the store, if there are several. The apiservers know only the first one.
+	// Members of the store, if it is a cluster. The apiservers know only the first one.
 	Members int
 }
 
@@ -50,6 +51,7 @@ type Cluster struct {
 	Scheduler  *process
 	Nodes      *nodes
 
+	peers    *harness.Cluster
 	options  Options
 	dir      string
 	keys     *keys
@@ -73,8 +75,9 @@ func start(t testing.TB, kind harness.Kind, options Options) *Cluster {
 	c := &Cluster{Kind: kind, options: options, dir: dir, keys: makeKeys(t)}
 	c.admin = c.keys.kube.SignUser(t, "admin", "system:masters")
 	c.client = c.keys.store.Sign(t, "apiserver-store-client")
-	if options.Members > 1 {
-		c.Members = harness.StartCluster(t, slices.Repeat([]harness.Kind{kind}, options.Members), c.storeFlags(t)...).Members
+	if options.Members > 0 {
+		c.peers = harness.StartCluster(t, slices.Repeat([]harness.Kind{kind}, options.Members), c.storeFlags(t)...)
+		c.Members = c.peers.Members
 		c.Store = c.Members[0]
 	} else {
 		c.Store = harness.Start(t, kind, c.storeFlags(t)...)
@@ -104,7 +107,7 @@ func start(t testing.TB, kind harness.Kind, options Options) *Cluster {
 func (c *Cluster) storeFlags(t testing.TB) []string {
 	t.Helper()
 	flags := append([]string{progressInterval}, c.options.StoreFlags...)
-	if c.Kind == "etcd-3.5" {
+	if strings.HasPrefix(string(c.Kind), "etcd-3.5") {
 		flags[0] = "--experimental" + progressInterval[1:]
 	}
 	if !c.options.Secured {

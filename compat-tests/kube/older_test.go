@@ -3,6 +3,7 @@ package kube
 // An apiserver on etcd 3.5, with kubeadm's flags for that release, and with TLS.
 
 import (
+	"fmt"
 	"net/http"
 	"os"
 	"os/exec"
@@ -11,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"etched.local/compat-tests/harness"
 )
@@ -24,13 +26,13 @@ const (
 // hasVersion35 reads the log of a member of etcd.
 var hasVersion35 = regexp.MustCompile(`enabled capabilities for version.*"3\.5"`).MatchString
 
-func onEtcd35(t *testing.T, options Options, body func(c *Case)) {
+func onEtcd35(t *testing.T, release harness.Kind, options Options, body func(c *Case)) {
 	t.Helper()
 	harness.NeedsEtched(t)
-	harness.Needs(t, string(etcd35))
+	harness.Needs(t, string(release))
 	options.Secured, options.Flags = true, []string{"--request-timeout=10s"}
 	options.StoreFlags = append(options.StoreFlags, "--experimental-initial-corrupt-check=true", "--snapshot-count=10000")
-	onEach(t, []harness.Kind{etcd35}, body, func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, options) })
+	onEach(t, []harness.Kind{release}, body, func(t *testing.T, kind harness.Kind) *Cluster { return start(t, kind, options) })
 }
 
 func (c *Case) run(program string, args ...string) string {
@@ -41,12 +43,28 @@ func (c *Case) run(program string, args ...string) string {
 }
 
 func TestAnApiserverGoesOnWhileThreeMembersOfEtcd35MoveToEtchedAndBack(t *testing.T) {
+	moveInAndBack(t, etcd35, 3)
+}
+
+func TestAnApiserverGoesOnWhileAClusterThatGrewUnderEtcd3516MovesToEtchedAndBack(t *testing.T) {
+	moveInAndBack(t, "etcd-3.5.16", 1)
+}
+
+// moveInAndBack begins with so many founders. The cluster grows to three members as kubeadm grows it.
+func moveInAndBack(t *testing.T, release harness.Kind, founders int) {
 	harness.Needs(t, longMoves)
 	authority := harness.NewAuthority(t)
 	peer := authority.Sign(t, "peer")
 	flags := []string{"--peer-cert-file=" + peer.CertFile, "--peer-key-file=" + peer.KeyFile,
 		"--peer-trusted-ca-file=" + authority.File, "--peer-client-cert-auth"}
-	onEtcd35(t, Options{Members: 3, StoreFlags: flags}, func(c *Case) {
+	onEtcd35(t, release, Options{Members: founders, StoreFlags: flags}, func(c *Case) {
+		client := c.StoreClient()
+		for len(c.Members) < 3 {
+			c.peers.Grow(c, c.peers.Prepare(c, release), pb.NewClusterClient(client.ActiveConnection()))
+			c.Members = c.peers.Members
+		}
+		listed := func() string { return fmt.Sprint(need(client.MemberList(c.Context())).Members) }
+		members := listed()
 		for _, s := range c.Members {
 			c.Eventually("the cluster has its version", func() bool { return hasVersion35(s.Log()) })
 			s.SetEnv("ETCHED_FEATURE_GATES=HoldClusterVersion=true")
@@ -58,15 +76,16 @@ func TestAnApiserverGoesOnWhileThreeMembersOfEtcd35MoveToEtchedAndBack(t *testin
 		for _, number := range []int{2, 1, 0, 0, 2, 1} {
 			s := c.Members[number]
 			s.Stop(c)
-			if s.Kind == etcd35 {
+			if s.Kind == release {
 				s.Kind = harness.Etched
 			} else {
 				c.run("etchedutl", "migrate", "--to", string(etcd35), "--in-place", "--data-dir", s.DataDir)
-				s.Kind = etcd35
+				s.Kind = release
 			}
 			s.Restart(c)
 			c.AwaitWrites(w, writesBetweenKills)
 			c.expectEqualHashes()
+			require.Equal(c, members, listed())
 		}
 		w.stop()
 		c.ExpectAcknowledged(w)
@@ -103,7 +122,7 @@ func TestARehearsalOfAnApiserversLogOnEtcd35FindsNoDifference(t *testing.T) {
 	if _, looksForBug := os.LookupEnv("KNOWN_BUG"); !looksForBug {
 		harness.Needs(t, longMoves)
 	}
-	onEtcd35(t, Options{}, func(c *Case) {
+	onEtcd35(t, etcd35, Options{}, func(c *Case) {
 		client := c.StoreClient()
 		snapshot := need(os.Create(filepath.Join(c.TempDir(), "snapshot")))
 		need(snapshot.ReadFrom(need(client.Snapshot(c.Context()))))

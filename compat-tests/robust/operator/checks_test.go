@@ -147,7 +147,7 @@ func (c *cluster) checkLastCopy(m *machine) {
 	hasCopy := func(other *machine) bool {
 		return other != m && other.volume.isSound && other.volume.timeline == m.volume.timeline
 	}
-	if c.flavour == etcd || !m.volume.isSound || slices.ContainsFunc(c.members, hasCopy) {
+	if c.flavour == etcd || c.flavour == held || !m.volume.isSound || slices.ContainsFunc(c.members, hasCopy) {
 		return
 	}
 	reader := c.newMachine()

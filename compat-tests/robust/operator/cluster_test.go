@@ -3,6 +3,7 @@
 package operator
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -33,6 +34,12 @@ type cluster struct {
 	dir, logs       string
 	journal         *os.File
 	isBeforeUpgrade bool
+	// release is the program of new machines, and restorer is the tool for snapshots. If empty, the flavour decides.
+	release, restorer string
+	// flags are given to all members.
+	flags []string
+	// writesPaused keeps the clients of the machines waiting while it is locked.
+	writesPaused sync.RWMutex
 	// random makes the choices. Procedures draw from it in the same way, whatever the servers do.
 	random *rand.Rand
 	// network, if there is one, carries the bytes between the members.
@@ -213,7 +220,7 @@ func (c *cluster) backUp(token string) (restore func(*machine)) {
 	return func(m *machine) {
 		c.swap(m, c.newVolume(c.timeline))
 		m.configure(c.members, "new", c.token)
-		c.command(harness.Binary(tool), slices.Concat(arguments, m.identity())...)
+		c.command(cmp.Or(c.restorer, harness.Binary(tool)), slices.Concat(arguments, m.identity())...)
 	}
 }
 

@@ -49,6 +49,7 @@ type machine struct {
 	// The settings count from the next start by the operator.
 	volume                *volume
 	initial, state, token string
+	release               string
 
 	run         atomic.Pointer[process.Process]
 	hasExited   atomic.Bool
@@ -60,7 +61,7 @@ func (c *cluster) newMachine() *machine {
 	client, peer, release, err := process.ReservePorts()
 	must(err)
 	m := &machine{name: fmt.Sprint("m", len(c.machines)), client: client, peerURL: "http://" + peer,
-		releasePorts: release, volume: c.newVolume(c.timeline), unsupervise: func() {}}
+		release: c.release, releasePorts: release, volume: c.newVolume(c.timeline), unsupervise: func() {}}
 	m.listenURL = m.peerURL
 	if c.network != nil {
 		front, err := c.network.Listen("127.0.0.1:0", peer, m.id.Load)
@@ -99,8 +100,10 @@ func (m *machine) identity() []string {
 }
 
 // program is the server for the next start. An upgrade begins with ETCHED_OLD_BIN, or else with etcd.
-func (c *cluster) program() string {
+func (c *cluster) program(m *machine) string {
 	switch old := os.Getenv("ETCHED_OLD_BIN"); {
+	case m.release != "":
+		return harness.Binary(m.release)
 	case c.flavour == etcd, c.isBeforeUpgrade && old == "":
 		return harness.Binary("etcd")
 	case c.isBeforeUpgrade:
@@ -117,13 +120,16 @@ func (c *cluster) start(machines ...*machine) {
 
 // startWith runs the server with further flags, and its client, until the operator stops them.
 func (c *cluster) startWith(m *machine, more ...string) {
-	program, timeline := c.program(), m.volume.timeline
+	program, timeline := c.program(m), m.volume.timeline
 	flags := slices.Concat(m.identity(), []string{"--initial-cluster-state", m.state, "--listen-peer-urls", m.listenURL,
-		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client}, more)
+		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client}, c.flags, more)
 	c.say("start %s", strings.Join(flags, " "))
 	launch := func() error {
 		cmd := exec.Command(program, flags...)
-		if c.flavour == autoJoin {
+		switch c.flavour {
+		case held:
+			cmd.Env = append(os.Environ(), "ETCHED_FEATURE_GATES=HoldClusterVersion=true")
+		case autoJoin:
 			cmd.Env = append(os.Environ(), "ETCHED_FEATURE_GATES=AutoJoin=true")
 		}
 		run, err := process.Start(cmd, m.log)
@@ -137,7 +143,9 @@ func (c *cluster) startWith(m *machine, more ...string) {
 	m.supervisor.Go(func() {
 		for passes(ctx, writePause) {
 			if m.run.Load().Alive() {
+				c.writesPaused.RLock()
 				_ = c.write(ctx, m, timeline)
+				c.writesPaused.RUnlock()
 				continue
 			}
 			m.hasExited.Store(true)

@@ -58,6 +58,8 @@ const (
 	etcd     flavour = "etcd"
 	etched   flavour = "etched"
 	autoJoin flavour = "etched-AutoJoin"
+	// held has members of several releases. Those of etched hold the cluster version.
+	held flavour = "held"
 )
 
 // step is a procedure with the seed of its choices.
