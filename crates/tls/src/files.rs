@@ -75,7 +75,7 @@ pub fn key_in(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The text of a PEM file without its byte order mark, indents, and blanks between the letters of its content.
-fn without_blanks(text: &[u8]) -> Vec<u8> {
+pub(crate) fn without_blanks(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let line = |line: &[u8]| match line.trim_ascii_start() {
         border if border.starts_with(b"-----") => border.to_vec(),

@@ -1,10 +1,13 @@
 //! The revocation list: serial numbers of certificates that are refused.
 //!
 //! As in etcd, only the numbers count. The signature, the issuer and the validity of the list are ignored.
+//! etcd reads DER, and up to 3.5 also PEM.
 
 use std::collections::HashSet;
 use std::path::Path;
 
+use rustls::pki_types::CertificateRevocationListDer;
+use rustls::pki_types::pem::PemObject as _;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 use crate::{Error, files};
@@ -14,18 +17,38 @@ use crate::{Error, files};
 pub(crate) struct Revoked(HashSet<Box<[u8]>>);
 
 impl Revoked {
-    /// The serial numbers in a DER file.
+    /// The serial numbers of a list in DER, or of all lists in a PEM file.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         let bytes = files::read(path)?;
-        let refused =
-            |reason: &str| Error::Content { path: path.to_owned(), reason: reason.into() };
-        let (rest, list) = CertificateRevocationList::from_der(&bytes)
-            .map_err(|_| refused("x509: malformed crl (it must be in DER)"))?;
+        let parsed = Self::from_der(&bytes).or_else(|reason| Self::from_pem(&bytes)?.ok_or(reason));
+        parsed.map_err(|reason| Error::Content { path: path.to_owned(), reason: reason.into() })
+    }
+
+    fn from_der(bytes: &[u8]) -> Result<Self, &'static str> {
+        let (rest, list) = CertificateRevocationList::from_der(bytes).map_err(
+            |_| "x509: malformed crl (it must be in DER, or in PEM as X509 CRL in UTF-8)",
+        )?;
         if !rest.is_empty() {
-            return Err(refused("x509: trailing data after crl"));
+            return Err("x509: trailing data after crl");
         }
         let serials = list.iter_revoked_certificates();
         Ok(Self(serials.map(|entry| trimmed(entry.raw_serial()).into()).collect()))
+    }
+
+    /// None if the text has no list. One malformed list fails the whole file, because its certificates would be accepted.
+    fn from_pem(text: &[u8]) -> Result<Option<Self>, &'static str> {
+        const BEGIN: &[u8] = b"-----BEGIN X509 CRL";
+        let text = files::without_blanks(text);
+        // The parser would skip a list that is cut short, or that does not begin at the start of a line.
+        let starts = (0..text.len()).filter(|at| text[*at..].starts_with(BEGIN));
+        let borders: Vec<usize> = starts.chain([text.len()]).collect();
+        let mut all = None::<Self>;
+        for block in borders.windows(2) {
+            let der = CertificateRevocationListDer::from_pem_slice(&text[block[0]..block[1]])
+                .map_err(|_| "x509: malformed PEM block in crl")?;
+            all.get_or_insert_default().0.extend(Self::from_der(&der)?.0);
+        }
+        Ok(all)
     }
 
     pub(crate) fn contains(&self, serial: &[u8]) -> bool {
