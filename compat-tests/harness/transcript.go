@@ -111,6 +111,11 @@ func Compare(etcd, etched *Transcript) []Difference {
 	return found
 }
 
+// olderErrorFields are what etched adds to an error of the gateway. A line that differs only in them gets a path of its
+// own, so that differences.txt can accept them without accepting another code or message.
+var olderErrorFields = regexp.MustCompile(
+	`(\{"code":\d+,"message":"(?:[^"\\]|\\.)*"),(?:"error"|"grpc_code":\d+,"http_code":\d+,"http_status"):"(?:[^"\\]|\\.)*"\}`)
+
 func compareLines(step string, etcd, etched []Line) []Difference {
 	var found []Difference
 	theirs := map[string]string{}
@@ -123,9 +128,13 @@ func compareLines(step string, etcd, etched []Line) []Difference {
 		if !ok {
 			value = absent
 		}
-		if value != line.Value {
-			found = append(found, Difference{step, line.Path, line.Value, value})
+		if value == line.Value {
+			continue
 		}
+		if olderErrorFields.ReplaceAllString(value, "$1}") == line.Value {
+			line.Path = "older error fields"
+		}
+		found = append(found, Difference{step, line.Path, line.Value, value})
 	}
 	for _, line := range etched {
 		if value, ok := theirs[line.Path]; ok {

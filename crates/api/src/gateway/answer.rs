@@ -82,7 +82,7 @@ fn chunked(line: Bytes) -> Body {
 }
 
 fn error_line(status: &Status) -> Bytes {
-    [b"{\"error\":", &error::object(status, Escape::Html)[..], b"}\n"].concat().into()
+    [b"{\"error\":", &error::stream_error(status)[..], b"}\n"].concat().into()
 }
 
 fn malformed(_: Malformed) -> Status {
@@ -320,7 +320,11 @@ mod tests {
     fn the_end_of_a_stream_is_a_line_when_it_is_an_error() {
         let gone = || Err(Status::unavailable("<gone>"));
         let message = id("etcdserverpb.PutResponse");
-        let error = "{\"error\":{\"code\":14,\"message\":\"\\u003cgone\\u003e\"}}\n";
+        let error = concat!(
+            r#"{"error":{"code":14,"message":"\u003cgone\u003e","#,
+            r#""grpc_code":14,"http_code":503,"http_status":"Service Unavailable"}}"#,
+            "\n"
+        );
         let before = run(lines(answer([gone()]), message));
         assert_eq!(before.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(run(text(before.into_body())), Ok(error.to_owned()));

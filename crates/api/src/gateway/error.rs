@@ -1,4 +1,7 @@
 //! Converts the status of a gRPC call to an HTTP status and a JSON error.
+//!
+//! An error has `code` and `message`, as in etcd 3.7, and then the fields that only etcd 3.4 and 3.5 send. Clients such as
+//! Patroni 4.0 recognise errors by those.
 
 use etched_proto::json::{Escape, push_string};
 use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
@@ -9,7 +12,7 @@ use etched_net::grpc::Body;
 
 /// An answer that is only a status.
 pub(super) fn response(status: &Status) -> Response<Body> {
-    let mut response = Response::new(Body::text(object(status, Escape::Plain)));
+    let mut response = Response::new(Body::text(unary_error(status)));
     *response.status_mut() = http_code(status.code());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     if status.code() == Code::Unauthenticated
@@ -20,14 +23,32 @@ pub(super) fn response(status: &Status) -> Response<Body> {
     response
 }
 
-/// The status as an object.
-pub(super) fn object(status: &Status, escape: Escape) -> Vec<u8> {
+fn unary_error(status: &Status) -> Vec<u8> {
+    let mut out = open_object(status, Escape::Plain);
+    if !status.message().is_empty() {
+        out.extend_from_slice(b",\"error\":");
+        push_string(status.message(), Escape::Plain, &mut out);
+    }
+    out.push(b'}');
+    out
+}
+
+/// The object for the status that ends a stream.
+pub(super) fn stream_error(status: &Status) -> Vec<u8> {
+    let (grpc, http) = (status.code() as i32, http_code(status.code()));
+    let (http, reason) =
+        (http.as_u16(), http.canonical_reason().unwrap_or("Client Closed Request"));
+    let older = format!(r#","grpc_code":{grpc},"http_code":{http},"http_status":"{reason}"}}"#);
+    [open_object(status, Escape::Html), older.into_bytes()].concat()
+}
+
+/// The fields of etcd 3.7, without the closing brace.
+fn open_object(status: &Status, escape: Escape) -> Vec<u8> {
     let mut out = format!("{{\"code\":{}", status.code() as i32).into_bytes();
     if !status.message().is_empty() {
         out.extend_from_slice(b",\"message\":");
         push_string(status.message(), escape, &mut out);
     }
-    out.push(b'}');
     out
 }
 
@@ -61,9 +82,8 @@ mod tests {
     #[test]
     fn a_status_is_a_number_and_a_text_and_an_http_code() {
         let status = Status::new(Code::OutOfRange, "a \"<b>\"");
-        let text = |escape| String::from_utf8(object(&status, escape)).expect("JSON is text");
-        assert_eq!(text(Escape::Plain), r#"{"code":11,"message":"a \"<b>\""}"#);
-        assert_eq!(text(Escape::Html), r#"{"code":11,"message":"a \"\u003cb\u003e\""}"#);
+        let text = String::from_utf8(unary_error(&status)).expect("JSON is text");
+        assert_eq!(text, r#"{"code":11,"message":"a \"<b>\"","error":"a \"<b>\""}"#);
         assert_eq!(response(&status).status(), StatusCode::BAD_REQUEST);
         assert_eq!(http_code(Code::Cancelled).as_u16(), 499);
     }
