@@ -9,6 +9,8 @@
 //! window lie together. If not, each window reads most of the pages again, so a few large windows are cheaper. A window
 //! says which case it is, and its reader decides.
 //!
+//! With `keys_only`, the length depends on the ids of the leases. So these are read once before the first window.
+//!
 //! All windows are of one revision. A window that is read twice has the same bytes.
 
 use std::ops::ControlFlow;
@@ -20,7 +22,8 @@ use etched_proto::raw::RangeReply;
 
 use crate::error::Error;
 use crate::index::{Entry, Tree};
-use crate::kv::field_len;
+use crate::keys_only::{self, LEASE_FIELD_MAX};
+use crate::kv::{Kv, field_len};
 use crate::limit;
 use crate::pins::RevisionPin;
 use crate::range::{self, RangeSize};
@@ -29,6 +32,8 @@ use crate::shared::{Core, resolve};
 
 /// Bytes of a block.
 const BLOCK: usize = limit(256 << 10, 7);
+/// A window with `keys_only` and leases ends after so many bytes, because the look-up of its leases needs memory too.
+const LEASED_WINDOW_MAX: usize = limit(1 << 20, 40);
 /// Number of records that are looked up together.
 const BATCH: usize = limit(32 << 10, 3);
 /// A window is scattered if its reader would pass more than so many other records for each record that it needs.
@@ -88,8 +93,26 @@ impl LargeRange {
         revision: i64,
         measure: RangeSize,
         pin: RevisionPin,
-    ) -> Self {
-        Self { core, request, revision, left: measure.keys, measure, pin: Some(pin) }
+    ) -> Result<Self, Error> {
+        let mut range =
+            Self { core, request, revision, left: measure.keys, measure, pin: Some(pin) };
+        if range.request.keys_only && measure.has_leases {
+            range.measure_leases()?;
+        }
+        Ok(range)
+    }
+
+    /// Passes all windows to get their exact length, and returns to the first one.
+    fn measure_leases(&mut self) -> Result<(), Error> {
+        let first = self.request.key.clone();
+        self.measure.bytes = 0;
+        while !self.is_done() {
+            let window = self.keys(&self.open()?.0, LEASED_WINDOW_MAX)?;
+            self.measure.bytes += window.blocks.iter().map(Bytes::len).sum::<usize>();
+            self.pass(&window);
+        }
+        (self.request.key, self.left) = (first, self.measure.keys);
+        Ok(())
     }
 
     /// The answer without its keys. The server sets `header`.
@@ -122,7 +145,7 @@ impl LargeRange {
     pub fn window(&self, bytes_max: usize, scattered: bool) -> Result<Option<Window>, Error> {
         let (tree, _pin) = self.open()?;
         if self.request.keys_only {
-            return Ok(Some(self.keys(&tree, bytes_max)));
+            return self.keys(&tree, bytes_max).map(Some);
         }
         let mut places = Vec::new();
         let mut end = 0;
@@ -155,7 +178,7 @@ impl LargeRange {
     }
 
     /// Calls `take` with each key of the window and the length of its record. Returns the number of keys, and the key
-    /// after them.
+    /// after them. With `keys_only`, the length is an upper bound.
     fn visit<'a>(
         &self,
         tree: &'a Tree,
@@ -167,7 +190,9 @@ impl LargeRange {
             if !range::passes(&self.request, entry) {
                 return ControlFlow::Continue(());
             }
-            let len = range::kv_len(&self.request, key, entry);
+            let lease =
+                if self.request.keys_only && entry.has_lease() { LEASE_FIELD_MAX } else { 0 };
+            let len = range::kv_len(&self.request, key, entry) + lease;
             if keys == self.left || (keys > 0 && bytes + field_len(len) > bytes_max) {
                 return ControlFlow::Break(());
             }
@@ -181,19 +206,31 @@ impl LargeRange {
         (keys, [last, &[0]].concat().into())
     }
 
-    fn keys(&self, tree: &Tree, bytes_max: usize) -> Window {
+    fn keys(&self, tree: &Tree, bytes_max: usize) -> Result<Window, Error> {
+        let (mut leased, mut bytes_max) = (Vec::new(), bytes_max);
+        if self.measure.has_leases {
+            bytes_max = bytes_max.min(LEASED_WINDOW_MAX);
+            self.visit(tree, bytes_max, |_, entry, _| {
+                leased.extend(entry.has_lease().then_some(entry))
+            });
+        }
+        let mut leases = keys_only::leases(&self.core, leased.into_iter())?.into_iter();
         let (mut blocks, mut block) = (Vec::new(), BytesMut::new());
-        let (keys, next) = self.visit(tree, bytes_max, |key, entry, len| {
+        let (keys, next) = self.visit(tree, bytes_max, |key, entry, _| {
+            let lease = if entry.has_lease() { leases.next() } else { Some(0) };
+            let lease = lease.expect("a lease for each key that has one");
+            let kv = Kv { lease, ..range::key_only(key, entry) };
+            let len = kv.encoded_len();
             if block.len() + field_len(len) > block.capacity() {
                 let full =
                     std::mem::replace(&mut block, BytesMut::with_capacity(BLOCK.max(64 + len)));
                 blocks.extend(Some(full.freeze()).filter(|full| !full.is_empty()));
             }
             block.put_slice(&field_head(len).0[..field_head(len).1]);
-            range::key_only(key, entry).encode_into(&mut block);
+            kv.encode_into(&mut block);
         });
         blocks.push(block.freeze());
-        Window { blocks, keys, next }
+        Ok(Window { blocks, keys, next })
     }
 }
 

@@ -21,6 +21,7 @@ mod hash;
 mod index;
 mod index_encoder;
 mod intervals;
+mod keys_only;
 mod kv;
 mod large;
 mod leases;

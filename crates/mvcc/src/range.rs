@@ -16,6 +16,7 @@ use etched_proto::raw::RangeReply;
 
 use crate::error::Error;
 use crate::index::{Entry, KeyRange, Tree};
+use crate::keys_only::{self, lease_field};
 use crate::kv::{Kv, field_len};
 use crate::limit;
 use crate::record::{Record, Revision};
@@ -29,7 +30,7 @@ const PAGE_MAX: usize = limit(1024, 3);
 pub(crate) struct Selection {
     /// In key order.
     entries: Vec<Entry>,
-    /// For requests with `keys_only`: the encoded answers for `entries`, and the end of each one.
+    /// For requests with `keys_only`: the encoded answers for `entries` without their leases, and the end of each one.
     encoded: (BytesMut, Vec<usize>),
     /// See [`Selection::lens`].
     lens: Option<Vec<u32>>,
@@ -124,8 +125,11 @@ pub(crate) fn passes(request: &RangeRequest, entry: Entry) -> bool {
 pub(crate) struct RangeSize {
     /// Keys in the answer.
     pub(crate) keys: usize,
-    /// Bytes of the fields `kvs`. If the answer is not in key order, this is an upper bound.
+    /// Bytes of the fields `kvs`. If the answer is not in key order, this is an upper bound. So it is with `keys_only`,
+    /// where a key with a lease counts with its whole record, because that has to be read.
     pub(crate) bytes: usize,
+    /// Whether one of the first `keys` keys has a lease.
+    pub(crate) has_leases: bool,
     pub(crate) more: bool,
     pub(crate) count: usize,
     /// Whether the limit ended the count.
@@ -142,12 +146,13 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Ran
     tree.visit(keys(request), revision, |key, entry| {
         measure.count += 1;
         if passes(request, entry) {
-            let len = field_len(kv_len(request, key, entry));
+            let len = field_len(read_len(request, key, entry));
             passing += 1;
             all += len;
             largest = largest.max(len);
             if passing <= cut {
                 measure.bytes += len;
+                measure.has_leases |= entry.has_lease();
             }
         }
         if measure.count < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -202,13 +207,19 @@ pub(crate) fn needed_bytes(
     places.take(cut(request).saturating_sub(new_keys)).map(|at| lens[at]).sum()
 }
 
-/// Bytes of the answer for one key, without the tag and length of its field.
+/// Bytes of the answer for one key, without the tag and length of its field. With `keys_only`, the lease is left out.
 pub(crate) fn kv_len(request: &RangeRequest, key: &[u8], entry: Entry) -> usize {
-    let tail = if is_index_only(request) { 0 } else { entry.tail() as usize };
+    let tail = if needs_no_values(request) { 0 } else { entry.tail() as usize };
     key_only(key, entry).encoded_len() + tail
 }
 
-/// The answer for a key in a request with `keys_only`.
+/// As [`kv_len`], but a record that is read for its lease counts whole.
+fn read_len(request: &RangeRequest, key: &[u8], entry: Entry) -> usize {
+    let is_read_for_lease = needs_no_values(request) && entry.has_lease();
+    kv_len(request, key, entry) + if is_read_for_lease { entry.tail() as usize } else { 0 }
+}
+
+/// The answer for a key in a request with `keys_only`, without its lease.
 pub(crate) fn key_only(key: &[u8], entry: Entry) -> Kv<'_> {
     Kv {
         key,
@@ -219,21 +230,21 @@ pub(crate) fn key_only(key: &[u8], entry: Entry) -> Kv<'_> {
     }
 }
 
-/// Whether the answer comes from the index alone. Then it has no lease, as in etcd since 3.7.
-fn is_index_only(request: &RangeRequest) -> bool {
+/// Whether the answer comes from the index, except for its leases.
+pub(crate) fn needs_no_values(request: &RangeRequest) -> bool {
     request.keys_only && request.sort_target != SortTarget::Value as i32
 }
 
 impl Selection {
     fn take(&mut self, request: &RangeRequest, key: &[u8], entry: Entry) {
         self.entries.push(entry);
-        if is_index_only(request) {
+        if needs_no_values(request) {
             let (out, ends) = &mut self.encoded;
             let kv = key_only(key, entry);
             out.reserve(kv.encoded_len());
             kv.encode_into(out);
             ends.push(out.len());
-            self.bytes = out.len();
+            self.bytes += read_len(request, key, entry);
             return;
         }
         let len = kv_len(request, key, entry);
@@ -264,9 +275,6 @@ impl Selection {
 
     /// The revisions of the records that the answer needs, in the order that [`Selection::answer`] expects.
     pub(crate) fn revisions(&self, request: &RangeRequest) -> Vec<Revision> {
-        if is_index_only(request) {
-            return Vec::new();
-        }
         match order(request) {
             // All records are needed, because their values decide which keys stay.
             Some(_) if request.sort_target == SortTarget::Value as i32 => {
@@ -276,32 +284,45 @@ impl Selection {
         }
     }
 
-    /// Makes the answer from the records of [`Selection::revisions`].
+    /// Makes the answer from the records of [`Selection::revisions`]. Not for a request that [`needs_no_values`].
     pub(crate) fn answer(
         self,
         request: &RangeRequest,
         records: Vec<Record>,
     ) -> Result<RangeReply, Error> {
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        let more = limit > 0 && self.entries.len() > limit;
-        let (count, expected) = (self.count as i64, self.entries.len().min(cut(request)));
-        let kvs = if is_index_only(request) {
-            self.encoded_in_order(request)
-        } else if request.sort_target == SortTarget::Value as i32 {
-            by_value(request, self.entries, records)?
+        let kvs = if request.sort_target == SortTarget::Value as i32 {
+            by_value(request, &self.entries, records)?
         } else {
             records.into_iter().map(|record| record.bytes).collect()
         };
-        assert_eq!(kvs.len(), expected, "an answer has each selected key up to its limit");
-        Ok(RangeReply { header: None, kvs, more, count })
+        Ok(self.reply(request, kvs))
     }
 
-    fn encoded_in_order(mut self, request: &RangeRequest) -> Vec<Bytes> {
+    /// Makes the answer to a request that [`needs_no_values`].
+    fn answer_keys(mut self, core: &Core, request: &RangeRequest) -> Result<RangeReply, Error> {
         let places = self.places(request);
+        let mut leases =
+            keys_only::leases(core, places.iter().map(|&at| self.entries[at]))?.into_iter();
         let (encoded, ends) = std::mem::take(&mut self.encoded);
         let encoded = encoded.freeze();
-        let span = |at: usize| if at == 0 { 0..ends[0] } else { ends[at - 1]..ends[at] };
-        places.into_iter().map(|at| encoded.slice(span(at))).collect()
+        let kv = |at: usize| {
+            let span = if at == 0 { 0..ends[0] } else { ends[at - 1]..ends[at] };
+            if !self.entries[at].has_lease() {
+                return encoded.slice(span);
+            }
+            let lease = lease_field(leases.next().expect("a lease for each key that has one"));
+            let mut kv = BytesMut::with_capacity(span.len() + lease.encoded_len());
+            kv.extend_from_slice(&encoded[span]);
+            lease.encode_into(&mut kv);
+            kv.freeze()
+        };
+        Ok(self.reply(request, places.into_iter().map(kv).collect()))
+    }
+
+    fn reply(&self, request: &RangeRequest, kvs: Vec<Bytes>) -> RangeReply {
+        let expected = self.len().min(cut(request));
+        assert_eq!(kvs.len(), expected, "an answer has each selected key up to its limit");
+        RangeReply { header: None, kvs, more: self.len() > expected, count: self.count as i64 }
     }
 
     /// The indexes of `entries` in the order of the answer, up to the limit. Not for a sort by value.
@@ -345,7 +366,7 @@ fn cut(request: &RangeRequest) -> usize {
 /// Sorts records by their values, and applies the limit. Removes the values if the request has `keys_only`.
 fn by_value(
     request: &RangeRequest,
-    entries: Vec<Entry>,
+    entries: &[Entry],
     records: Vec<Record>,
 ) -> Result<Vec<Bytes>, Error> {
     let mut sorted: Vec<(Bytes, Bytes)> = Vec::with_capacity(records.len());
@@ -367,7 +388,7 @@ fn by_value(
     }
 }
 
-pub(crate) fn without_value(bytes: &Bytes) -> Result<Bytes, Error> {
+fn without_value(bytes: &Bytes) -> Result<Bytes, Error> {
     let kv = Kv::of(Revision::default(), bytes)?;
     Ok(Kv { value: &[], ..kv }.encode())
 }
@@ -379,6 +400,9 @@ impl Core {
         request: &RangeRequest,
         selection: Selection,
     ) -> Result<RangeReply, Error> {
+        if needs_no_values(request) {
+            return selection.answer_keys(self, request);
+        }
         let records = self.fetch(&selection.revisions(request))?;
         selection.answer(request, records)
     }

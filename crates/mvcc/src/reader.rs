@@ -83,6 +83,11 @@ impl Reader {
         if selection.bytes() > bytes_max {
             return Ok(None);
         }
+        if range::needs_no_values(request) {
+            let _pin = self.core.pins.pin(revision);
+            drop(shared);
+            return Ok(Some((self.core.answer(request, selection)?, current)));
+        }
         let records = self.core.fetch_held(shared, &selection.revisions(request))?;
         Ok(Some((selection.answer(request, records)?, current)))
     }
@@ -118,11 +123,24 @@ impl Reader {
         } else if range::is_key_order(request) {
             let core = Arc::clone(&self.core);
             let measure = measure.counted(&tree, request, revision);
-            RangeAnswer::Large(LargeRange::new(core, request.clone(), revision, measure, pin))
+            drop(tree);
+            RangeAnswer::Large(LargeRange::new(core, request.clone(), revision, measure, pin)?)
         } else {
             RangeAnswer::LargeUnordered
         };
         Ok((answer, current))
+    }
+
+    /// The number of keys in a range, and the bytes that its answer has or reads. Both are 0 for an answer without keys.
+    /// Reads no record.
+    ///
+    /// # Errors
+    /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::UnknownSortTarget`].
+    pub fn measure(&self, request: &RangeRequest) -> Result<(usize, usize), Error> {
+        let (tree, revision, ..) = self.at(request)?;
+        let size = range::measure(&tree, request, revision);
+        let count = if size.keys == 0 { 0 } else { size.counted(&tree, request, revision).count };
+        Ok((count, size.bytes))
     }
 
     /// Answers a range in chunks of about `max_request_bytes`. Their sizes are those of etcd: the first chunk has 10

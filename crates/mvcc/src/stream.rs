@@ -82,11 +82,8 @@ impl RangeStream {
         request.limit = remaining.min(FIRST_CHUNK_KEYS);
         // A sort target without an order would sort each chunk for itself. Then some keys would come twice, and others
         // would be missing.
-        let keeps_lease = request.sort_target == SortTarget::Value as i32 && request.keys_only;
         request.sort_order = SortOrder::None as i32;
-        if !keeps_lease {
-            request.sort_target = SortTarget::Key as i32;
-        }
+        request.sort_target = SortTarget::Key as i32;
         let header_revision = current;
         Ok(Self { core, request, remaining, sent: 0, header_revision, target_bytes, done: false })
     }
@@ -143,10 +140,10 @@ impl RangeStream {
     /// Reads the records of a chunk, up to its limit and to about twice the wanted size. Also returns the last key.
     fn records(&self, selection: Selection, prefix: usize) -> Result<(Chunk, Bytes), Error> {
         let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
-        let revisions = selection.revisions(&self.request);
-        if revisions.is_empty() {
-            return chunk_of(selection.answer(&self.request, Vec::new())?.kvs, prefix);
+        if self.request.keys_only || selection.len() == 0 {
+            return chunk_of(self.core.answer(&self.request, selection)?.kvs, prefix);
         }
+        let revisions = selection.revisions(&self.request);
         let (mut keys, mut bytes) = (0, 0);
         let mut fits = |&&len: &&u32| {
             let is_enough = bytes > 2 * self.target_bytes && keys % BATCH == 0;
@@ -155,12 +152,6 @@ impl RangeStream {
             fits
         };
         let keys = selection.lens().iter().take(limit).take_while(&mut fits).count();
-        if self.request.keys_only {
-            let records = self.core.fetch(&revisions[..keys])?.into_iter();
-            let keys =
-                records.map(|record| range::without_value(&record.bytes)).collect::<Result<_, _>>();
-            return chunk_of(keys?, prefix);
-        }
         self.copied(&revisions[..keys], &selection.lens()[..keys], prefix)
     }
 

@@ -4,7 +4,7 @@
 //! estimate decides only when a request runs, and never what it does.
 
 use bytes::Bytes;
-use etched_mvcc::{RangeAnswer, Reader};
+use etched_mvcc::Reader;
 use etched_proto::etcdserverpb as pb;
 use pb::compare::CompareTarget;
 use pb::range_request::SortTarget;
@@ -164,14 +164,11 @@ impl<'a> Estimator<'a> {
     /// The number of keys in a range, and the bytes of the first `limit` ones. A request that will fail has none.
     fn measure(&mut self, request: pb::RangeRequest, limit: usize) -> (usize, usize) {
         let request = pb::RangeRequest { limit: i64::try_from(limit).unwrap_or(0), ..request };
-        let Ok((RangeAnswer::Large(range), _)) = self.reader.answer(&request, 0) else {
-            return (0, 0);
-        };
-        let count = range.head().count as usize;
+        let (count, bytes) = self.reader.measure(&request).unwrap_or_default();
         if let Some((keys, _)) = &mut self.left {
             *keys = keys.saturating_sub(count.min(limit));
         }
-        (count, range.bytes())
+        (count, bytes)
     }
 
     fn count(&mut self, key: &[u8], range_end: &[u8]) -> usize {

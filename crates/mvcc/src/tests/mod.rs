@@ -6,6 +6,7 @@ mod fake;
 mod fuzz;
 mod hashes;
 mod issues;
+mod keys_only;
 mod model;
 mod parts;
 mod replay;

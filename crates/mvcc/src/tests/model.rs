@@ -423,9 +423,6 @@ fn range_in(now: &State, states: &[State], request: &RangeRequest) -> RangeRespo
     if request.keys_only {
         for kv in &mut kvs {
             kv.value.clear();
-            if request.sort_target != 4 {
-                kv.lease = 0;
-            }
         }
     }
     RangeResponse { header: None, kvs, more, count }

@@ -144,11 +144,7 @@ impl Replay {
         if check::range_stream(range).is_err() {
             return;
         }
-        let expected = self.model.range(&RangeRequest {
-            sort_target: if range.keys_only && range.sort_target == 4 { 4 } else { 0 },
-            ..range.clone()
-        });
-        let ordered = !(range.keys_only && range.sort_target == 4);
+        let expected = self.model.range(&RangeRequest { sort_target: 0, ..range.clone() });
         let mut stream = match self.rig.store.reader().range_stream(range, bytes) {
             Ok(stream) => stream,
             Err(error) => return assert_eq!(Err(error), expected),
@@ -164,15 +160,7 @@ impl Replay {
             (sent.count, sent.more, ended) = (reply.count, reply.more, chunk.last);
         }
         assert_eq!(ended, Some(self.model.current()));
-        let mut expected = expected.expect("the stream began");
-        if !ordered {
-            // The model sorts by value, but the stream keeps the key order. Without a limit, both have the same keys.
-            if expected.more {
-                return;
-            }
-            expected.kvs.sort_by(|a, b| a.key.cmp(&b.key));
-        }
-        assert_eq!(sent, expected);
+        assert_eq!(sent, expected.expect("the stream began"));
     }
 
     fn events(&mut self, from: i64, until: i64) {

@@ -2,9 +2,12 @@
 //!
 //! A line of a transcript is: method, request, `ok` and the response or `error` and the text; messages in
 //! hexadecimal. Cluster id, member id and term of the headers were set to 0. Compactions were physical; the
-//! chunks of a stream were joined.
+//! chunks of a stream were joined. The leases that this etcd omits with `keys_only` are removed from the store's answers.
 
 use bytes::Bytes;
+use etched_proto::etcdserverpb::range_request::SortTarget;
+use etched_proto::etcdserverpb::request_op::Request;
+use etched_proto::etcdserverpb::response_op::Response;
 use etched_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest,
@@ -35,6 +38,27 @@ fn with_header<M: Message + Default>(
     let mut message = decoded::<M>(reply);
     set(&mut message, Some(ResponseHeader { revision, ..ResponseHeader::default() }));
     message.encode_to_vec()
+}
+
+fn omit_leases(request: &RangeRequest, response: &mut RangeResponse) {
+    if request.keys_only && request.sort_target != SortTarget::Value as i32 {
+        response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
+    }
+}
+
+fn omit_leases_in_txn(request: &TxnRequest, response: &mut TxnResponse) {
+    let ops = if response.succeeded { &request.success } else { &request.failure };
+    for (op, result) in ops.iter().zip(&mut response.responses) {
+        match (&op.request, &mut result.response) {
+            (Some(Request::RequestRange(op)), Some(Response::ResponseRange(result))) => {
+                omit_leases(op, result)
+            }
+            (Some(Request::RequestTxn(op)), Some(Response::ResponseTxn(result))) => {
+                omit_leases_in_txn(op, result)
+            }
+            _ => {}
+        }
+    }
 }
 
 impl Player {
@@ -73,7 +97,10 @@ impl Player {
 
     fn txn(&mut self, txn: &TxnRequest) -> Result<Vec<u8>, Error> {
         check::txn(txn, MAX_OPS)?;
-        let set = |reply: &mut TxnResponse, header| reply.header = header;
+        let set = |reply: &mut TxnResponse, header| {
+            reply.header = header;
+            omit_leases_in_txn(txn, reply);
+        };
         if check::is_read_only(txn) {
             let (reply, revision) = self.rig.store.reader().txn_read_only(txn)?;
             return Ok(with_header(&reply, revision, set));
@@ -85,7 +112,10 @@ impl Player {
     fn range(&self, range: &RangeRequest) -> Result<Vec<u8>, Error> {
         check::range(range)?;
         let (reply, revision) = self.rig.store.reader().range(range)?;
-        Ok(with_header(&reply, revision, |reply: &mut RangeResponse, header| reply.header = header))
+        Ok(with_header(&reply, revision, |reply: &mut RangeResponse, header| {
+            reply.header = header;
+            omit_leases(range, reply);
+        }))
     }
 
     fn stream(&self, range: &RangeRequest) -> Result<Vec<u8>, Error> {
@@ -99,6 +129,7 @@ impl Player {
             let header = |revision| ResponseHeader { revision, ..ResponseHeader::default() };
             joined.header = chunk.last.map(header);
         }
+        omit_leases(range, &mut joined);
         Ok(joined.encode_to_vec())
     }
 

@@ -1,0 +1,32 @@
+//! Finds the leases for a range with `keys_only`. etcd sends them up to 3.6, and its clients rely on that.
+//!
+//! The index knows only whether a key has a lease. So the records of these keys are read, one at a time, and no value
+//! stays in memory. Keys without a lease cost no read.
+
+use crate::error::Error;
+use crate::index::Entry;
+use crate::kv::Kv;
+use crate::record::Revision;
+use crate::shared::Core;
+
+/// Bytes of the longest field `lease`: a tag, and a negative id.
+pub(crate) const LEASE_FIELD_MAX: usize = 11;
+
+/// The leases of those entries that have one, in the same order. A pin, or the writer itself, keeps their records.
+pub(crate) fn leases(core: &Core, entries: impl Iterator<Item = Entry>) -> Result<Vec<i64>, Error> {
+    let leased = entries.filter(|entry| entry.has_lease());
+    let mut sorted: Vec<(Revision, usize)> = leased.map(Entry::revision).zip(0..).collect();
+    sorted.sort_unstable();
+    let (revisions, places): (Vec<Revision>, Vec<usize>) = sorted.into_iter().unzip();
+    let mut leases = vec![0; places.len()];
+    core.visit(&revisions, &mut |nth, record| {
+        leases[places[nth]] = Kv::of(revisions[nth], record)?.lease;
+        Ok(())
+    })?;
+    Ok(leases)
+}
+
+/// The encoding of a key ends with that of this value.
+pub(crate) fn lease_field(lease: i64) -> Kv<'static> {
+    Kv { lease, ..Kv::default() }
+}

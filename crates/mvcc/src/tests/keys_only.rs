@@ -1,0 +1,26 @@
+//! What the leases in a range with `keys_only` cost.
+
+use etched_proto::etcdserverpb::request_op::Request;
+use etched_proto::etcdserverpb::{PutRequest, RangeRequest};
+
+use super::fake::Rig;
+use super::specs::{everything, put, range, txn};
+
+#[test]
+fn only_returned_keys_with_a_lease_are_read_and_they_count_whole() {
+    let mut rig = Rig::new();
+    rig.leases.granted.insert(-7);
+    rig.put("a", vec![0; 1000]);
+    rig.txn(vec![Request::RequestPut(PutRequest { lease: -7, ..put("b", vec![0; 1000]) })])
+        .unwrap();
+    rig.flush(8);
+    let (reader, all) = (rig.store.reader(), RangeRequest { keys_only: true, ..everything() });
+    assert_eq!(range(&reader, &all).iter().map(|kv| kv.lease).collect::<Vec<_>>(), [0, -7]);
+
+    *rig.records.broken.lock() = true;
+    assert!(reader.range(&all).is_err() && reader.answer(&all, 0).is_err());
+    assert_eq!(range(&reader, &RangeRequest { limit: 1, ..all.clone() }).len(), 1);
+    assert!(matches!(reader.measure(&all), Ok((2, 1000..1100))));
+    assert!(matches!(reader.range_at_once(&all, 500), Ok(None)));
+    assert!(matches!(reader.txn_at_once(&txn(vec![Request::RequestRange(all)]), 500), Ok(None)));
+}
