@@ -187,11 +187,8 @@ fn translated(mut values: Values) -> Result<Values, Failure> {
 
 /// Tries the flag `name`, if the machine can refuse it.
 fn try_setting(name: &str, values: &Values) -> Result<(), String> {
-    match (name, logging(values)) {
-        ("log-outputs", Ok(logging)) => {
-            open_log(&logging).map(drop).map_err(|error| error.to_string())
-        }
-        ("memory-mlock", _) if values.bool(name) => etched_server::try_memory_lock(),
+    match name {
+        "memory-mlock" if values.bool(name) => etched_server::try_memory_lock(),
         _ => Ok(()),
     }
 }

@@ -4,7 +4,8 @@
 //! asks for something that the server would then not do.
 //!
 //! etcd 3.7 and earlier releases of etched ignore old variables and config keys. So one that would prevent the start has no
-//! effect. Only the v2 proxy and v2 discovery are refused, until the directory is etched's: the server would do something else.
+//! effect. Only the v2 proxy and v2 discovery are refused, where etcd 3.5 would use them: the server would do something else.
+//! Those for the log have no effect either. etcd has ignored them since 3.5, so their owners have usually forgotten them.
 
 use std::path::{Path, PathBuf};
 
@@ -74,8 +75,7 @@ pub(crate) fn translate(values: &mut Values, data: Data, trial: Trial) -> Result
         warn!("an empty {} is a setting of an older etcd; nothing is compacted", mode.name);
     }
     for old in values.take_old() {
-        let misleads = matches!(old.successor, Successor::V2Proxy | Successor::V2Discovery);
-        let effect = if old.written.starts_with('-') || (misleads && data != Data::Etched) {
+        let effect = if old.is_flag() || (data == Data::None && replaces_bootstrap(&old, values)) {
             apply(&old, values, data).map_err(|reason| format!("{}: {reason}", old.written))?
         } else {
             // The checks log warnings that the start will log again.
@@ -86,6 +86,19 @@ pub(crate) fn translate(values: &mut Values, data: Data, trial: Trial) -> Result
         warn!("{} is a setting of an older etcd; {effect}", old.written);
     }
     Ok(())
+}
+
+/// Whether etcd 3.5 without data would become a proxy, or ask a v2 service for its cluster. It refuses other values of
+/// `proxy`, and `discovery` beside another source of members. So these can only be left over.
+fn replaces_bootstrap(old: &OldSetting, values: &Values) -> bool {
+    let is_given = |name: &&str| values.is_set(name) && !values.text(name).is_empty();
+    match old.successor {
+        Successor::V2Proxy => matches!(old.text.as_str(), "on" | "readonly"),
+        Successor::V2Discovery => {
+            !["initial-cluster", "discovery-srv", "discovery-token"].iter().any(is_given)
+        }
+        _ => false,
+    }
 }
 
 /// As [`apply`], but fails without a change if the setting is a new reason to refuse the start.
@@ -138,7 +151,9 @@ fn apply(old: &OldSetting, values: &mut Values, data: Data) -> Result<String, St
     let no_effect = |why: &str| Ok(format!("it has no effect: {why}"));
     let (now, text) = match old.successor {
         Successor::Flag(now) => (now, text),
-        Successor::Debug if is_on()? => (flag("log-level"), "debug"),
+        Successor::LogOutput if old.is_flag() => (flag("log-outputs"), text),
+        Successor::LogOutput => return no_effect("--log-outputs chooses the outputs"),
+        Successor::Debug if old.is_flag() && is_on()? => (flag("log-level"), "debug"),
         Successor::Debug => return no_effect("--log-level chooses the level"),
         Successor::Gate(gate) => {
             let wanted = FeatureGates::default().with(&format!("{gate}={}", is_on()?));

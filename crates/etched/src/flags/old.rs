@@ -11,6 +11,8 @@ pub(crate) enum Successor {
     Gate(&'static str),
     /// It switches the log level `debug` on.
     Debug,
+    /// `log-outputs` takes its value.
+    LogOutput,
     /// It has no effect, for this reason.
     Nothing(&'static str),
     /// It makes the server a server or a proxy of the v2 API, unless it is off.
@@ -46,7 +48,7 @@ const GRADUATED: [&str; 19] = [
 
 /// The successor of the old flag or config key `name`. None if there was no such setting.
 pub(crate) fn successor(name: &str) -> Option<Successor> {
-    use Successor::{Debug, Gate, Nothing, V2Api, V2Discovery, V2Proxy};
+    use Successor::{Debug, Gate, LogOutput, Nothing, V2Api, V2Discovery, V2Proxy};
     let flag = |name| super::find(name).map(Successor::Flag);
     Some(match name {
         "experimental-compact-hash-check-enabled" => Gate("CompactHashCheck"),
@@ -57,7 +59,7 @@ pub(crate) fn successor(name: &str) -> Option<Successor> {
         "experimental-txn-mode-write-with-shared-buffer" => Gate("TxnModeWriteWithSharedBuffer"),
         // The key of a config file has one more dash than the flag.
         "experimental-snapshot-catch-up-entries" => flag("snapshot-catchup-entries")?,
-        "log-output" => flag("log-outputs")?,
+        "log-output" => LogOutput,
         "debug" => Debug,
         "log-package-levels" => Nothing("--log-level counts for the whole log"),
         "next-cluster-version-compatible" => Nothing("it only lets etcd 3.4 read data of 3.5"),
@@ -91,4 +93,11 @@ pub(crate) struct OldSetting {
     pub(crate) successor: Successor,
     /// The value, in the form of the command line.
     pub(crate) text: String,
+}
+
+impl OldSetting {
+    /// Whether it is on the command line. An etcd that does not know it refuses it there, and ignores it elsewhere.
+    pub(crate) fn is_flag(&self) -> bool {
+        self.written.starts_with('-')
+    }
 }

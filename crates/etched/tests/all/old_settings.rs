@@ -34,8 +34,6 @@ fn an_old_flag_variable_or_key_has_the_effect_of_its_successor() {
             "--feature-gates=InitialCorruptCheck=true",
         ),
         ("experimental-compaction-batch-limit", "7", "7", "--compaction-batch-limit=7"),
-        ("log-output", "/dev/null", "[/dev/null]", "--log-outputs=/dev/null"),
-        ("debug", "true", "true", "--log-level=debug"),
         ("enable-v2", "false", "false", nothing),
         ("proxy", "off", "off", nothing),
         ("discovery", "", "", nothing),
@@ -113,9 +111,9 @@ fn the_v2_api_is_refused_unless_the_member_has_run_without_it() {
     };
     assert_eq!(starts(), ([false; 3], false));
     std::fs::create_dir_all(&snap).unwrap();
-    for (magic, is_etched) in [("bolt", false), ("redb", true)] {
+    for magic in ["bolt", "redb"] {
         std::fs::write(snap.join("db"), magic).unwrap();
-        assert_eq!(starts(), ([false, false, true], is_etched));
+        assert_eq!(starts(), ([false, false, true], true));
     }
 }
 
@@ -135,4 +133,34 @@ fn spaces_in_a_list_and_a_byte_order_mark_are_no_part_of_a_value() {
         let settings = start(&[], &[("ETCD_ROOT_PASSWORD_FILE", file.path().to_str().unwrap())]);
         assert_eq!(settings.unwrap().config.root_password, Some(" p".to_owned().into()));
     }
+}
+
+#[test]
+fn the_log_settings_of_etcd_3_4_count_only_as_flags() {
+    let usual = Some(start(&[], &[]).unwrap());
+    for (flag, variable, key, now) in [
+        ("--debug", ("ETCD_DEBUG", "true"), "debug: true", "--log-level=debug"),
+        (
+            "--log-output=/dev/null",
+            ("ETCD_LOG_OUTPUT", "/dev/null"),
+            "log-output: [/dev/null]",
+            "--log-outputs=/dev/null",
+        ),
+    ] {
+        assert_eq!(start(&[flag], &[]).unwrap(), start(&[now], &[]).unwrap());
+        assert_eq!(start(&[], &[variable]), usual, "{variable:?}");
+        assert_eq!(with_file(key), usual, "{key}");
+    }
+}
+
+#[test]
+fn a_new_member_ignores_v2_variables_that_no_etcd_would_use() {
+    let (members, discovery) =
+        ("--initial-cluster=default=http://localhost:2380", ("ETCD_DISCOVERY", "x"));
+    for variable in [discovery, ("ETCD_PROXY", "http://localhost:3128")] {
+        assert_eq!(start(&[members], &[variable]).unwrap(), start(&[members], &[]).unwrap());
+    }
+    assert_eq!(start(&[], &[discovery]), None);
+    assert_eq!(with_file("discovery: x\ninitial-cluster: ''"), None);
+    assert_eq!(start(&[members], &[("ETCD_PROXY", "readonly")]), None);
 }
