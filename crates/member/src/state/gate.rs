@@ -5,6 +5,8 @@
 enum Stage {
     Alpha,
     Beta,
+    /// etcd 3.8 has it as beta, and etcd 3.7 refuses it.
+    Newer,
     /// Only etched has it.
     Own,
 }
@@ -19,7 +21,7 @@ macro_rules! gates {
         }
 
         impl Gate {
-            /// All gates of etcd 3.7 by name, and then those that only etched has.
+            /// All gates of etcd 3.7 by name, and then those that it lacks.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             const fn row(self) -> (&'static str, Stage, bool, &'static str) {
@@ -52,6 +54,7 @@ gates! {
     KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of log in memory for them";
     HoldClusterVersion, Own, false, "keep the cluster version of an older etcd, so that this etcd can come back";
     ReplaceUselessLeader, Own, true, "transfer the leadership if the leader is starved, or its links lose large packets";
+    NonBlockingDefrag, Newer, true, "serve requests during a defragmentation, as etcd 3.8 does; changes nothing here";
 }
 
 impl Gate {
@@ -75,14 +78,14 @@ impl Gate {
         self.row().3
     }
 
-    /// Whether etcd has it too. `AllAlpha` and `AllBeta` switch only these.
+    /// Whether etcd 3.7 has it too. `AllAlpha` and `AllBeta` switch only these.
     pub const fn is_of_etcd(self) -> bool {
-        !matches!(self.row().1, Stage::Own)
+        matches!(self.row().1, Stage::Alpha | Stage::Beta)
     }
 
     /// Whether it counts as beta, and not as alpha.
     pub const fn is_beta(self) -> bool {
-        matches!(self.row(), (_, Stage::Beta, ..) | (_, Stage::Own, true, _))
+        matches!(self.row(), (_, Stage::Beta | Stage::Newer, ..) | (_, Stage::Own, true, _))
     }
 
     /// Why this gate of etcd changes nothing in etched, if that is so.
@@ -95,6 +98,7 @@ impl Gate {
                 "requests do not pile up between commit and apply here, and ended leases are revoked ahead of all",
             ),
             Self::TxnModeWriteWithSharedBuffer => Some("it concerns buffers of bbolt"),
+            Self::NonBlockingDefrag => Some("a defragmentation never blocks requests"),
             _ => None,
         }
     }
