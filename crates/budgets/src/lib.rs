@@ -71,6 +71,26 @@ impl Default for Budgets {
 }
 
 impl Budgets {
+    /// The part of `answers` for reads that are sent piece by piece.
+    pub const fn read_answers(&self) -> usize {
+        self.answers / 9 * 5
+    }
+
+    /// The same for writes.
+    pub const fn write_answers(&self) -> usize {
+        self.answers / 9 * 2
+    }
+
+    /// The part of `answers` for those that are sent in one piece.
+    pub const fn unsent(&self) -> usize {
+        self.answers / 9
+    }
+
+    /// The part of `answers` for events.
+    pub const fn events(&self) -> usize {
+        self.answers / 9
+    }
+
     /// The budgets within `limit` bytes. Without a limit, each one has its maximum.
     pub fn within(limit: Option<usize>) -> Self {
         let thirty_seconds = |count: usize| limit.map(|limit| limit.max(LIMIT_MIN) / 32 * count);

@@ -48,6 +48,10 @@ pub(crate) fn report(
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
         "answers-bytes" = budgets.answers,
+        // Parts of that budget. Windows and whole answers of reads share theirs.
+        "windows-bytes" = budgets.read_answers(),
+        "whole-answers-bytes" = budgets.read_answers() + budgets.write_answers(),
+        "unsent-bytes" = budgets.unsent(),
         "unstored-bytes" = budgets.unstored,
         "cache-bytes" = config.cache_bytes,
         "log-bytes" = budgets.log,

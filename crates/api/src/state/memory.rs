@@ -54,16 +54,17 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    pub(crate) fn new(Budgets { limit, requests, answers, .. }: Budgets) -> Self {
+    pub(crate) fn new(budgets: Budgets) -> Self {
+        let Budgets { limit, requests, .. } = budgets;
         Self {
             limit,
             // The last fifth is for requests that wait.
             write_requests: MemoryPool::new(requests / 5 * 2),
             unqueued: MemoryPool::new(requests / 5 * 2),
-            reads: MemoryPool::new(answers / 9 * 5),
-            write_answers: MemoryPool::new(answers / 9 * 2),
-            unsent: MemoryPool::new(answers / 9),
-            events: answers / 9,
+            reads: MemoryPool::new(budgets.read_answers()),
+            write_answers: MemoryPool::new(budgets.write_answers()),
+            unsent: MemoryPool::new(budgets.unsent()),
+            events: budgets.events(),
             senders: Arc::default(),
         }
     }
