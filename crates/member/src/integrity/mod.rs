@@ -2,3 +2,4 @@
 
 pub mod corruption;
 pub mod repair;
+mod stray_leases;

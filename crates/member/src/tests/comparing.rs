@@ -54,9 +54,14 @@ impl Running {
         self.tell(Default::default(), nonce);
         let from = self.shared.repair.hashes.lock().last();
         self.put().await;
-        let RollingHash { state, changes } = self.shared.repair.hashes.lock().get(from, from + 1);
+        let RollingHash { state, changes, .. } =
+            self.shared.repair.hashes.lock().get(from, from + 1);
         self.tell(
-            bits.map(|bits| RollingHash { state, changes: changes.map(|hash| hash ^ bits) }),
+            bits.map(|bits| RollingHash {
+                state,
+                changes: changes.map(|hash| hash ^ bits),
+                without_leases: None,
+            }),
             nonce,
         );
         pass(1000).await;
@@ -167,8 +172,14 @@ fn only_a_published_member_notes_what_others_have_applied() {
         member.compare();
         pass(1000).await;
         lifecycle.advance(Transition::Published);
-        repair.hashes.lock().push(7, 1);
-        member.tell([RollingHash { state: Some(1), changes: Some(7) }, RollingHash::default()], 1);
+        repair.hashes.lock().push([7; 2], [1; 2]);
+        member.tell(
+            [
+                RollingHash { state: Some(1), changes: Some(7), without_leases: None },
+                RollingHash::default(),
+            ],
+            1,
+        );
         pass(1000).await;
         assert_eq!(*repair.applied.lock(), [(2, repair.hashes.lock().last())].into());
     });
@@ -183,7 +194,7 @@ fn a_member_that_is_behind_waits_shortly_for_the_entry() {
             let request = RollingRequest { history: None, caller: caller(2), from, to: from + 1 };
             let apply = async {
                 pass(late).await;
-                hashes.lock().push(7, 1);
+                hashes.lock().push([7; 2], [1; 2]);
             };
             let (answer, ()) =
                 tokio::join!(member.json::<RollingHash>(ROLLING_HASH, &request), apply);

@@ -19,7 +19,7 @@ pub(crate) struct Hasher {
     /// The revision of users and roles; 0 while authentication is off.
     users: u64,
     /// The revision and the state after each entry of the present batch.
-    batch: Vec<(i64, u32)>,
+    batch: Vec<(i64, [u32; 2])>,
     /// The term of the last entry, and whether the history has a request of it.
     term: (u64, bool),
 }
@@ -105,16 +105,17 @@ impl Hasher {
             let own;
             (own, records) =
                 records.split_at(records.iter().take_while(|(at, _)| at.main <= revision).count());
-            let hash = own
-                .iter()
-                .fold(state, |hash, (_, record)| crc32c::crc32c_append(hash, &record.bytes));
+            let hash = own.iter().fold(state, |pair, (_, record)| {
+                pair.map(|hash| crc32c::crc32c_append(hash, &record.bytes))
+            });
             hashes.push(hash, state);
         }
         assert_eq!(hashes.last(), applied, "each entry has a hash");
     }
 
-    fn state(&self, revision: i64) -> u32 {
-        state(revision, self.users, self.leases)
+    /// With the set of leases, and without it.
+    fn state(&self, revision: i64) -> [u32; 2] {
+        [self.leases, 0].map(|leases| state(revision, self.users, leases))
     }
 }
 

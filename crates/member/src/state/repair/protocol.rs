@@ -177,6 +177,8 @@ pub struct RollingHash {
     pub state: Option<u32>,
     /// Of the changes that the entries have made.
     pub changes: Option<u32>,
+    /// Both hashes without the set of leases. Members up to 0.1.1 do not send them.
+    pub without_leases: Option<[Option<u32>; 2]>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -2,12 +2,14 @@
 //!
 //! The hash of a range is the difference of two sums. So members need not have begun at the same index, and nothing is
 //! stored. Each entry also has a hash of the revision, the leases and the users after it.
+//!
+//! Each hash is a pair: with the set of leases, and without it.
 
 use std::collections::VecDeque;
 
 use super::protocol::RollingHash;
 
-/// The hashes of so many entries stay. They take a megabyte, and last for seconds at the highest rates.
+/// The hashes of so many entries stay. They take two megabytes, and last for seconds at the highest rates.
 const ENTRIES_MAX: usize = 1 << 17;
 
 /// The hashes of the last applied entries.
@@ -16,7 +18,7 @@ pub(crate) struct RollingHashes {
     /// The index of the last one.
     last: u64,
     /// The sum up to each entry, and the state after it.
-    entries: VecDeque<(u32, u32)>,
+    entries: VecDeque<([u32; 2], [u32; 2])>,
 }
 
 impl RollingHashes {
@@ -30,12 +32,19 @@ impl RollingHashes {
             let back = usize::try_from(self.last.checked_sub(index)?).ok()?;
             self.entries.iter().nth_back(back)
         };
-        let changes = at(from).zip(at(to)).map(|(from, to)| to.0.wrapping_sub(from.0));
-        RollingHash { state: at(to).map(|(_, state)| *state), changes }
+        let [[state, changes], without_leases] = [0, 1].map(|nth| {
+            let changes =
+                at(from).zip(at(to)).map(|(from, to)| to.0[nth].wrapping_sub(from.0[nth]));
+            [at(to).map(|(_, state)| state[nth]), changes]
+        });
+        RollingHash { state, changes, without_leases: state.and(Some(without_leases)) }
     }
 
-    pub(crate) fn push(&mut self, hash: u32, state: u32) {
-        let sum = self.entries.back().map_or(0, |(sum, _)| sum.wrapping_add(hash));
+    pub(crate) fn push(&mut self, hash: [u32; 2], state: [u32; 2]) {
+        let sum = self
+            .entries
+            .back()
+            .map_or([0; 2], |(sum, _)| [0, 1].map(|nth| sum[nth].wrapping_add(hash[nth])));
         if self.entries.len() == ENTRIES_MAX {
             self.entries.pop_front();
         }
@@ -43,9 +52,9 @@ impl RollingHashes {
         self.last += 1;
     }
 
-    pub(crate) fn restart_at(&mut self, index: u64, state: u32) {
+    pub(crate) fn restart_at(&mut self, index: u64, state: [u32; 2]) {
         self.entries.clear();
-        self.entries.push_back((0, state));
+        self.entries.push_back(([0; 2], state));
         self.last = index;
     }
 }
@@ -58,13 +67,17 @@ mod tests {
     fn members_that_began_at_different_indexes_have_the_same_hash_of_a_range() {
         let [early, late] = [3, 6].map(|first| {
             let mut hashes = RollingHashes::default();
-            hashes.restart_at(first, first as u32);
-            (first as u32 + 1..=9).for_each(|index| hashes.push(u32::MAX - index, index));
+            hashes.restart_at(first, [first as u32, 0]);
+            (first as u32 + 1..=9)
+                .for_each(|index| hashes.push([u32::MAX - index, index], [index, 0]));
             hashes
         });
         assert_eq!(early.get(6, 8), late.get(6, 8));
         assert_ne!(early.get(6, 8).changes, early.get(7, 8).changes);
-        assert_eq!(late.get(5, 8), RollingHash { state: Some(8), changes: None });
+        assert_eq!(
+            late.get(5, 8),
+            RollingHash { state: Some(8), changes: None, without_leases: Some([Some(0), None]) }
+        );
         assert_eq!(late.get(8, 10), RollingHash::default());
     }
 }
