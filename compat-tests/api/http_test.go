@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"io"
 	"net/http"
+	"regexp"
 	"slices"
 	"sort"
 	"strconv"
@@ -56,11 +57,14 @@ func fetch(c *Case, method, path string, headers ...field) string {
 	return strings.Join(append(lines, strings.Split("body: "+body+"<end>", "\n")...), "\n")
 }
 
+// settledVersions also matches the releases that older/compare.py runs.
+var settledVersions = regexp.MustCompile(`"3.7.0","storage":"3.7.0"|"3.6.0","storage":"3.6.0"|"etcdcluster":"3.[45].0"}`)
+
 func TestHttpEndpointsAnswerEveryMethod(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Eventually("the cluster version is known", func() bool {
 			_, body := request(c, "GET", "/version")
-			return strings.Contains(body, `"etcdcluster":"3.7.0","storage":"3.7.0"`)
+			return settledVersions.MatchString(body)
 		})
 		for _, path := range []string{
 			"/version", "/health", "/livez", "/readyz", "/livez/serializable_read",

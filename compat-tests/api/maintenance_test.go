@@ -46,7 +46,8 @@ func settled(c *Case) {
 	c.Helper()
 	c.Eventually("storage version and four entries", func() bool {
 		s, err := c.Maintenance.Status(c.Context(), &pb.StatusRequest{})
-		return err == nil && s.StorageVersion == "3.7.0" && s.RaftAppliedIndex >= max(4, s.RaftIndex)
+		// older/compare.py also runs releases that have another storage version, or none.
+		return err == nil && (s.StorageVersion == s.Version[:3]+".0" || s.Version < "3.6") && s.RaftAppliedIndex >= max(4, s.RaftIndex)
 	})
 }
 
