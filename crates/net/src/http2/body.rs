@@ -56,7 +56,8 @@ struct Inflow {
     is_awaited: bool,
     /// Whether the reader has got any bytes. If it asks for more after that, the stream gets its full window.
     has_read: bool,
-    opener: Option<Opener>,
+    has_full_window: bool,
+    opener: Opener,
 }
 
 impl RequestBody {
@@ -86,7 +87,8 @@ impl RequestBody {
             task: None,
             is_awaited: false,
             has_read: false,
-            opener: Some(opener.clone()),
+            has_full_window: false,
+            opener: opener.clone(),
         }));
         (Self::Streaming(BodyReader(Arc::clone(&inflow))), Some(BodyReceiver(inflow)))
     }
@@ -160,9 +162,12 @@ impl Inflow {
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         if let Some(stream) = &self.stream
-            && let Some(opener) = self.opener.take_if(|_| self.has_read && !stream.is_end_stream())
+            && self.has_read
+            && !self.has_full_window
+            && !stream.is_end_stream()
         {
-            opener.open(stream.stream_id().as_u32());
+            self.has_full_window = true;
+            self.opener.open(stream.stream_id().as_u32());
         }
         let data = if !self.first.is_empty() {
             std::mem::take(&mut self.first)
@@ -197,6 +202,10 @@ impl Drop for BodyReader {
         if let Some(mut stream) = inflow.stream.take() {
             // The answer may take long, and other streams need the window.
             release(&mut stream, unread);
+            if !stream.is_end_stream() {
+                let id = stream.stream_id().as_u32();
+                inflow.opener.abandoned().insert(id);
+            }
         }
         (inflow.first, inflow.rest) = (Bytes::new(), BytesMut::new());
     }

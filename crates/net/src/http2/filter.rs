@@ -4,6 +4,7 @@
 //! ```text
 //! socket ──> frames ──┬─ as they are ────────────────────────────────> library
 //!                     ├─ empty data ──> left out
+//!                     ├─ small data that nobody reads ──> left out, see `abandoned`
 //!                     ├─ a ping that can wait ──> kept, see `bdp_ping`
 //!                     └─ headers ──> followed ──┬─ fine: as they are ─> library
 //!                                               └─ odd: rewritten ────> library
@@ -22,6 +23,7 @@ use std::borrow::Cow;
 use super::bdp_ping::{self, BdpPing};
 use super::hpack::{HEADERS_BYTES_MAX, Malformed, Table, Verdict};
 use super::spelling;
+use super::windows::Opener;
 
 /// The first bytes of a client, before all frames.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -57,6 +59,7 @@ const UNREADABLE: &[u8] = &[0x80];
 /// The state of one connection.
 #[derive(Debug)]
 pub(super) struct Filter {
+    opener: Opener,
     table: Table,
     pub(super) bdp_ping: BdpPing,
     /// Missing bytes of a frame that passes.
@@ -74,6 +77,7 @@ pub(super) struct Filter {
 impl Default for Filter {
     fn default() -> Self {
         Self {
+            opener: Opener::default(),
             table: Table::default(),
             bdp_ping: BdpPing::default(),
             passing: PREFACE.len(),
@@ -124,6 +128,10 @@ impl FrameHeader {
 }
 
 impl Filter {
+    pub(super) fn new(opener: Opener) -> Self {
+        Self { opener, ..Self::default() }
+    }
+
     /// Takes out the kept beginning of a frame, if it is short. The caller passes it again together with the next
     /// bytes, which then need not be copied.
     pub(super) fn give_back(&mut self, capacity: usize) -> Option<Vec<u8>> {
@@ -193,10 +201,23 @@ impl Filter {
             PING if is_ping && bytes.len() < HEAD + head.length => Next::Wait(HEAD + head.length),
             PING if self.bdp_ping.keeps(bytes) => Next::Skip(HEAD + head.length),
             DATA if head.length == 0 && !head.has(END_STREAM | PADDED) => Next::Skip(HEAD),
+            DATA if !head.has(END_STREAM) => self.data(head, bytes),
             // A client must not send these frames here.
             CONTINUATION | PUSH_PROMISE => self.open_after(head, bytes, 0, out),
             _ => Next::Pass(HEAD + head.length),
         }
+    }
+
+    fn data(&self, head: FrameHeader, bytes: &[u8]) -> Next {
+        let (mut abandoned, length) = (self.opener.abandoned(), HEAD + head.length);
+        if !abandoned.discards(u32::from_be_bytes(head.stream), head.length) {
+            return Next::Pass(length);
+        }
+        if bytes.len() < length {
+            return Next::Wait(length);
+        }
+        abandoned.note_discarded(head.length);
+        Next::Skip(length)
     }
 
     /// As [`Self::open`], for the wrong frame that begins at `at`. The library would go on until that frame is complete.

@@ -11,6 +11,9 @@
 //! Invariants: a client is never dropped because it is busy. The client's window limits the data that waits for a
 //! service, and the server's window limits the data that waits for the client.
 
+mod abandoned;
+#[cfg(test)]
+mod abandoned_tests;
 mod bdp_ping;
 #[cfg(test)]
 mod bdp_ping_tests;

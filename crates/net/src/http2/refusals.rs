@@ -32,8 +32,8 @@ pub(super) struct Refusals {
 }
 
 impl Refusals {
-    /// Reads written bytes, and calls `tell` for each refusal: the stream, or 0 for the connection, the code and the
-    /// reason.
+    /// Reads written bytes, and calls `tell` for each RST_STREAM and GOAWAY: the stream, or 0 for the connection, the
+    /// code and the reason.
     pub(super) fn follow(&mut self, mut written: &[u8], mut tell: impl FnMut(u32, Reason, &[u8])) {
         while !written.is_empty() {
             if self.words.is_empty() && self.left > 0 {
@@ -81,7 +81,7 @@ impl Refusals {
     }
 }
 
-/// The refusal in a frame. None for a normal end of a stream.
+/// The stream, the code and the reason in a frame.
 fn refusal(head: FrameHeader, payload: &[u8]) -> Option<(u32, Reason, &[u8])> {
     let (code, why) = match head.kind {
         GOAWAY => payload.get(4..)?,
@@ -89,16 +89,18 @@ fn refusal(head: FrameHeader, payload: &[u8]) -> Option<(u32, Reason, &[u8])> {
     }
     .split_first_chunk()?;
     let code = Reason::from(u32::from_be_bytes(*code));
-    // Late frames for a closed stream are normal.
-    let is_usual = matches!(
-        code,
-        Reason::NO_ERROR | Reason::CANCEL | Reason::STREAM_CLOSED | Reason::INTERNAL_ERROR
-    );
-    (!is_usual).then(|| (u32::from_be_bytes(head.stream), code, why))
+    Some((u32::from_be_bytes(head.stream), code, why))
 }
 
-/// Logs the refusal, unless there was another line just before.
+/// Logs a refusal, unless it is a normal end of a stream, or there was another line just before.
 pub(super) fn report(remote: Option<SocketAddr>, stream: u32, code: Reason, why: &[u8]) {
+    // Late frames for a closed stream are normal.
+    if matches!(
+        code,
+        Reason::NO_ERROR | Reason::CANCEL | Reason::STREAM_CLOSED | Reason::INTERNAL_ERROR
+    ) {
+        return;
+    }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
     let last = LAST.load(Ordering::Relaxed);
     let is_due = now.abs_diff(last) >= PAUSE
@@ -144,6 +146,7 @@ mod tests {
                 refusals.follow(part, |stream, code, why| told.push((stream, code, why.to_vec())));
             }
             let expected = [
+                (1, Reason::CANCEL, Vec::new()),
                 (3, Reason::PROTOCOL_ERROR, Vec::new()),
                 (0, Reason::ENHANCE_YOUR_CALM, b"too_many_resets".to_vec()),
             ];

@@ -33,7 +33,7 @@ impl<S> FilteredSocket<S> {
         heard: Heard,
         windows: Windows,
     ) -> Self {
-        let (refusals, filter) = (Refusals::default(), Filter::default());
+        let (refusals, filter) = (Refusals::default(), Filter::new(windows.opener.clone()));
         Self { socket, remote, heard, refusals, filter, windows, ready: Vec::new(), given: 0 }
     }
 }
@@ -102,6 +102,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FilteredSocket<S> {
             let part = &slice[..left.min(slice.len())];
             left -= part.len();
             this.refusals.follow(part, |stream, code, why| {
+                if stream != 0 {
+                    this.windows.opener.abandoned().insert(stream);
+                }
                 refusals::report(this.remote, stream, code, why);
             });
         }

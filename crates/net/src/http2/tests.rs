@@ -23,7 +23,7 @@ const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
-fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
     [&length[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
 }
@@ -38,7 +38,7 @@ const INDEXED: u8 = 0x40;
 const NOT_INDEXED: u8 = 0;
 
 /// The headers of a call. The authority is added to the table.
-fn call(authority: &str) -> Vec<u8> {
+pub(super) fn call(authority: &str) -> Vec<u8> {
     // `:method POST` and `:scheme http` are in the static table.
     [
         vec![0x83, 0x86],

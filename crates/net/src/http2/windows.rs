@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BufMut as _;
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
+
+use super::abandoned::Abandoned;
 
 /// Bytes that a client may send on a stream that the server reads.
 pub(super) const FULL: u32 = 1 << 20;
@@ -36,19 +38,24 @@ pub(super) fn first(memory_limit: Option<usize>) -> u32 {
     part.clamp(FIRST_MIN, FIRST_MAX) as u32
 }
 
-/// Asks for the full windows of the streams of one connection.
+/// Asks for the full windows of the streams of one connection, and knows those that need none any more.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Opener(Arc<Mutex<Wanted>>);
 
 #[derive(Debug, Default)]
 struct Wanted {
     streams: Vec<u32>,
+    abandoned: Abandoned,
     connection: Option<Waker>,
 }
 
 impl Opener {
+    pub(super) fn abandoned(&self) -> MappedMutexGuard<'_, Abandoned> {
+        MutexGuard::map(self.0.lock(), |wanted| &mut wanted.abandoned)
+    }
+
     /// To be called at most once for a stream.
-    pub(super) fn open(self, stream: u32) {
+    pub(super) fn open(&self, stream: u32) {
         let mut wanted = self.0.lock();
         wanted.streams.push(stream);
         if let Some(connection) = wanted.connection.take() {
@@ -60,7 +67,7 @@ impl Opener {
 /// The frames that this module writes between those of the library.
 pub(super) struct Windows {
     first: u32,
-    opener: Opener,
+    pub(super) opener: Opener,
     has_settings: bool,
     unwritten: Vec<u8>,
 }
@@ -87,10 +94,14 @@ impl Windows {
     pub(super) fn add_updates(&mut self, cx: &Context<'_>) {
         let mut wanted = self.opener.0.lock();
         wanted.connection.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
-        for stream in wanted.streams.drain(..) {
+        let Wanted { streams, abandoned, .. } = &mut *wanted;
+        let refund = abandoned.take_refund().map(|bytes| (0, bytes));
+        // No frame may follow the RST_STREAM of its stream (RFC 9113, 5.1).
+        let open = streams.drain(..).filter(|stream| !abandoned.contains(*stream));
+        for (stream, increment) in open.map(|stream| (stream, FULL - self.first)).chain(refund) {
             self.unwritten.put_slice(&WINDOW_UPDATE);
             self.unwritten.put_u32(stream);
-            self.unwritten.put_u32(FULL - self.first);
+            self.unwritten.put_u32(increment);
         }
     }
 
