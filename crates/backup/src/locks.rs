@@ -29,8 +29,13 @@ pub fn has_lock_word(key: &[u8]) -> bool {
     !key.starts_with(b"/registry/") && words.any(is_of_lock)
 }
 
-/// Whether a key may be a part of a lock of either kind. A lock with any name has no value, or the bytes of a UUID.
+/// Whether a key has a lease, and the name of a lock of either kind.
+pub fn is_named_like_lock(kv: &KeyValue) -> bool {
+    kv.lease != 0 && (name_of(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
+}
+
+/// Also true for what may be a lock with any name. Such a lock has no value, or the bytes of a UUID.
 pub fn may_be_lock(kv: &KeyValue) -> bool {
     let is_token = kv.value.is_empty() || (kv.value.len() == 16 && !kv.value.is_ascii());
-    kv.lease != 0 && (name_of(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key) || is_token)
+    is_named_like_lock(kv) || (kv.lease != 0 && is_token)
 }

@@ -4,7 +4,7 @@ use std::env::temp_dir;
 use std::io::{Write as _, stderr};
 use std::path::Path;
 
-use etched_backup::locks::may_be_lock;
+use etched_backup::locks::is_named_like_lock;
 use etched_backup::{
     Difference, Error, History, Keys, KeysPlan, KeysRestored, RestoreError, Restored, Server,
     UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
@@ -265,7 +265,7 @@ fn into_cluster(
 /// Prints what becomes of a key, and returns whether it is restored. A lock is restored only if the user names its key.
 fn announce(difference: &Difference, is_named: bool, is_json: bool) -> bool {
     // A closed pipe must not stop a restore half way.
-    if !is_named && difference.old.iter().chain(&difference.new).any(may_be_lock) {
+    if !is_named && difference.old.iter().chain(&difference.new).any(is_named_like_lock) {
         let key = show::key(&difference.kv().key);
         let _ = writeln!(
             stderr(),
