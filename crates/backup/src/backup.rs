@@ -28,6 +28,8 @@ pub struct Backup {
     orphans: Vec<(TimelineName, TimelineName)>,
     /// Timelines that are gone or have no base any more, although `prune` has not removed them; each with its last time.
     pub lost: BTreeMap<TimelineName, Millis>,
+    /// The argument of [`Self::only`].
+    chosen: Option<String>,
 }
 
 /// The revision that a cluster had at a time.
@@ -42,7 +44,7 @@ pub struct Moment {
 }
 
 impl Backup {
-    /// Lists a repository. That reads no object.
+    /// Lists a repository.
     ///
     /// # Errors
     /// [`Error::Empty`], [`Error::Foreign`], [`Error::Storage`].
@@ -80,7 +82,29 @@ impl Backup {
                 *until = time.max(*until);
             }
         }
-        Ok(Self { repository, timelines, orphans, lost })
+        Ok(Self { repository, timelines, orphans, lost, chosen: None })
+    }
+
+    /// Lists the repository again.
+    ///
+    /// # Errors
+    /// Those of [`Self::open`] and [`Self::only`].
+    pub async fn reopen(&self) -> Result<Self, Error> {
+        let backup = Self::open(self.repository.clone()).await?;
+        match &self.chosen {
+            Some(name) => backup.only(name),
+            None => Ok(backup),
+        }
+    }
+
+    /// Whether an object of an `earlier` listing is gone.
+    pub(crate) fn has_shrunk(&self, earlier: &Self) -> bool {
+        earlier.timelines.iter().any(|then| {
+            self.timelines
+                .iter()
+                .find(|now| now.name == then.name)
+                .is_none_or(|now| now.has_shrunk(then))
+        })
     }
 
     /// The timelines that have a base, each after its last time.
@@ -154,6 +178,7 @@ impl Backup {
         self.timelines.retain(|timeline| timeline.name.to_string() == name);
         self.orphans.clear();
         self.lost.clear();
+        self.chosen = Some(name.to_owned());
         if self.timelines.is_empty() {
             return Err(Error::NoTimeline(name.to_owned()));
         }

@@ -12,9 +12,10 @@ use crate::changes;
 use crate::clock::Order;
 use crate::error::Error;
 use crate::format::{BaseContent, State};
+use crate::listing::Object;
 use crate::names::{Base, Millis, TimelineName, now};
 use crate::notes::Note;
-use crate::repository::{Object, Repository};
+use crate::repository::Repository;
 use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_folder};
 use crate::timeline::Timeline;
 
@@ -236,8 +237,11 @@ pub(crate) async fn check_base(
     let mut parts = Vec::new();
     for name in part_names(timeline, base, &content) {
         match listed.get(&*name) {
-            Some(part) => parts.push(*part),
-            None => return Err(Error::Missing { name }),
+            Some(&part) => parts.push(part.clone()),
+            None => {
+                let bytes = repository.get_stored(&name).await?.len() as u64;
+                parts.push(Object { name, bytes, stored: base.time, e_tag: None });
+            }
         }
     }
     let is_unchecked = !content.is_checked && depth == Depth::Contents;

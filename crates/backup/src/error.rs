@@ -82,15 +82,16 @@ fn one_line(error: &object_store::Error) -> String {
     let message = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
     let reason = match message {
         Some((message, _)) => message.to_owned(),
-        None => {
-            let mut cause: &dyn StdError = error;
-            while let Some(next) = cause.source() {
-                cause = next;
-            }
-            cause.to_string()
-        }
+        None => causes(error).last().unwrap_or(error).to_string(),
     };
     reason.trim().lines().next().unwrap_or_default().to_owned()
+}
+
+/// An error, its source, and the sources of that.
+pub(crate) fn causes<'e>(
+    error: &'e (dyn StdError + 'static),
+) -> impl Iterator<Item = &'e (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |&cause| cause.source())
 }
 
 impl Error {

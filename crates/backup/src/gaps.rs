@@ -33,6 +33,12 @@ pub enum GapKind {
     LostTimes,
 }
 
+impl Gap {
+    pub fn is_loss(&self) -> bool {
+        matches!(self.kind, GapKind::Lost | GapKind::LostTimes)
+    }
+}
+
 /// The gaps of a timeline, in ascending order.
 ///
 /// # Errors

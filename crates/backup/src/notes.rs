@@ -38,7 +38,7 @@ impl fmt::Display for Note {
 }
 
 impl Note {
-    fn read(name: &str) -> Option<Self> {
+    pub(crate) fn read(name: &str) -> Option<Self> {
         let (kind, rest) = name.strip_suffix(".zst")?.split_once('-')?;
         Some(match (kind, rest.split_once('-')) {
             ("pruned", None) => Self::Pruned(main_revision(rest)?),

@@ -8,6 +8,9 @@
 //!
 //! The last state of a lost cluster is the most valuable one. So the end of each timeline, and the last revision before
 //! each gap, stay as long as the states of the days do.
+//!
+//! A listing can lack objects. So each timeline is listed twice, and what follows a missing base or piece stays as long as
+//! it would with that object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,15 +19,16 @@ use etched_mvcc::Revision;
 use crate::backup::Backup;
 use crate::check::{Depth, check_base, too_old};
 use crate::error::Error;
+use crate::leftovers::leftovers;
+use crate::listing::Object;
 use crate::names::{Base, Millis, Piece, StateName, TimelineName, now};
 use crate::notes::Note;
-use crate::repository::{Object, Repository};
+use crate::repository::Repository;
+use crate::snapshot::snapshot_id;
 use crate::timeline::{Span, Timeline};
 
 const HOUR: Millis = 3_600_000;
 const DAY: Millis = 24 * HOUR;
-/// Parts of a snapshot without a base are removed after this time. Until then a writer may still complete the base.
-const UNFINISHED_MAX: Millis = DAY;
 
 /// What stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +37,13 @@ pub struct Keep {
     pub hours: u32,
     /// Days of which one moment can be restored.
     pub days: u32,
+}
+
+impl Keep {
+    /// No state from before this time has to stay, unless it is the last one.
+    fn horizon(self, now: Millis) -> Millis {
+        now - (Millis::from(self.hours) * HOUR).max(Millis::from(self.days) * DAY)
+    }
 }
 
 /// What was removed.
@@ -83,40 +94,61 @@ pub(crate) async fn prune_at(
     now: Millis,
 ) -> Result<Pruned, Error> {
     let (repository, mut pruned, mut damage) = (backup.repository(), Pruned::default(), None);
+    let horizon = keep.horizon(now);
     for (at, timeline) in backup.timelines.iter().enumerate() {
+        let timeline = &mut timeline.clone();
+        let listed = timeline.complete(repository).await?;
+        if lacks_its_end(backup, timeline, horizon) {
+            continue;
+        }
         let is_last = !is_replaced(repository, timeline, &backup.timelines[at + 1..]).await?;
         let old = old(timeline, is_last, keep, now);
-        if let Some(base) = old.replaced_by {
-            match check_base(repository, timeline.name, base, Depth::Contents).await {
-                Ok(held) if held >= base.revision => {}
-                checked => {
-                    damage = damage.or(Some(
-                        checked
-                            .map_or_else(|error| error, |held| too_old(timeline.name, base, held)),
-                    ));
-                    continue;
-                }
-            }
+        if let Err(error) = check_replacement(repository, timeline.name, &old).await {
+            damage = damage.or(Some(error));
+            continue;
         }
         if !old.bases.is_empty() && old.has_all_bases(timeline) {
             pruned.objects.extend(forget(backup, timeline.name, is_dry_run).await?);
         }
-        let Pruned { bases, objects, bytes } = old_objects(repository, timeline, &old, now).await?;
-        let objects = [old_base_notes(timeline, &old, is_last, keep, now), objects].concat();
+        let mut objects = old_base_notes(timeline, &old, is_last, keep, now);
+        objects.extend(old_objects(timeline, &old, &listed));
+        objects.extend(leftovers(backup, timeline, &listed, horizon, now).await?);
         if !is_dry_run {
             remove(repository, timeline, &old, &objects).await?;
         }
-        (pruned.bases, pruned.bytes) = (pruned.bases + bases, pruned.bytes + bytes);
+        let sizes: BTreeMap<_, _> =
+            listed.iter().map(|object| (&object.name, object.bytes)).collect();
+        pruned.bytes += objects.iter().filter_map(|name| sizes.get(name)).sum::<u64>();
+        pruned.bases += old.bases.len();
         pruned.objects.extend(objects);
     }
-    let kept = (Millis::from(keep.hours) * HOUR).max(Millis::from(keep.days) * DAY);
-    for (name, _) in backup.lost.iter().filter(|(_, until)| **until < now - kept) {
-        pruned.objects.extend(forget(backup, *name, is_dry_run).await?);
+    for (name, _) in backup.lost.iter().filter(|(_, until)| **until < horizon) {
+        if Timeline::list(repository, *name).await?.bases.is_empty() {
+            pruned.objects.extend(forget(backup, *name, is_dry_run).await?);
+        }
     }
     // A note can be both in an old timeline and about one.
     let mut named = BTreeSet::new();
     pruned.objects.retain(|name| named.insert(name.clone()));
     damage.map_or(Ok(pruned), Err)
+}
+
+/// Whether a note says that a timeline went on after its last listed object, and after `horizon`.
+fn lacks_its_end(backup: &Backup, listed: &Timeline, horizon: Millis) -> bool {
+    let end = listed.times().map_or(horizon, |(_, until)| until.max(horizon));
+    let mut notes = backup.timelines.iter().flat_map(|later| &later.notes);
+    notes.any(|note| matches!(*note, Note::Previous { time, timeline } if timeline == listed.name && time > end))
+}
+
+/// Checks the base that replaces the old objects.
+async fn check_replacement(
+    repository: &Repository,
+    timeline: TimelineName,
+    old: &Old,
+) -> Result<(), Error> {
+    let Some(base) = old.replaced_by else { return Ok(()) };
+    let held = check_base(repository, timeline, base, Depth::Contents).await?;
+    if held < base.revision { Err(too_old(timeline, base, held)) } else { Ok(()) }
 }
 
 /// Removes the notes by which the absence of a timeline is a loss. Returns their names.
@@ -139,16 +171,22 @@ async fn remove(
     old: &Old,
     objects: &[String],
 ) -> Result<(), Error> {
-    let note = async || match old.last_revision().filter(|_| !old.has_all_bases(timeline)) {
-        Some(last) => Note::Pruned(last).store(repository, timeline.name).await,
-        None => Ok(()),
+    let note = old.last_revision().map(Note::Pruned);
+    let is_noted = match note {
+        Some(note) => note.store(repository, timeline.name).await.is_ok(),
+        None => false,
     };
-    let is_noted = note().await.is_ok();
     for name in objects {
         repository.delete(name).await?;
     }
-    // A full disk takes the note only now.
-    if is_noted { Ok(()) } else { note().await }
+    match note {
+        Some(note) if old.has_all_bases(timeline) => {
+            repository.delete(&note.path(timeline.name)).await
+        }
+        // A full disk takes the note only now.
+        Some(note) if !is_noted => note.store(repository, timeline.name).await,
+        _ => Ok(()),
+    }
 }
 
 /// Whether one of the `later` timelines is of the same cluster, and ends with a whole base.
@@ -176,6 +214,10 @@ fn old(timeline: &Timeline, is_last: bool, keep: Keep, now: Millis) -> Old {
         return Old::default();
     };
     let since = now - Millis::from(keep.hours) * HOUR;
+    // What lies before the first listed base may belong to one that is not listed.
+    if first.time > since {
+        return Old::default();
+    }
     // An old timeline can be too old as a whole. The last one is what the cluster is now.
     let all_since = (is_last || ended >= since).then(|| last_base(since).unwrap_or(first));
     let days = (0..Millis::from(keep.days)).map(|day| (now / DAY - day + 1) * DAY - 1);
@@ -240,15 +282,21 @@ fn old_base_notes(
 fn ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
     let spans = timeline.spans_of_bases().into_iter().zip(&timeline.bases).enumerate();
     let end = |(at, (span, base)): (usize, (Span, &Base))| {
-        let is_end = match timeline.bases.get(at + 1) {
+        let (next, end) = (timeline.bases.get(at + 1), Revision::start_of(span.last + 1));
+        // The pieces after a hole count too, because the hole may be only in the listing.
+        let after_hole = timeline.pieces.iter().filter(|piece| {
+            piece.start > end && next.is_none_or(|next| piece.end.main <= next.revision)
+        });
+        let after_hole = after_hole.map(|piece| (piece.end, piece.until)).max();
+        let (end, until) = after_hole.unwrap_or((end, span.until));
+        let is_end = match next {
             // A base of a day has no pieces any more.
             Some(next) => {
-                let end = Revision::start_of(span.last + 1);
                 span.last < next.revision && timeline.pieces.iter().any(|piece| piece.end == end)
             }
             None => !is_last,
         };
-        (is_end && span.until > since).then_some((*base, Revision::start_of(span.last + 1)))
+        (is_end && until.max(span.until) > since).then_some((*base, end))
     };
     spans.filter_map(end).collect()
 }
@@ -258,45 +306,25 @@ fn by_time(base: &&Base) -> (Millis, i64) {
 }
 
 /// The old objects, in the order in which they can be removed.
-async fn old_objects(
-    repository: &Repository,
-    timeline: &Timeline,
-    old: &Old,
-    now: Millis,
-) -> Result<Pruned, Error> {
-    let mut pruned = Pruned::default();
+fn old_objects(timeline: &Timeline, old: &Old, listed: &[Object]) -> Vec<String> {
     let name = timeline.name;
     // Bases first. Without its base, nobody reads a snapshot.
     let bases = old.bases.iter().map(|base| format!("{name}/bases/{base}"));
     let pieces = old.pieces.iter().map(|piece| format!("{name}/changes/{piece}"));
     let states = old.states.iter().map(|state| format!("{name}/states/{state}"));
-    let mut names: Vec<String> = bases.chain(pieces).chain(states).collect();
+    let ids: BTreeSet<u32> = old.bases.iter().map(|base| base.id).collect();
+    let parts = listed.iter().map(|object| &object.name);
+    let parts = parts.filter(|name| snapshot_id(name).is_some_and(|id| ids.contains(&id)));
+    let mut names: Vec<String> = bases.chain(parts.cloned()).chain(pieces).chain(states).collect();
     if let Some(revision) = old.last_revision() {
         let is_old = |note: &Note| {
             old.has_all_bases(timeline)
                 || note.base().is_none()
                     && note.revisions().is_some_and(|(_, last)| last < revision)
         };
-        let notes = Note::list(repository, name).await?;
-        names.extend(notes.into_iter().filter(is_old).map(|note| note.path(name)));
+        names.extend(timeline.notes.iter().copied().filter(is_old).map(|note| note.path(name)));
     }
-    let mut sizes = BTreeMap::new();
-    let removed: BTreeSet<u32> = old.bases.iter().map(|base| base.id).collect();
-    let known: BTreeSet<u32> = timeline.bases.iter().map(|base| base.id).collect();
-    let snapshots = format!("{name}/snapshots/");
-    for Object { name, bytes, stored, .. } in repository.objects(&name.to_string()).await? {
-        let folder = name.strip_prefix(&snapshots).and_then(|part| part.split('/').next());
-        let id = folder.and_then(|id| u32::from_str_radix(id, 16).ok());
-        let is_unfinished = |id| !known.contains(&id) && stored < now - UNFINISHED_MAX;
-        if id.is_some_and(|id| removed.contains(&id) || is_unfinished(id)) {
-            names.push(name.clone());
-        }
-        sizes.insert(name, bytes);
-    }
-    pruned.bases += old.bases.len();
-    pruned.bytes += names.iter().filter_map(|name| sizes.get(name)).sum::<u64>();
-    pruned.objects = names;
-    Ok(pruned)
+    names
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::fs::DirBuilder;
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -10,26 +12,16 @@ use futures_util::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use object_store::{ObjectStore, ObjectStoreExt as _};
 use prost::Message as _;
 
 use crate::cloud;
 use crate::encryption::{Encryption, note_in};
 use crate::error::Error;
 use crate::format::{self, CONTENT_BYTES_MAX, Fingerprint};
+use crate::listing::{self, Object};
 use crate::location::{Location, shown};
-use crate::names::{Millis, checksum_in, with_checksum};
-
-/// An object, as a list shows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Object {
-    /// Its path in the repository.
-    pub(crate) name: String,
-    pub(crate) bytes: u64,
-    pub(crate) stored: Millis,
-    /// Changes with its bytes. Not each store has it.
-    pub(crate) e_tag: Option<String>,
-}
+use crate::names::{checksum_in, with_checksum};
 
 /// An object that was just stored.
 pub(crate) struct Stored {
@@ -47,6 +39,8 @@ pub struct Repository {
     /// What the user calls it.
     name: String,
     store: Arc<dyn ObjectStore>,
+    /// The directory of a store that is no bucket.
+    root: Option<PathBuf>,
     /// The end of each error of the store.
     hint: &'static str,
     encryption: Arc<Encryption>,
@@ -66,26 +60,33 @@ impl Repository {
         match location.map_err(|reason| Error::BadLocation { repository: shown(name), reason })? {
             Location::Bucket(url, scheme, prefix) => {
                 let (store, hint) = cloud::open(&url, &scheme).map_err(failed)?;
-                Ok(Self { hint, ..Self::of(name, Arc::new(PrefixStore::new(store, prefix))) })
+                Ok(Self { hint, ..Self::new(name, Arc::new(PrefixStore::new(store, prefix))) })
             }
             Location::Folder(folder) => {
                 if create {
                     // A backup has all secrets of the cluster.
                     let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
                     made.map_err(|error| failed(error.to_string()))?;
-                } else if !folder.is_dir() {
+                }
+                let metadata = listing::if_present(&folder, folder.metadata());
+                if !metadata
+                    .map_err(|error| failed(error.to_string()))?
+                    .is_some_and(|found| found.is_dir())
+                {
                     return Err(Error::Empty(name.to_owned()));
                 }
-                let store = LocalFileSystem::new_with_prefix(&folder);
+                let root = folder.canonicalize().map_err(|error| failed(error.to_string()))?;
+                let store = LocalFileSystem::new_with_prefix(&root);
                 let store = store.map_err(|error| failed(error.to_string()))?;
-                Ok(Self::of(name, Arc::new(store.with_fsync(true).with_automatic_cleanup(true))))
+                let store = Arc::new(store.with_fsync(true).with_automatic_cleanup(true));
+                Ok(Self { root: Some(root), ..Self::new(name, store) })
             }
         }
     }
 
-    pub(crate) fn of(name: &str, store: Arc<dyn ObjectStore>) -> Self {
+    pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {
         let (encryption, whole) = Default::default();
-        Self { name: name.to_owned(), store, hint: "", encryption, whole }
+        Self { name: name.to_owned(), store, root: None, hint: "", encryption, whole }
     }
 
     /// The same repository with these keys.
@@ -189,6 +190,10 @@ impl Repository {
 
     /// All objects in a folder and in the folders below it.
     pub(crate) async fn objects(&self, folder: &str) -> Result<Vec<Object>, Error> {
+        if let Some(root) = self.root.clone() {
+            let folder = folder.to_owned();
+            return self.blocking(move || listing::files(&root, &folder)).await;
+        }
         let objects = self.store.list(Some(&Path::from(folder))).map_ok(|object| Object {
             name: object.location.into(),
             bytes: object.size,
@@ -200,15 +205,39 @@ impl Repository {
 
     /// The folders at the top, and whether there are objects at the top too.
     pub(crate) async fn folders(&self) -> Result<(Vec<String>, bool), Error> {
+        // "Create folder" makes an object with the name of the prefix. Some tools add an empty file instead.
+        let is_marker =
+            |name: &str| matches!(name, ".keep" | ".bzEmpty" | ".emptyFolderPlaceholder");
+        if let Some(root) = self.root.clone() {
+            let top = self.blocking(move || listing::entries(&root)).await?;
+            let has_objects = top.iter().any(|(name, entry)| !entry.is_dir() && !is_marker(name));
+            let names = top.into_iter().filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name);
+            return Ok((names.collect(), has_objects));
+        }
         let top = self.store.list_with_delimiter(None).await.map_err(|error| self.failed(error))?;
         let names = top.common_prefixes.iter().filter_map(|path| path.filename());
-        // "Create folder" makes an object with the name of the prefix. Some tools add an empty file instead.
-        let is_marker = |object: &ObjectMeta| {
-            let is_placeholder =
-                |name| matches!(name, ".keep" | ".bzEmpty" | ".emptyFolderPlaceholder");
-            object.location.filename().is_none_or(is_placeholder)
-        };
-        Ok((names.map(str::to_owned).collect(), !top.objects.iter().all(is_marker)))
+        let mut objects = top.objects.iter().filter_map(|object| object.location.filename());
+        Ok((names.map(str::to_owned).collect(), !objects.all(is_marker)))
+    }
+
+    /// Asks for an object by its name, so the result does not depend on a listing.
+    pub(crate) async fn exists(&self, name: &str) -> Result<bool, Error> {
+        match self.get_stored(name).await {
+            Ok(_) | Err(Error::Damaged { .. }) => Ok(true),
+            Err(Error::Missing { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let result =
+            tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| {
+            self.failed(object_store::Error::Generic { store: "directory", source: error.into() })
+        })
     }
 
     /// Whether an object has changed since this process stored or checked it; None if it has done neither.

@@ -30,6 +30,8 @@ pub struct BaseWriter {
     /// Bytes of the stored parts.
     stored: u64,
     hash: EndHash,
+    /// Set before the base is stored. The store may have it even if that fails.
+    base: Option<Base>,
 }
 
 impl BaseWriter {
@@ -43,6 +45,7 @@ impl BaseWriter {
             content: BaseContent { is_checked: true, ..BaseContent::default() },
             stored: 0,
             hash: EndHash::new(),
+            base: None,
         })
     }
 
@@ -74,6 +77,11 @@ impl BaseWriter {
     /// # Errors
     /// [`Error::Storage`].
     pub async fn discard(self) -> Result<(), Error> {
+        if let Some(base) = self.base
+            && self.repository.exists(&base_name(self.timeline, base)).await?
+        {
+            return Ok(());
+        }
         for part in self.repository.objects(&parts_folder(self.timeline, self.id)).await? {
             self.repository.delete(&part.name).await?;
         }
@@ -114,6 +122,7 @@ impl BaseWriter {
         let floors = names::<Base>(&others).into_iter().map(|other| other.floor);
         self.content.oldest = floors.fold(base.floor, i64::min).max(1);
         (self.content.bytes, self.content.auth) = (self.parts.length(), Some(held.auth));
+        self.base = Some(base);
         self.repository
             .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())
             .await?;
@@ -133,6 +142,27 @@ pub(crate) fn parts_folder(timeline: TimelineName, id: u32) -> String {
 
 fn part_name(timeline: TimelineName, id: u32, part: u32) -> String {
     format!("{}/{part:06}.zst", parts_folder(timeline, id))
+}
+
+/// The id in the name of a part.
+pub(crate) fn snapshot_id(name: &str) -> Option<u32> {
+    u32::from_str_radix(name.split_once("/snapshots/")?.1.split('/').next()?, 16).ok()
+}
+
+/// Whether the unencrypted parts with this id are a whole snapshot. It needs neither their base nor a listing.
+pub(crate) async fn is_whole_snapshot(
+    repository: &Repository,
+    timeline: TimelineName,
+    id: u32,
+) -> Result<bool, Error> {
+    let mut hash = EndHash::new();
+    for part in 0..u32::MAX {
+        match repository.get(&part_name(timeline, id, part)).await {
+            Err(error) if error.is_damage() => break,
+            part => hash.add(&part?)?,
+        }
+    }
+    Ok(hash.ends_with_hash())
 }
 
 /// The names of the parts of a base, in their order.

@@ -4,9 +4,10 @@ use etched_mvcc::Revision;
 
 use crate::clock::Order;
 use crate::error::Error;
+use crate::listing::Object;
 use crate::names::{Base, Millis, Piece, StateName, TimelineName};
 use crate::notes::Note;
-use crate::repository::{Object, Repository};
+use crate::repository::Repository;
 
 /// The names of all objects of a timeline, in ascending order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,12 +50,61 @@ impl Timeline {
         let mut objects = repository.objects(&format!("{name}/changes")).await?;
         let mut timeline =
             Self { name, bases, pieces: names(&objects), states, notes, users_at: None };
+        timeline.add_noted_bases(repository).await?;
         if timeline.missing().is_some() {
             // A list that is made during a merge may have neither the small pieces nor the large one.
             objects = repository.objects(&format!("{name}/changes")).await?;
             timeline.pieces = names(&objects);
         }
         Ok((timeline, objects))
+    }
+
+    /// Adds the bases that have a note and exist, although the listing lacks them.
+    async fn add_noted_bases(&mut self, repository: &Repository) -> Result<(), Error> {
+        for base in self.notes.iter().filter_map(|note| note.base()) {
+            if let Err(at) = self.bases.binary_search(&base)
+                && repository.exists(&format!("{}/bases/{base}", self.name)).await?
+            {
+                self.bases.insert(at, base);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the timeline once more, and adds what the first listing has missed. Returns all its objects.
+    pub(crate) async fn complete(&mut self, repository: &Repository) -> Result<Vec<Object>, Error> {
+        fn add<N: Ord>(names: &mut Vec<N>, name: Option<N>) {
+            if let Some(name) = name
+                && let Err(at) = names.binary_search(&name)
+            {
+                names.insert(at, name);
+            }
+        }
+        let objects = repository.objects(&self.name.to_string()).await?;
+        for object in &objects {
+            match object.name.split_once('/').and_then(|(_, path)| path.split_once('/')) {
+                Some(("bases", name)) => add(&mut self.bases, name.parse().ok()),
+                Some(("changes", name)) => add(&mut self.pieces, name.parse().ok()),
+                Some(("states", name)) => add(&mut self.states, name.parse().ok()),
+                Some(("notes", name)) => {
+                    let note = Note::read(name).filter(|note| !self.notes.contains(note));
+                    self.notes.extend(note);
+                }
+                _ => {}
+            }
+        }
+        self.add_noted_bases(repository).await?;
+        Ok(objects)
+    }
+
+    /// Whether a base, a piece or a state of an `earlier` listing is gone.
+    pub(crate) fn has_shrunk(&self, earlier: &Self) -> bool {
+        fn lacks<N: Ord>(names: &[N], earlier: &[N]) -> bool {
+            earlier.iter().any(|name| names.binary_search(name).is_err())
+        }
+        lacks(&self.bases, &earlier.bases)
+            || lacks(&self.pieces, &earlier.pieces)
+            || lacks(&self.states, &earlier.states)
     }
 
     /// Leaves out the states after a time, except the first one. A change of users does not raise the revision, so only

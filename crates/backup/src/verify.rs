@@ -1,6 +1,9 @@
 //! Restores a backup into a temporary folder, with the code of a restore, and compares it with the cluster.
+//!
+//! Meanwhile `prune` may remove objects, and the cluster may compact. So a step that fails is repeated with a new listing.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use etched_client::Access;
 use etched_datadir::error::StartError;
@@ -10,10 +13,18 @@ use etched_mvcc::KvHash;
 use crate::backup::Backup;
 use crate::directory::{Server, scratch_plan};
 use crate::error::Error;
+use crate::gaps::{Gap, gaps};
 use crate::names::{Base, Millis, TimelineName};
+use crate::notes::Note;
 use crate::restore::{History, RestoreError, Restored, restore};
 use crate::run::cluster::{Cluster, ClusterError};
+use crate::snapshot::base_name;
 use crate::timeline::Timeline;
+
+/// After so many attempts, a step fails although the backup still changes.
+const ATTEMPTS_MAX: usize = 8;
+/// The time before the next attempt, in which a running backup can store the revision of a compaction.
+const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
 
 /// A revision that can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,10 +61,24 @@ pub enum VerifyError {
         "the cluster's hash at revision {0} covers changes that the backup does not have: compare another revision"
     )]
     NotComparable(i64),
+    #[error("cannot compare revision {0} with the cluster: required revision has been compacted")]
+    Compacted(i64),
     #[error(
         "the backup differs from the cluster: at revision {revision}, the backup has hash {ours} and the cluster has hash {theirs}"
     )]
     Differs { revision: i64, ours: u32, theirs: u32 },
+}
+
+impl VerifyError {
+    /// Whether an object that was removed after the listing can cause this error.
+    fn may_be_pruned(&self) -> bool {
+        matches!(
+            self,
+            Self::DamagedBase { .. }
+                | Self::NotComparable(_)
+                | Self::Backup(Error::Missing { .. } | Error::NoRevision(_))
+        )
+    }
 }
 
 /// Restores a revision in a temporary folder; None is the last one. With `access`, compares its HashKV with the cluster's.
@@ -61,6 +86,30 @@ pub enum VerifyError {
 /// # Errors
 /// [`VerifyError`].
 pub async fn verify(
+    backup: &Backup,
+    revision: Option<i64>,
+    access: Option<&Access>,
+) -> Result<Verified, VerifyError> {
+    let (mut backup, mut attempts) = (backup.clone(), 1..ATTEMPTS_MAX);
+    loop {
+        let error = match verify_listed(&backup, revision, access).await {
+            Err(error) if attempts.next().is_some() => error,
+            result => return result,
+        };
+        backup = match error {
+            VerifyError::Compacted(_) if revision.is_none() => {
+                tokio::time::sleep(CATCH_UP_PAUSE).await;
+                backup.reopen().await?
+            }
+            error if error.may_be_pruned() => {
+                Some(backup.reopen().await?).filter(|now| now.has_shrunk(&backup)).ok_or(error)?
+            }
+            error => return Err(error),
+        };
+    }
+}
+
+async fn verify_listed(
     backup: &Backup,
     revision: Option<i64>,
     access: Option<&Access>,
@@ -91,7 +140,7 @@ pub async fn verify(
     backup.state(timeline, revision).await?;
     let mut theirs = None;
     if let Some(cluster) = &cluster {
-        theirs = Some(cluster.hash(revision).await?);
+        theirs = Some(cluster.hash(revision).await?.ok_or(VerifyError::Compacted(revision))?);
     }
     let (ours, restored) =
         restored_hash(backup, timeline, revision, theirs.map(|hash| hash.compact_revision)).await?;
@@ -114,11 +163,52 @@ pub async fn verify(
     }
 }
 
-/// Restores a base alone, with the changes up to the next base. Returns the revision that this gives.
+/// Restores a base alone, with the changes up to the next base. Returns the revision that this gives, or None if the base
+/// and its note were removed after the listing.
 ///
 /// # Errors
 /// [`VerifyError`].
 pub async fn verify_base(
+    backup: &Backup,
+    timeline: &Timeline,
+    base: Base,
+) -> Result<Option<i64>, VerifyError> {
+    let (mut timeline, mut attempts) = (timeline.clone(), 1..ATTEMPTS_MAX);
+    loop {
+        let error = match restore_base(backup, &timeline, base).await {
+            Err(error) if error.may_be_pruned() && attempts.next().is_some() => error,
+            result => return result.map(Some),
+        };
+        let (repository, name) = (backup.repository(), timeline.name);
+        if !repository.exists(&base_name(name, base)).await? {
+            // `prune` removes the note before the base.
+            let is_lost = repository.exists(&Note::Base(base).path(name)).await?;
+            return if is_lost { Err(error) } else { Ok(None) };
+        }
+        timeline = Some(Timeline::list(repository, name).await?)
+            .filter(|now| now.has_shrunk(&timeline))
+            .ok_or(error)?;
+    }
+}
+
+/// Lists a timeline again, and returns it with its gaps.
+///
+/// # Errors
+/// [`Error::Storage`].
+pub async fn verify_timeline(
+    backup: &Backup,
+    name: TimelineName,
+) -> Result<(Timeline, Vec<Gap>), Error> {
+    let list = async || {
+        let timeline = Timeline::list(backup.repository(), name).await?;
+        gaps(backup, &timeline).await.map(|gaps| (timeline, gaps))
+    };
+    let first = list().await?;
+    // With a whole timeline, `prune` also removes the notes that explain its gaps.
+    if first.1.iter().any(Gap::is_loss) { list().await } else { Ok(first) }
+}
+
+async fn restore_base(
     backup: &Backup,
     timeline: &Timeline,
     base: Base,

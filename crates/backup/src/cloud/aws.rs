@@ -31,12 +31,15 @@ const PLAIN: [&str; 6] = [
 ];
 const NO_SCHEME: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the store has no TLS";
 
-/// Also returns a text for the end of errors.
-pub(super) fn s3(mut env: Variables, url: &Url) -> Result<(AmazonS3Builder, &'static str), String> {
-    let (name, profile) = read_profile(&env)?;
-    add_settings(&mut env, &profile);
-    add_credentials(&mut env, &name, &profile)?;
-    check_credentials(&env)?;
+/// Adds the settings of the profile to `env`. Also returns a text for the end of errors.
+pub(super) fn s3(
+    env: &mut Variables,
+    url: &Url,
+) -> Result<(AmazonS3Builder, &'static str), String> {
+    let (name, profile) = read_profile(env)?;
+    add_settings(env, &profile);
+    add_credentials(env, &name, &profile)?;
+    check_credentials(env)?;
     let (mut options, mut hint) = (ClientOptions::new(), "");
     if let Some(path) = env.get("AWS_CA_BUNDLE") {
         let wrong = |reason: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE: {path}: {reason}");
@@ -62,15 +65,19 @@ pub(super) fn s3(mut env: Variables, url: &Url) -> Result<(AmazonS3Builder, &'st
         env.entry("AWS_CHECKSUM_ALGORITHM".to_owned()).or_insert("sha256".to_owned());
     }
     for name in ["AWS_REGION", "AWS_DEFAULT_REGION"] {
-        check_name(&env, name)?;
+        check_name(env, name)?;
     }
     if let Some(bucket) = url.host_str().filter(|_| url.scheme() != "https") {
         let is_virtual = profile.get("s3.addressing_style").is_some_and(|style| style == "virtual");
-        choose_host(&mut env, bucket, is_virtual);
+        choose_host(env, bucket, is_virtual);
     }
-    let builder = AmazonS3Builder::new().with_client_options(options);
+    let sts = sts_endpoint(region(env));
+    fill(env, "AWS_ENDPOINT_URL_STS", sts.as_ref());
+    // A backup removes one object at a time, and not each store has DeleteObjects.
     let builder =
-        settings(&env, "AWS_")?.fold(builder, |all, (key, value)| all.with_config(key, value));
+        AmazonS3Builder::new().with_client_options(options).with_disable_bulk_delete(true);
+    let builder =
+        settings(env, "AWS_")?.fold(builder, |all, (key, value)| all.with_config(key, value));
     Ok((builder, hint))
 }
 
@@ -145,14 +152,28 @@ fn check_credentials(env: &Variables) -> Result<(), String> {
     }
 }
 
+fn region(env: &Variables) -> &str {
+    env.get("AWS_REGION").or(env.get("AWS_DEFAULT_REGION")).map_or("us-east-1", String::as_str)
+}
+
+/// What follows `amazonaws.com` in the hosts of a region.
+fn domain_suffix(region: &str) -> &'static str {
+    if region.starts_with("cn-") { ".cn" } else { "" }
+}
+
+/// The endpoint of STS, if `object_store` would choose a wrong one.
+fn sts_endpoint(region: &str) -> Option<String> {
+    let suffix = domain_suffix(region);
+    (!suffix.is_empty()).then(|| format!("https://sts.{region}.amazonaws.com{suffix}"))
+}
+
 /// Sets the endpoints that `object_store` does not know. With `is_virtual`, the bucket is a part of the host name.
 fn choose_host(env: &mut Variables, bucket: &str, mut is_virtual: bool) {
     const VIRTUAL: &str = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST";
-    let region =
-        env.get("AWS_REGION").or(env.get("AWS_DEFAULT_REGION")).map_or("us-east-1", String::as_str);
+    let region = region(env);
     let fips = if is_true(env, "AWS_USE_FIPS_ENDPOINT") { "-fips" } else { "" };
     let dual = if is_true(env, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
-    let china = if region.starts_with("cn-") { ".cn" } else { "" };
+    let china = domain_suffix(region);
     let mut endpoint = match env.get("AWS_ENDPOINT") {
         // With this variable, the endpoint already has the bucket.
         Some(_) if env.contains_key(VIRTUAL) => return,

@@ -5,12 +5,15 @@
 
 mod aws;
 mod azure;
+mod pages;
 mod profile;
 #[cfg(test)]
 mod tests;
+mod tls;
+mod transport;
 mod variables;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +23,11 @@ use url::Url;
 
 use aws::s3;
 use azure::azure;
+use pages::Signer;
+use transport::Connector;
 use variables::Variables;
 
-/// An object store that does not answer is reported after about this time. A running backup tries again later.
+/// An object store that is down is reported after about this time. A running backup tries again later.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Variables with which Google's tools use another place or login, and the variable of `object_store` for each.
@@ -52,19 +57,26 @@ pub(crate) fn open(
     env.extend(std::env::home_dir().and_then(|home| text(("HOME".into(), home.into()))));
     let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     let (url, failed) = (location.as_str(), |error: object_store::Error| error.to_string());
+    let signer = Signer::default();
+    let bundle = env.get("SSL_CERT_FILE").map(PathBuf::from);
+    let mut connector = Connector { bundle, signer: signer.clone() };
     Ok(match scheme {
         ObjectStoreScheme::GoogleCloudStorage => {
             check_google(&env)?;
             let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry);
-            (Arc::new(builder.build().map_err(failed)?), "")
+            (Arc::new(builder.with_http_connector(connector).build().map_err(failed)?), "")
         }
         ObjectStoreScheme::MicrosoftAzure => {
             let builder = azure(env, url)?.with_url(url).with_retry(retry);
-            (Arc::new(builder.build().map_err(failed)?), "")
+            (Arc::new(builder.with_http_connector(connector).build().map_err(failed)?), "")
         }
         _ => {
-            let (builder, hint) = s3(env, location)?;
-            (Arc::new(builder.with_url(url).with_retry(retry).build().map_err(failed)?), hint)
+            let (builder, hint) = s3(&mut env, location)?;
+            connector.bundle = env.get("AWS_CA_BUNDLE").map(PathBuf::from).or(connector.bundle);
+            let builder = builder.with_url(url).with_retry(retry).with_http_connector(connector);
+            let store = builder.build().map_err(failed)?;
+            signer.use_credentials(&store);
+            (Arc::new(store), hint)
         }
     })
 }

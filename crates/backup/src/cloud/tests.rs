@@ -8,7 +8,9 @@ fn env(pairs: &[(&str, &str)]) -> Variables {
 }
 
 fn of_s3(pairs: &[(&str, &str)], key: &str) -> Result<Option<String>, String> {
-    Ok(s3(env(pairs), &Url::parse("s3://b").unwrap())?.0.get_config_value(&key.parse().unwrap()))
+    Ok(s3(&mut env(pairs), &Url::parse("s3://b").unwrap())?
+        .0
+        .get_config_value(&key.parse().unwrap()))
 }
 
 #[test]
@@ -120,6 +122,20 @@ fn a_profile_chooses_the_host() {
         ("endpoint_url=http://127.0.0.1\ns3=\n addressing_style=virtual", "http://127.0.0.1"),
     ] {
         assert_eq!(with_file(&format!("[default]\n{text}"), &[], "endpoint").unwrap(), endpoint);
+    }
+}
+
+#[test]
+fn the_host_of_sts_in_china_has_that_domain() {
+    let china = "https://sts.cn-north-1.amazonaws.com.cn";
+    for (variable, endpoint) in [
+        (("AWS_ACCESS_KEY_ID", "a"), china),
+        (("AWS_ENDPOINT_URL_S3", "http://127.0.0.1"), china),
+        (("AWS_ENDPOINT_URL_STS", "https://127.0.0.1"), "https://127.0.0.1"),
+        (("AWS_REGION", "eu-west-1"), ""),
+    ] {
+        let chosen = with_file("[default]\nregion=cn-north-1", &[variable], "endpoint_url_sts");
+        assert_eq!(chosen.unwrap(), endpoint);
     }
 }
 

@@ -5,6 +5,7 @@ mod encryption;
 mod fault;
 mod fuzz;
 mod health;
+mod listings;
 mod losses;
 mod moments;
 mod restore;
@@ -193,7 +194,8 @@ fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_cont
             let clean = Repository::open(folder.path().to_str().unwrap(), true).unwrap();
             run(async {
                 let (stored, whole) =
-                    write_until_killed(&Repository::of("killed", Arc::new(killed)), &cluster).await;
+                    write_until_killed(&Repository::new("killed", Arc::new(killed)), &cluster)
+                        .await;
                 complete = whole;
                 let Ok(backup) = Backup::open(clean.clone()).await else {
                     return assert!(stored.is_none());
@@ -274,7 +276,7 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
     for left in 1.. {
         let (folder, repository) = folder();
         let store = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
-        let killed = Repository::of(
+        let killed = Repository::new(
             "killed",
             Arc::new(Killed { folder: store, left: left.into(), stores_last: left % 2 == 0 }),
         );

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use etched_backup::{
-    Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, doubtful_users, gaps, verify,
-    verify_base,
+    Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, doubtful_users, verify,
+    verify_base, verify_timeline,
 };
 use etched_cli::cobra::{Flag, Kind, ParsedArguments};
 use serde_json::json;
@@ -22,7 +22,7 @@ const ALL: Flag = flag(
     "all",
     Kind::Switch,
     "",
-    "First restore each base, with the changes up to the next one, and fail if revisions, their times or timelines were lost",
+    "Also restore each base, with the changes up to the next one, and fail if revisions, their times or timelines were lost",
 );
 pub(super) const FLAGS: [Flag; 19] =
     joined(&[&[FROM, IDENTITY, TIMELINE, REVISION, ALL], &access::FLAGS]);
@@ -33,10 +33,12 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let revision =
         Some(given.text(&REVISION).parse().unwrap_or(i64::MAX)).filter(|revision| *revision > 0);
     let verified = with_backup(given, usage, async |backup| {
+        // The cluster may compact this revision while the bases are restored.
+        let verified = verify(&backup, revision, access.as_ref()).await;
         if given.is_on(ALL.name) {
             all_bases(&backup, is_json).await?;
         }
-        verify(&backup, revision, access.as_ref()).await.map_err(|error| error.to_string())
+        verified.map_err(|error| error.to_string())
     })?;
     let Verified { timeline, hash, is_compared, has_old_users, later_revision, until } = verified;
     if has_old_users {
@@ -76,13 +78,16 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
     let newest = backup.newest(|_| true).ok().flatten().or(backup.timelines.last());
     let newest = newest.ok_or_else(|| Error::NoBase.to_string())?;
     backup.check_identity(newest).await.map_err(|error| error.to_string())?;
-    let (mut failed, mut count, mut has_losses) = (0, 0, report_lost_timelines(backup));
+    let (mut failed, mut count, mut has_losses) = (0, 0, false);
     for timeline in &backup.timelines {
         for base in &timeline.bases {
-            let verified = verify_base(backup, timeline, *base).await;
+            let (name, at) = (timeline.name.to_string(), time(base.time));
+            let Some(verified) = verify_base(backup, timeline, *base).await.transpose() else {
+                eprintln!("timeline {name}, base of {at}: it was pruned during this check");
+                continue;
+            };
             let verified = verified.map_err(|error| error.to_string());
             (failed, count) = (failed + usize::from(verified.is_err()), count + 1);
-            let (name, at) = (timeline.name.to_string(), time(base.time));
             let line = match &verified {
                 _ if is_json => json!({
                     "timeline": name,
@@ -102,8 +107,10 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
         if timeline.bases.is_empty() {
             eprintln!("warning: timeline {} has no base, so it cannot be restored", timeline.name);
         }
-        for gap in gaps(backup, timeline).await.map_err(|error| error.to_string())? {
-            has_losses |= matches!(gap.kind, GapKind::Lost | GapKind::LostTimes);
+        let (timeline, gaps) =
+            &verify_timeline(backup, timeline.name).await.map_err(|error| error.to_string())?;
+        for &gap in gaps {
+            has_losses |= gap.is_loss();
             eprintln!("{}", gap_text(timeline, gap));
         }
         // A base that cannot be read has its own line, and must not end the report.
@@ -117,8 +124,14 @@ async fn all_bases(backup: &Backup, is_json: bool) -> Result<(), String> {
             let _ = show::print(&extent_text(timeline));
         }
     }
+    let now = backup.reopen().await.map_err(|error| error.to_string())?;
+    has_losses |= report_lost_timelines(&now);
     match failed {
         0 if has_losses => Err("revisions are missing from the backup".to_owned()),
+        // `prune` never removes the last base of a cluster.
+        0 if now.timelines.iter().all(|timeline| timeline.bases.is_empty()) => {
+            Err(Error::NoBase.to_string())
+        }
         0 => Ok(()),
         _ => Err(format!("{failed} of {count} bases cannot be restored")),
     }

@@ -155,11 +155,15 @@ impl Cluster {
     }
 
     /// The cluster's hash of its keys at a revision. A member reads its whole database for that.
-    pub(crate) async fn hash(&self, revision: i64) -> Result<KvHash, ClusterError> {
+    /// None if the revision is compacted.
+    pub(crate) async fn hash(&self, revision: i64) -> Result<Option<KvHash>, ClusterError> {
         let (session, _) = self.connect().await?;
         let request = pb::HashKvRequest { revision };
-        let told = session.channel.maintenance().hash_kv(request).await?.into_inner();
-        Ok(KvHash { hash: told.hash, compact_revision: told.compact_revision, revision })
+        let told = match session.channel.maintenance().hash_kv(request).await {
+            Err(status) if status.message() == COMPACTED => return Ok(None),
+            told => told?.into_inner(),
+        };
+        Ok(Some(KvHash { hash: told.hash, compact_revision: told.compact_revision, revision }))
     }
 }
 

@@ -1,0 +1,353 @@
+package ctl
+
+import (
+	"encoding/pem"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"etched.local/compat-tests/harness"
+)
+
+// On an imperfect store, each command succeeds, or fails with the cause and has lost nothing.
+
+// triesEachOperation makes the tests long. Without it, they try one operation of each kind.
+var triesEachOperation = os.Getenv("BACKUP_EACH_OPERATION") != ""
+
+var pruneAll = []string{"prune", "--keep-hourly", "0", "--keep-daily", "0"}
+
+// twoBases is a server, and its backup with changes after each of two bases.
+func twoBases(t *testing.T) (*Case, backups) {
+	t.Helper()
+	t.Parallel()
+	harness.NeedsEtched(t)
+	from, b := sourceOf(t, harness.Etched), inFolder(t)
+	for range 2 {
+		running := b.started(t, from.Server.URL())
+		b.reaches(t, from)
+		stop(t, running)
+	}
+	return from, b
+}
+
+// try runs a command, behind the program in `before` if there is one.
+func (b backups) try(t *testing.T, args []string, before ...string) (string, error) {
+	command := b.command(slices.Concat(args, []string{"--from", b.place})...)
+	if len(before) > 0 {
+		command.Path, command.Args = before[0], append(before, command.Args...)
+	}
+	command.Dir = t.TempDir()
+	said, err := command.CombinedOutput()
+	return string(said), err
+}
+
+type serveRequest = func() *httptest.ResponseRecorder
+
+func refuseRequest(out http.ResponseWriter, code int) {
+	http.Error(out, "<Error><Message>Injected fault</Message></Error>", code)
+}
+
+func sendHalf(out http.ResponseWriter, response *httptest.ResponseRecorder) {
+	sendResponse(out, response.Code, response.Body.Len(), response.Body.Bytes()[:response.Body.Len()/2])
+}
+
+type namedFault struct {
+	name string
+	// operation is the only one that can have this fault, unless it is empty.
+	operation string
+	// cause is a pattern for the error of a command. Without it, the command must succeed.
+	cause string
+	fault storeFault
+}
+
+var storeFaults = []namedFault{
+	{"busy", "", "", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) {
+		refuseRequest(out, http.StatusServiceUnavailable)
+	}},
+	{"denied", "", "Injected fault", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) {
+		refuseRequest(out, http.StatusForbidden)
+	}},
+	{"executed but denied", "PUT", "Injected fault", func(out http.ResponseWriter, _ *http.Request, serve serveRequest) {
+		serve()
+		refuseRequest(out, http.StatusForbidden)
+	}},
+	{"closed", "", "", func(_ http.ResponseWriter, _ *http.Request, serve serveRequest) {
+		serve()
+		panic(http.ErrAbortHandler)
+	}},
+	{"cut", "", "", func(out http.ResponseWriter, _ *http.Request, serve serveRequest) { sendHalf(out, serve()) }},
+	{"shorter object", "GET", "is damaged", func(out http.ResponseWriter, _ *http.Request, serve serveRequest) {
+		response := serve()
+		response.Body.Truncate(response.Body.Len() / 2)
+		sendResponse(out, response.Code, response.Body.Len(), response.Body.Bytes())
+	}},
+	{"no listing", "LIST", "", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) { refuseRequest(out, http.StatusOK) }},
+	{"empty listing", "LIST", "there is no backup", func(out http.ResponseWriter, _ *http.Request, _ serveRequest) {
+		_, _ = io.WriteString(out, "<ListBucketResult/>")
+	}},
+}
+
+var storeStalls = []namedFault{
+	{"stalled", "", "", func(_ http.ResponseWriter, request *http.Request, _ serveRequest) { <-request.Context().Done() }},
+	{"stalled body", "LIST", "", func(out http.ResponseWriter, request *http.Request, serve serveRequest) {
+		sendHalf(out, serve())
+		<-request.Context().Done()
+	}},
+}
+
+// withEachFault runs the body for the operations and their faults, each time with a new copy of the backup.
+func withEachFault(t *testing.T, b backups, operations []string, body func(*testing.T, *faultyBucket, backups, string)) {
+	faults, env := storeFaults, []string{}
+	if triesEachOperation {
+		faults, env = slices.Concat(faults, storeStalls), []string{"AWS_TIMEOUT=1s"}
+	}
+	for at, operation := range operations {
+		for _, one := range faults {
+			isChosen := triesEachOperation || !slices.Contains(operations[at+1:], operation)
+			if isChosen && (one.operation == "" || one.operation == operation) {
+				t.Run(fmt.Sprint(at, " ", operation, " ", one.name), func(t *testing.T) {
+					bucket := newBucket(t, b)
+					bucket.faultAt, bucket.fault = at, one.fault
+					body(t, bucket, bucket.serve(t, env...), one.cause)
+				})
+			}
+		}
+	}
+}
+
+func TestABackupCommandOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
+	_, b := twoBases(t)
+	commands := [][]string{pruneAll, {"restore", "--snapshot-file", "file"}}
+	if triesEachOperation {
+		commands = append(commands, []string{"prune"}, []string{"verify", "--all"}, []string{"status", "--max-behind", "24h"},
+			[]string{"list"}, []string{"history", "last"}, []string{"diff", "2"})
+	}
+	for _, args := range commands {
+		t.Run(args[0], func(t *testing.T) {
+			t.Parallel()
+			sound := newBucket(t, b)
+			before := sound.names()
+			expected, err := sound.serve(t).try(t, args)
+			require.NoError(t, err, expected)
+			kept := slices.DeleteFunc(sound.names(), func(name string) bool { return !slices.Contains(before, name) })
+			withEachFault(t, b, sound.operations(), func(t *testing.T, bucket *faultyBucket, remote backups, cause string) {
+				said, err := remote.try(t, args)
+				switch {
+				case err != nil:
+					require.NotEmpty(t, cause, said)
+					require.Regexp(t, cause, said)
+				case args[0] == "history" && strings.Contains(said, "another base was used"):
+					// A later base has the changes without their times.
+					require.Equal(t, "is damaged", cause, said)
+				case args[0] != "status" && (args[0] != "prune" || cause == ""):
+					require.Subset(t, strings.Split(said, "\n"), strings.Split(expected, "\n"))
+				}
+				require.Subset(t, bucket.names(), kept)
+				if args[0] == "prune" && cause != "" {
+					remote.must(t, "verify", "--all")
+				}
+			})
+		})
+	}
+}
+
+func TestABackupThatRunsOutlastsAFaultOfItsStoreOrNamesIt(t *testing.T) {
+	if !triesEachOperation {
+		t.Skip("[needs $BACKUP_EACH_OPERATION]")
+	}
+	from, b := twoBases(t)
+	revision := from.Put("later", "1").Header.Revision
+	sound := newBucket(t, b)
+	stop(t, sound.serve(t).started(t, from.Server.URL()))
+	// The requests of its tasks have no fixed order, so a fault must fit each operation.
+	operations := slices.Repeat([]string{"PUT"}, len(sound.operations()))
+	withEachFault(t, b, operations, func(t *testing.T, bucket *faultyBucket, remote backups, cause string) {
+		t.Parallel()
+		running, hasExited := remote.run(t, from.Server.URL()), false
+		harness.Within(t, patience, "a base or an exit", func() bool {
+			select {
+			case <-running.done:
+				hasExited = true
+			default:
+			}
+			return hasExited || strings.Contains(running.stderr.String(), "stored a base")
+		})
+		_ = running.command.Process.Signal(os.Interrupt)
+		<-running.done
+		bucket.Lock()
+		bucket.faultAt = -1
+		bucket.Unlock()
+		if !running.command.ProcessState.Success() {
+			require.NotEmpty(t, cause, running.stderr.String())
+			require.Regexp(t, cause, running.stderr.String())
+		}
+		if said := remote.must(t, "verify", "--all"); !hasExited {
+			require.Contains(t, said, fmt.Sprintf("revision %d can be restored;", revision))
+		}
+	})
+}
+
+// The stall is longer than the 10 s after which a store that is down is reported.
+func TestABackupRepeatsARequestThatItsStoreDoesNotAnswer(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	bucket := newBucket(t, releasedBackup(t))
+	bucket.fault = storeStalls[0].fault
+	bucket.serve(t, "AWS_TIMEOUT=11s").must(t, "verify")
+}
+
+func TestABackupLosesNothingByAFailedSystemCallOfItsStore(t *testing.T) {
+	strace, err := exec.LookPath("strace")
+	if err != nil {
+		t.Skip("[needs strace]")
+	}
+	_, b := twoBases(t)
+	paths, calls := b.objects(t, "bases/*"), []string{"statx"}
+	if triesEachOperation {
+		paths = slices.Concat([]string{b.place}, b.objects(t, ""), b.objects(t, "*"), b.objects(t, "*/*"), b.objects(t, "*/*/*"))
+		calls = append(calls, "openat", "read,getdents64", "?unlink,unlinkat,fsync")
+	}
+	old := b.must(t, "prune", append(pruneAll[1:], "--dry-run")...)
+	kept := slices.DeleteFunc(newBucket(t, b).names(), func(name string) bool { return strings.Contains(old, name[len(bucketPrefix):]) })
+	for _, path := range paths {
+		for _, call := range calls {
+			copied := b.copied(t)
+			for _, file := range copied.objectFiles(t) {
+				require.NoError(t, os.Chtimes(file, time.Time{}, time.Now().AddDate(0, 0, -2)))
+			}
+			said, err := copied.try(t, pruneAll, strace, "-f", "-o", os.DevNull, "-P", copied.place+path[len(b.place):], "-e", "inject="+call+":error=EIO")
+			if err != nil || !triesEachOperation {
+				require.Contains(t, said, "os error 5", "%s of %s", call, path)
+			}
+			require.Subset(t, newBucket(t, copied).names(), kept, "%s of %s", call, path)
+		}
+	}
+}
+
+func TestABackupReadsAllPagesOfItsStoreOrSaysWhyNot(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	b := backups{place: filepath.Join("testdata", "backup-notes")}.copied(t)
+	// A second timeline gives the top a second page.
+	require.NoError(t, os.CopyFS(b.place, os.DirFS(releasedBackup(t).place)))
+	for _, one := range []struct{ parameter, next, refusal string }{
+		{"continuation-token", "<NextContinuationToken>LAST</NextContinuationToken>", ""},
+		{"marker", "<NextMarker>LAST</NextMarker>", ""},
+		{"marker", "", ""},
+		{"marker", "<NextContinuationToken/>", ""},
+		{"other", "", "the same page"},
+		{"other", "<NextContinuationToken>LAST</NextContinuationToken>", "the same page"},
+	} {
+		bucket := newBucket(t, b)
+		bucket.pageParameter, bucket.nextPage = one.parameter, func(last string) string { return strings.ReplaceAll(one.next, "LAST", last) }
+		if one.refusal == "" {
+			require.Equal(t, b.must(t, "list"), bucket.serve(t).must(t, "list"), one)
+		} else {
+			bucket.serve(t).refuses(t, one.refusal, "list")
+		}
+	}
+}
+
+func TestABackupTrustsTheSelfSignedCertificateOfItsStoreOnlyIfItIsNamed(t *testing.T) {
+	t.Parallel()
+	harness.NeedsEtched(t)
+	bucket := newBucket(t, releasedBackup(t))
+	store := httptest.NewUnstartedServer(bucket)
+	store.Config.ErrorLog = log.New(io.Discard, "", 0)
+	store.StartTLS()
+	t.Cleanup(store.Close)
+	require.True(t, store.Certificate().IsCA)
+	bundle := filepath.Join(t.TempDir(), "bundle.pem")
+	require.NoError(t, os.WriteFile(bundle, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: store.Certificate().Raw}), 0o600))
+	refused := map[string]*copying{}
+	for cause, b := range map[string]backups{
+		"the system has no CA certificates": bucketAt(store.URL),
+		"invalid peer certificate":          bucketAt(store.URL, "AWS_CA_BUNDLE="+harness.NewAuthority(t).File),
+		"not valid for name":                bucketAt(strings.Replace(store.URL, "127.0.0.1", "localhost", 1), "AWS_CA_BUNDLE="+bundle, "NO_PROXY=localhost"),
+	} {
+		refused[cause] = follow(t, b.command("list", "--from", b.place))
+	}
+	for cause, command := range refused {
+		command.saysInTheEnd(cause, 1)
+	}
+	require.Empty(t, bucket.operations())
+	for _, variable := range []string{"AWS_CA_BUNDLE=", "SSL_CERT_FILE="} {
+		bucketAt(store.URL, variable+bundle).must(t, "list")
+	}
+}
+
+func TestABackupIsVerifiedWhileItsStoreIsPrunedAndItsClusterCompacts(t *testing.T) {
+	from, b := twoBases(t)
+	args := []string{"verify", "--all", "--endpoints", from.Server.URL()}
+	sound := newBucket(t, b)
+	sound.serve(t).must(t, args[0], args[1:]...)
+	operations := sound.operations()
+	bucket := newBucket(t, b)
+	for at := range operations {
+		if !triesEachOperation && at != slices.Index(operations, "GET") && at != len(operations)/3 {
+			continue
+		}
+		paused, resumed := make(chan struct{}), make(chan struct{})
+		bucket = &faultyBucket{objects: bucket.objects, faultAt: at, fault: func(out http.ResponseWriter, request *http.Request, serve serveRequest) {
+			close(paused)
+			select {
+			case <-resumed:
+			case <-request.Context().Done():
+			}
+			response := serve()
+			sendResponse(out, response.Code, response.Body.Len(), response.Body.Bytes())
+		}}
+		remote := bucket.serve(t, "AWS_TIMEOUT=10m")
+		verifying := follow(t, remote.command(append(args, "--from", remote.place)...))
+		select {
+		case <-paused:
+			for round := range 2 {
+				running := remote.started(t, from.Server.URL())
+				compactPhysically(from, remote.reaches(t, from))
+				remote.reaches(t, from)
+				stop(t, running)
+				if round == 0 {
+					remote.must(t, pruneAll[0], pruneAll[1:]...)
+				}
+			}
+			close(resumed)
+		case <-verifying.done:
+			require.True(t, triesEachOperation, verifying.stderr.String())
+		}
+		<-verifying.done
+		require.Contains(t, verifying.stdout.String(), "the cluster has the same hash", "at %d: %s", at, verifying.stderr.String())
+	}
+}
+
+func TestARestoreOfAPrefixBringsBackLeasedKeysWithAnyValue(t *testing.T) {
+	onEach(t, func(t *testing.T, from *Case) {
+		b, lease := inFolder(t), from.Grant(0xa1, 600)
+		for key, value := range map[string]string{"/services/web/one:80": "", "/services/id": strings.Repeat("\xfe", 16), "/job/a1": "", "/locks/a": ""} {
+			_, err := from.KV.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: lease})
+			require.NoError(t, err)
+		}
+		stop(t, b.started(t, from.Server.URL()))
+		deleted, err := from.KV.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		require.NoError(t, err)
+		b.must(t, "restore", "--revision", fmt.Sprint(deleted.Header.Revision-1), "--endpoints", from.Server.URL(), "--apply", "--prefix", "/")
+		found, err := from.KV.Range(t.Context(), &pb.RangeRequest{Key: []byte("/"), RangeEnd: []byte("0")})
+		require.NoError(t, err)
+		leases := map[string]int64{}
+		for _, kv := range found.Kvs {
+			leases[string(kv.Key)] = kv.Lease
+		}
+		require.Equal(t, map[string]int64{"/services/web/one:80": lease, "/services/id": lease}, leases)
+	})
+}

@@ -1,0 +1,117 @@
+//! Chooses the HTTP client that trusts a store.
+//!
+//! The client of `object_store` refuses a server whose own certificate is marked as a CA, which `openssl req -x509` does.
+//! Its verifier cannot be replaced. So a second client trusts only the user's bundle, by the rules of Go.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use etched_tls::TlsInfo;
+use object_store::client::{
+    HttpClient, HttpConnector as _, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    ReqwestConnector,
+};
+use object_store::{ClientConfigKey as Key, ClientOptions};
+use reqwest::{NoProxy, Proxy};
+
+use crate::error::causes;
+
+#[derive(Debug)]
+pub(super) struct Clients {
+    usual: HttpClient,
+    has_system_roots: bool,
+    options: ClientOptions,
+    bundle: Option<PathBuf>,
+    /// Made when the usual client first gets no connection.
+    for_bundle: OnceLock<Option<HttpClient>>,
+    /// Set while that client gets connections.
+    prefers_bundle: AtomicBool,
+}
+
+impl Clients {
+    pub(super) fn new(
+        options: &ClientOptions,
+        bundle: Option<PathBuf>,
+    ) -> object_store::Result<Self> {
+        let connect = |options: &ClientOptions| ReqwestConnector::default().connect(options);
+        // This fails if the system has no CAs, although a store without TLS needs none.
+        let usual = connect(options);
+        Ok(Self {
+            has_system_roots: usual.is_ok(),
+            usual: usual
+                .or_else(|_| connect(&options.clone().with_no_system_certificates(true)))?,
+            options: options.clone(),
+            bundle,
+            for_bundle: OnceLock::new(),
+            prefers_bundle: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) async fn execute(&self, request: &HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_refused = |error: &HttpError| {
+            error.kind() == HttpErrorKind::Connect && request.uri().scheme_str() == Some("https")
+        };
+        let for_bundle = || {
+            self.for_bundle
+                .get_or_init(|| bundle_client(self.bundle.as_ref()?, &self.options))
+                .as_ref()
+        };
+        let client = match self.prefers_bundle.load(Ordering::Relaxed).then(for_bundle).flatten() {
+            Some(client) => client,
+            None => match self.usual.execute(request.clone()).await {
+                Err(error) if is_refused(&error) && !self.has_system_roots => {
+                    return Err(without_roots(&error));
+                }
+                Err(error) if is_refused(&error) => for_bundle().ok_or(error)?,
+                result => return result,
+            },
+        };
+        let result = client.execute(request.clone()).await;
+        self.prefers_bundle.store(!result.as_ref().is_err_and(is_refused), Ordering::Relaxed);
+        result
+    }
+}
+
+fn without_roots(error: &HttpError) -> HttpError {
+    let cause = causes(error).last().unwrap_or(error);
+    let text =
+        format!("{cause}; the system has no CA certificates: install them, or set SSL_CERT_FILE");
+    HttpError::new_boxed(error.kind(), text.into())
+}
+
+/// None if the bundle cannot be used. The error of the usual client is reported then.
+fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
+    let info = TlsInfo { trusted_ca_file: Some(bundle.to_owned()), ..TlsInfo::default() };
+    let config = etched_tls::Client::new(&info, false).ok()?.config().ok()?;
+    let option = |key| options.get_config_value(&key);
+    let timeout = |key| {
+        let default = || duration(&ClientOptions::new().get_config_value(&key)?);
+        option(key).as_deref().and_then(duration).or_else(default)
+    };
+    let mut builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(Arc::unwrap_or_clone(config))
+        .https_only(true)
+        .user_agent(option(Key::UserAgent).unwrap_or_else(|| "etchedutl".to_owned()))
+        .timeout(timeout(Key::Timeout)?)
+        .connect_timeout(timeout(Key::ConnectTimeout)?);
+    if let Some(url) = option(Key::ProxyUrl) {
+        let excluded = option(Key::ProxyExcludes).as_deref().and_then(NoProxy::from_string);
+        builder = builder.proxy(Proxy::all(url).ok()?.no_proxy(excluded));
+    }
+    builder.build().ok().map(HttpClient::new)
+}
+
+/// Reads a time such as `90s` or `2 min`. `object_store` gives its settings only as text.
+fn duration(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    let seconds = match unit {
+        "ms" | "msec" => 0.001,
+        "s" | "sec" | "secs" | "second" | "seconds" => 1.0,
+        "m" | "min" | "mins" | "minute" | "minutes" => 60.0,
+        "h" | "hour" | "hours" => 3600.0,
+        _ => return None,
+    };
+    Duration::try_from_secs_f64(number.trim().parse::<f64>().ok()? * seconds).ok()
+}

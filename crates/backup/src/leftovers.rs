@@ -1,0 +1,95 @@
+//! Finds what a killed writer or an interrupted `prune` has left: parts without a base, and timelines without one.
+//!
+//! A base that no listing shows may still exist. So these objects are removed only if they are no whole snapshot, or if
+//! they would be too old even with their base.
+
+use std::collections::BTreeMap;
+
+use crate::backup::Backup;
+use crate::check::{Depth, check_base};
+use crate::error::Error;
+use crate::listing::Object;
+use crate::names::{Millis, TimelineName, checksum_in};
+use crate::snapshot::{is_whole_snapshot, snapshot_id};
+use crate::timeline::Timeline;
+
+/// For this time after its last part, a writer may still complete a base.
+const UNFINISHED_MAX: Millis = 24 * 3_600_000;
+
+/// The names of the leftovers among the `objects` of a timeline. No state from before `horizon` has to stay.
+pub(crate) async fn leftovers(
+    backup: &Backup,
+    timeline: &Timeline,
+    objects: &[Object],
+    horizon: Millis,
+    now: Millis,
+) -> Result<Vec<String>, Error> {
+    if timeline.bases.is_empty()
+        && let Some(stored) = objects.iter().map(|object| object.stored).max()
+        && stored < now - UNFINISHED_MAX
+        && is_superseded(backup, timeline.name, stored, horizon).await?
+    {
+        return Ok(objects.iter().map(|object| object.name.clone()).collect());
+    }
+    let mut snapshots: BTreeMap<u32, Vec<&Object>> = BTreeMap::new();
+    for (id, part) in objects.iter().filter_map(|part| Some((snapshot_id(&part.name)?, part))) {
+        snapshots.entry(id).or_default().push(part);
+    }
+    for base in
+        timeline.notes.iter().filter_map(|note| note.base()).chain(timeline.bases.iter().copied())
+    {
+        snapshots.remove(&base.id);
+    }
+    let mut names = Vec::new();
+    for (id, parts) in snapshots {
+        let stored = parts.iter().map(|part| part.stored).max().unwrap_or(now);
+        if stored < now - UNFINISHED_MAX
+            && (is_superseded(backup, timeline.name, stored, horizon).await?
+                || !may_be_whole(backup, timeline.name, id, &parts).await?)
+        {
+            names.extend(parts.iter().map(|part| part.name.clone()));
+        }
+    }
+    Ok(names)
+}
+
+/// Whether the cluster has a whole base from between `stored` and `horizon`, in this timeline or a later one.
+async fn is_superseded(
+    backup: &Backup,
+    name: TimelineName,
+    stored: Millis,
+    horizon: Millis,
+) -> Result<bool, Error> {
+    for later in backup
+        .timelines
+        .iter()
+        .filter(|later| later.name.cluster == name.cluster && later.name >= name)
+    {
+        for base in
+            later.bases.iter().rev().filter(|base| stored < base.time && base.time <= horizon)
+        {
+            match check_base(backup.repository(), later.name, *base, Depth::Contents).await {
+                Err(error) if error.is_damage() => {}
+                checked => return checked.map(|_| true),
+            }
+        }
+    }
+    Ok(false)
+}
+
+async fn may_be_whole(
+    backup: &Backup,
+    timeline: TimelineName,
+    id: u32,
+    parts: &[&Object],
+) -> Result<bool, Error> {
+    let repository = backup.repository();
+    // `prune` has no secret key. A running backup must not download the same parts each hour.
+    let may_be_whole = parts.iter().any(|part| checksum_in(&part.name).is_some())
+        || parts.iter().all(|part| repository.has_changed(part) == Some(false))
+        || is_whole_snapshot(repository, timeline, id).await?;
+    if may_be_whole {
+        parts.iter().for_each(|part| repository.note_whole(part));
+    }
+    Ok(may_be_whole)
+}

@@ -1,0 +1,75 @@
+//! The entries of a listing, and the listing of a directory.
+//!
+//! `object_store` leaves out each file whose `stat` fails. Here only a file that no longer exists is left out.
+
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use crate::names::Millis;
+
+/// The deepest directory of a backup is `TIMELINE/snapshots/ID`. Deeper ones are not listed, so a loop of links ends.
+const DEPTH_MAX: usize = 3;
+
+/// An object, as a list shows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Object {
+    /// Its path in the repository.
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+    pub(crate) stored: Millis,
+    /// Changes with its bytes. Not each store has it.
+    pub(crate) e_tag: Option<String>,
+}
+
+impl Object {
+    fn from_metadata(name: String, metadata: &Metadata) -> io::Result<Self> {
+        let modified = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let bytes = metadata.len();
+        // `object_store` returns this ETag when it stores a file.
+        let e_tag = format!("{:x}-{:x}-{bytes:x}", metadata.ino(), modified.as_micros());
+        let stored = Millis::try_from(modified.as_millis()).unwrap_or(Millis::MAX);
+        Ok(Self { name, bytes, stored, e_tag: Some(e_tag) })
+    }
+}
+
+/// The files in `directory` of `root`, and in the directories below it.
+pub(crate) fn files(root: &Path, directory: &str) -> io::Result<Vec<Object>> {
+    let mut objects = Vec::new();
+    for (name, metadata) in entries(&root.join(directory))? {
+        let name = format!("{directory}/{name}");
+        if metadata.is_file() {
+            objects.push(Object::from_metadata(name, &metadata)?);
+        } else if metadata.is_dir() && name.split('/').count() <= DEPTH_MAX {
+            objects.extend(files(root, &name)?);
+        }
+    }
+    Ok(objects)
+}
+
+/// The entries of a directory, without the files that are being written. Links are followed.
+pub(crate) fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
+    let mut found = Vec::new();
+    for entry in if_present(directory, fs::read_dir(directory))?.into_iter().flatten() {
+        let Some(entry) = if_present(directory, entry)? else { break };
+        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let is_temporary = name.split_once('#').is_some_and(|(_, end)| end.parse::<u64>().is_ok());
+        if !is_temporary && let Some(metadata) = if_present(&path, fs::metadata(&path))? {
+            found.push((name, metadata));
+        }
+    }
+    Ok(found)
+}
+
+/// None if `path` does not exist. Each other error names it.
+pub(crate) fn if_present<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+    }
+}

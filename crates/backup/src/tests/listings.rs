@@ -1,0 +1,237 @@
+//! Listings that lack objects, or that are out of date.
+
+use std::fmt;
+use std::fs::{File, remove_file};
+use std::future::ready;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use async_trait::async_trait;
+use etched_mvcc::Revision;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
+use tempfile::TempDir;
+
+use super::cluster::Cluster;
+use super::fault::Killed;
+use super::{NAME, folder, objects, open, run, time};
+use crate::prune::prune_at;
+use crate::{
+    BaseWriter, Gap, Keep, Millis, Repository, TimelineName, Writer, verify, verify_base,
+    verify_timeline,
+};
+
+const NEXT: TimelineName = TimelineName { serial: 2, ..NAME };
+
+/// A directory whose listings never show the objects that have `hidden` in their names.
+#[derive(Debug)]
+struct Hiding {
+    directory: LocalFileSystem,
+    hidden: String,
+}
+
+impl fmt::Display for Hiding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.directory.fmt(f)
+    }
+}
+
+#[async_trait]
+impl ObjectStore for Hiding {
+    async fn put_opts(
+        &self,
+        at: &Path,
+        object: PutPayload,
+        options: PutOptions,
+    ) -> Result<PutResult> {
+        self.directory.put_opts(at, object, options).await
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        at: &Path,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        self.directory.put_multipart_opts(at, options).await
+    }
+
+    async fn get_opts(&self, at: &Path, options: GetOptions) -> Result<GetResult> {
+        self.directory.get_opts(at, options).await
+    }
+
+    fn delete_stream(
+        &self,
+        objects: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
+        self.directory.delete_stream(objects)
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let hidden = self.hidden.clone();
+        self.directory
+            .list(prefix)
+            .try_filter(move |object| ready(!object.location.as_ref().contains(&hidden)))
+            .boxed()
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.directory.list_with_delimiter(prefix).await
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.directory.copy_opts(from, to, options).await
+    }
+}
+
+/// The time of a revision. A day has two.
+fn at(revision: i64) -> Millis {
+    time(0) + revision * 12 * 3_600_000
+}
+
+/// Two timelines, with the revisions 10 to 19 and 20 to 29. Each has two bases, and a piece for each revision.
+async fn ten_days() -> (TempDir, Repository) {
+    let ((folder, repository), cluster) = (folder(), Cluster::new(30));
+    for (name, first) in [(NAME, 10), (NEXT, 20)] {
+        if name == NEXT {
+            open(&repository).await.0.note_begin(name, at(first)).await.unwrap();
+        }
+        for revision in [first, first + 5] {
+            let mut base = BaseWriter::new(repository.clone(), name).unwrap();
+            base.write(&cluster.snapshot(revision, revision)).await.unwrap();
+            let id = base.finish(revision, at(revision)).await.unwrap().id;
+            let part =
+                File::open(folder.path().join(format!("{name}/snapshots/{id:08x}/000000.zst")));
+            part.unwrap()
+                .set_modified(UNIX_EPOCH + Duration::from_millis(at(revision) as u64))
+                .unwrap();
+        }
+        let mut writer =
+            Writer::new(repository.clone(), name, Revision::start_of(first + 1), at(first));
+        for revision in first + 1..first + 10 {
+            writer.add(cluster.events(revision), true, at(revision)).unwrap();
+            writer.save().await.unwrap();
+        }
+    }
+    (folder, repository)
+}
+
+async fn planned(repository: &Repository, hours: u32, days: u32) -> Vec<String> {
+    prune_at(&open(repository).await.0, Keep { hours, days }, true, at(30)).await.unwrap().objects
+}
+
+#[test]
+fn prune_removes_nothing_because_listings_lack_something() {
+    run(async {
+        let (folder, repository) = ten_days().await;
+        let mut patterns =
+            ["/bases/", "/base", "/changes/", "/notes/", "/snapshots/"].map(str::to_owned).to_vec();
+        for timeline in open(&repository).await.0.timelines {
+            // The name of a base hides its note too.
+            patterns.extend(timeline.bases.iter().map(ToString::to_string));
+            patterns.extend(timeline.pieces.iter().map(ToString::to_string));
+        }
+        for (hours, days) in [(0, 0), (48, 30), (80, 0), (0, 6), (140, 0)] {
+            let old = planned(&repository, hours, days).await;
+            assert!(!old.is_empty());
+            for hidden in &patterns {
+                let directory = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
+                let hiding = Repository::new(
+                    "hiding",
+                    Arc::new(Hiding { directory, hidden: hidden.clone() }),
+                );
+                for name in planned(&hiding, hours, days).await {
+                    assert!(
+                        old.contains(&name),
+                        "{hours} hours, {days} days, without {hidden}: {name}"
+                    );
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn parts_without_a_base_go_when_they_are_incomplete_or_too_old() {
+    run(async {
+        let (folder, repository) = ten_days().await;
+        let base = open(&repository).await.0.timelines[0].bases[0];
+        let part = format!("{NAME}/snapshots/{:08x}/000000.zst", base.id);
+        for kind in ["bases", "notes"] {
+            remove_file(&objects(folder.path(), kind)[0]).unwrap();
+        }
+        assert!(!planned(&repository, 48, 30).await.contains(&part));
+        assert!(planned(&repository, 48, 7).await.contains(&part));
+        let file = File::create(folder.path().join(&part)).unwrap();
+        for (revision, is_removed) in [(29, false), (27, true)] {
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(at(revision) as u64)).unwrap();
+            assert_eq!(planned(&repository, 48, 30).await.contains(&part), is_removed);
+        }
+    });
+}
+
+#[test]
+fn a_check_tells_what_was_pruned_since_its_listing_from_what_was_lost() {
+    run(async {
+        let (folder, repository) = ten_days().await;
+        let (backup, _) = open(&repository).await;
+        for (days, expected) in
+            [(30, [Some(10), Some(19), Some(20), Some(29)]), (0, [None, None, None, Some(29)])]
+        {
+            prune_at(&open(&repository).await.0, Keep { hours: 0, days }, false, at(30))
+                .await
+                .unwrap();
+            let mut revisions = Vec::new();
+            for timeline in &backup.timelines {
+                for base in &timeline.bases {
+                    revisions.push(verify_base(&backup, timeline, *base).await.unwrap());
+                }
+                assert!(
+                    !verify_timeline(&backup, timeline.name)
+                        .await
+                        .unwrap()
+                        .1
+                        .iter()
+                        .any(Gap::is_loss)
+                );
+            }
+            assert_eq!(revisions, expected);
+        }
+        let last = &backup.timelines[1];
+        remove_file(folder.path().join(format!("{NEXT}/bases/{}", last.bases[1]))).unwrap();
+        assert!(verify_base(&backup, last, last.bases[1]).await.is_err());
+        assert!(verify(&backup, None, None).await.is_err());
+    });
+}
+
+#[test]
+fn a_base_that_was_stored_despite_an_error_keeps_its_parts() {
+    for stores_last in [false, true] {
+        let (directory, repository) = folder();
+        let folder = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
+        let killed =
+            Repository::new("killed", Arc::new(Killed { folder, left: 2.into(), stores_last }));
+        run(async {
+            let mut base = BaseWriter::new(killed, NAME).unwrap();
+            base.write(&Cluster::new(10).snapshot(10, 1)).await.unwrap();
+            base.finish(10, time(10)).await.unwrap_err();
+            base.discard().await.unwrap();
+            let left = repository.objects(&NAME.to_string()).await.unwrap();
+            assert_eq!(left.len(), if stores_last { 2 } else { 0 });
+        });
+    }
+}
+
+#[test]
+fn a_listed_file_has_the_etag_with_which_it_was_stored() {
+    let (_folder, repository) = folder();
+    run(async {
+        repository.put_plain("a/b", b"c").await.unwrap();
+        assert_eq!(repository.has_changed(&repository.objects("a").await.unwrap()[0]), Some(false));
+    });
+}
