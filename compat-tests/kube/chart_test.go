@@ -280,6 +280,20 @@ func TestChartGivesItsMembersAJoinSecretThatCannotBeGuessed(t *testing.T) {
 	require.NotContains(t, string(asJSON(render("given", "auth.join.existingSecret=given"))), own)
 }
 
+func TestChartIsRenderedTheSameEachTimeWithoutAPasswordInItsValues(t *testing.T) {
+	t.Parallel()
+	const given, open = "auth.rbac.existingSecret=given,auth.rbac.existingSecretPasswordKey=root", "auth.rbac.create=false,"
+	for _, values := range []string{given, open + "autoJoin=false", open + peerTLS} {
+		require.Equal(t, renderChart(t, values), renderChart(t, values), values)
+	}
+	require.Contains(t, listAt(container(chosen(t, renderChart(t, given), "StatefulSet", fullName)), "env"),
+		Object{"name": "ETCHED_JOIN_SECRET", "valueFrom": Object{"secretKeyRef": Object{"name": "given", "key": "root"}}})
+	// With these values, only the secret keeps others from joining.
+	for _, values := range []string{"autoJoin=true", "autoJoin=false,extraArgs={--feature-gates=AutoJoin=true}", peerTLS + ",auth.peer.issuerRef.name=shared"} {
+		chosen(t, renderChart(t, open+values), "Secret", fullName+"-join")
+	}
+}
+
 func TestChartNamesTheImageOfThisVersion(t *testing.T) {
 	t.Parallel()
 	_, tag, _ := strings.Cut(textAt(container(chosen(t, renderChart(t), "StatefulSet", fullName)), "image"), ":")

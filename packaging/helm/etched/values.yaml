@@ -17,7 +17,7 @@ image:
   registry: ""
   # The image of etched. You have to set this value: docs/KUBERNETES.md says how to build the image.
   repository: ""
-  # By default, the version of the chart. A running store whose tag is a version of etcd keeps that tag.
+  # By default, the version of the chart. A running store whose tag is a version of etcd keeps that tag, with a warning.
   tag: ""
   # Replaces the tag: `sha256:...`.
   digest: ""
@@ -48,7 +48,7 @@ holdClusterVersion: false
 auth:
   join:
     # The name of your own secret with the key `join-secret`. Only pods that have it can join by themselves. By default, the
-    # chart makes one that stays the same. With `helm template` and Argo CD, set this value or `auth.rbac.rootPassword`.
+    # chart makes one that stays the same. For `helm template` and Argo CD, read "Who can join" in README.md.
     existingSecret: ""
   rbac:
     # Creates the user root, and enables authentication before the first client is served.

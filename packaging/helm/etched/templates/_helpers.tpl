@@ -132,7 +132,7 @@ resources:
 {{- with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default (include "etched.defaultTag" .) }}{{ end -}}
 {{- end -}}
 
-{{/* A store whose image is tagged with a version of etcd keeps its tag: the registry may have no other one. */}}
+{{/* A store whose image is tagged with a version of etcd keeps its tag: the registry may have no other one. NOTES.txt warns. */}}
 {{- define "etched.defaultTag" -}}
 {{- $tag := .Chart.Version -}}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "etched.fullname" .) -}}
@@ -145,6 +145,30 @@ resources:
 {{/* The secret that a pod needs to join the cluster by itself. */}}
 {{- define "etched.joinSecret" -}}
 {{ (.Values.auth.join | default dict).existingSecret | default (printf "%s-join" (include "etched.fullname" .)) }}
+{{- end -}}
+
+{{/*
+Where the members get that secret: "given", "chart", "password" or "none".
+
+`helm template` cannot look up the chart's secret, so a random one would differ each time. Only there, even a list of
+secrets is an empty dict. The members then use the password of root, or no secret if they need none.
+*/}}
+{{- define "etched.joinSource" -}}
+{{- $rbac := .Values.auth.rbac -}}
+{{- $peer := .Values.auth.peer -}}
+{{- $hasOwnCA := and $peer.secureTransport (not (or $peer.useAutoTLS $peer.existingSecret $peer.issuerRef)) -}}
+{{- $mayJoin := or (ne (toString .Values.autoJoin) "false") (list .Values.extraArgs .Values.extraEnvVars | toJson | regexMatch "(?i)feature.gates|config.file") -}}
+{{- if (.Values.auth.join | default dict).existingSecret -}}
+given
+{{- else if or $rbac.rootPassword (and $rbac.create (not $rbac.existingSecret)) (lookup "v1" "Secret" .Release.Namespace (include "etched.joinSecret" .)) (lookup "v1" "Secret" .Release.Namespace "") -}}
+chart
+{{- else if $rbac.create -}}
+password
+{{- else if or $hasOwnCA (not $mayJoin) -}}
+none
+{{- else -}}
+chart
+{{- end -}}
 {{- end -}}
 
 {{/* The secret with the password of root. */}}
@@ -195,8 +219,14 @@ resources:
   value: {{ join "," . }}
 {{- end }}
 {{- /* Also without `autoJoin`, because `extraArgs` can set the gate. */}}
+{{- $source := include "etched.joinSource" . }}
+{{- if eq $source "password" }}
+- name: ETCHED_JOIN_SECRET
+  valueFrom: {secretKeyRef: {name: {{ include "etched.passwordSecret" . | quote }}, key: {{ include "etched.passwordKey" . | quote }}}}
+{{- else if ne $source "none" }}
 - name: ETCHED_JOIN_SECRET
   valueFrom: {secretKeyRef: {name: {{ include "etched.joinSecret" . | quote }}, key: join-secret}}
+{{- end }}
 - name: ETCD_AUTO_COMPACTION_MODE
   value: {{ .Values.autoCompactionMode }}
 - name: ETCD_AUTO_COMPACTION_RETENTION

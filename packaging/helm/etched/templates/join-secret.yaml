@@ -1,4 +1,4 @@
-{{- if not (.Values.auth.join | default dict).existingSecret }}
+{{- if eq (include "etched.joinSource" .) "chart" }}
 {{- $name := include "etched.joinSecret" . }}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "join-secret" "" | b64dec }}
 {{- /* `helm template` cannot look the secret up. One that is derived from the password, with scrypt, stays the same. */}}
