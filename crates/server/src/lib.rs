@@ -38,6 +38,7 @@ mod memory_limit;
 #[cfg(target_os = "linux")]
 mod memory_lock;
 mod preflight;
+mod receive_buffer;
 mod repair;
 mod run;
 mod service;

@@ -38,6 +38,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::bind::{self, ListenSocket};
 use crate::memory_limit::limit_receive_buffer;
+use crate::receive_buffer::ReceiveBuffer;
 use crate::service::Service;
 use crate::tls_settings::TlsSettings;
 use etched_net::gather_writes;
@@ -487,11 +488,20 @@ where
         Service::Everything | Service::Http(_) => begins_http2,
     };
     if !is_http2 {
-        if let Some((socket_of, limit)) = client_socket.zip(shared.budgets().limit) {
+        let limited = client_socket.zip(shared.budgets().limit);
+        if limited.is_some() {
             socket.shorten_reads();
-            socket.with_stream(|reader| limit_receive_buffer(socket_of(reader.stream()), limit));
         }
-        return Box::pin(serve_by_hyper(shared, connection, socket, stop)).await;
+        let (buffer, handle) = (ReceiveBuffer::new(), socket.handle());
+        let before_body = move |request: &Request<hyper::body::Incoming>| {
+            if let Some((socket_of, limit)) = limited
+                && buffer.must_be_fixed(request, limit)
+            {
+                handle
+                    .with_stream(|reader| limit_receive_buffer(socket_of(reader.stream()), limit));
+            }
+        };
+        return Box::pin(serve_by_hyper(shared, connection, socket, before_body, stop)).await;
     }
     let (api, remote) = (Arc::clone(&shared), connection.remote);
     let config = &api.config;
@@ -524,6 +534,7 @@ async fn serve_by_hyper<S>(
     shared: Arc<Api>,
     connection: Connection,
     socket: gather_writes::BufferedSocket<S>,
+    before_body: impl Fn(&Request<hyper::body::Incoming>) + 'static,
     stop: watch::Receiver<bool>,
 ) -> Result<(), Failure>
 where
@@ -533,6 +544,7 @@ where
     let builder = builder(&shared.config, &connection);
     let upgraded = connection.upgraded.clone();
     let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
+        before_body(&request);
         let answering =
             answer_http(Arc::clone(&shared), &connection, request.map(HttpRequestBody::Hyper));
         async { Ok::<_, std::convert::Infallible>(answering.await) }

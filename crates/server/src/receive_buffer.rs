@@ -1,0 +1,90 @@
+//! Decides which HTTP/1 connections get a fixed receive buffer under a memory limit.
+//!
+//! A fixed buffer costs a distant client many round trips for a large request, and the kernel never tunes it again. So a
+//! connection gets one only when it sends much, and the first few that send large requests get none.
+
+use std::cell::OnceCell;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use http::Request;
+use http::header::UPGRADE;
+use hyper::body::Body;
+
+/// A body of this size fits into the smallest fixed buffer.
+const SMALL_BODY_MAX: u64 = 64 << 10;
+/// A larger body gets a fixed buffer. The largest request of the default settings has half of this size in JSON.
+const LARGE_BODY_MAX: u64 = 4 << 20;
+/// For so many bytes of the limit, one connection keeps the buffer that the kernel tunes. Further ones get a fixed one.
+const LIMIT_PER_PERMIT: usize = 16 << 20;
+
+/// The permits that the connections of this process hold.
+static PERMITS: AtomicUsize = AtomicUsize::new(0);
+
+struct Permit(&'static AtomicUsize);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The state of one connection.
+pub(crate) struct ReceiveBuffer {
+    permits: &'static AtomicUsize,
+    /// Decided at the first large request.
+    permit: OnceCell<Option<Permit>>,
+}
+
+impl ReceiveBuffer {
+    pub(crate) fn new() -> Self {
+        Self { permits: &PERMITS, permit: OnceCell::new() }
+    }
+
+    /// Whether the buffer must be fixed before the body of this request is read.
+    pub(crate) fn must_be_fixed(&self, request: &Request<impl Body>, limit: usize) -> bool {
+        // A WebSocket can send any amount.
+        match request
+            .body()
+            .size_hint()
+            .exact()
+            .filter(|_| !request.headers().contains_key(UPGRADE))
+        {
+            Some(bytes) if bytes <= SMALL_BODY_MAX => false,
+            Some(bytes) if bytes <= LARGE_BODY_MAX => {
+                self.permit.get_or_init(|| self.acquire(limit)).is_none()
+            }
+            _ => true,
+        }
+    }
+
+    fn acquire(&self, limit: usize) -> Option<Permit> {
+        let (held, permit) = (self.permits.fetch_add(1, Ordering::Relaxed), Permit(self.permits));
+        (held < limit / LIMIT_PER_PERMIT).then_some(permit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_as_many_senders_keep_a_tuned_buffer_as_the_limit_allows() {
+        static HELD: AtomicUsize = AtomicUsize::new(0);
+        let connect = || ReceiveBuffer { permits: &HELD, permit: OnceCell::new() };
+        let is_fixed = |buffer: &ReceiveBuffer, bytes| {
+            buffer.must_be_fixed(&Request::new(" ".repeat(bytes)), 32 << 20)
+        };
+        let (small, senders) = (connect(), [connect(), connect(), connect()]);
+        for _ in 0..2 {
+            assert!(!is_fixed(&small, 100));
+            assert_eq!(
+                senders.each_ref().map(|sender| is_fixed(sender, 1 << 20)),
+                [false, false, true]
+            );
+        }
+        drop(senders);
+        assert!(!is_fixed(&small, 1 << 20) && is_fixed(&small, 5 << 20));
+        let upgrade = Request::builder().header(UPGRADE, "websocket").body(String::new()).unwrap();
+        assert!(connect().must_be_fixed(&upgrade, 32 << 20));
+    }
+}
