@@ -296,7 +296,8 @@ func TestABackupIsVerifiedWhileItsStoreIsPrunedAndItsClusterCompacts(t *testing.
 	operations := sound.operations()
 	bucket := newBucket(t, b)
 	for at := range operations {
-		if !triesEachOperation && at != slices.Index(operations, "GET") && at != len(operations)/3 {
+		// The first pause is within the listing, and the second one after it.
+		if !triesEachOperation && at != slices.Index(operations, "GET")-1 && at != len(operations)/3 {
 			continue
 		}
 		paused, resumed := make(chan struct{}), make(chan struct{})

@@ -70,13 +70,15 @@ pub enum VerifyError {
 }
 
 impl VerifyError {
-    /// Whether an object that was removed after the listing can cause this error.
+    /// Whether an object that was removed during or after the listing can cause this error.
     fn may_be_pruned(&self) -> bool {
         matches!(
             self,
             Self::DamagedBase { .. }
                 | Self::NotComparable(_)
-                | Self::Backup(Error::Missing { .. } | Error::NoRevision(_))
+                | Self::Backup(
+                    Error::Missing { .. } | Error::NoRevision(_) | Error::MissingRevisions { .. }
+                )
         )
     }
 }
