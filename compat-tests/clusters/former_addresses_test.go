@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	. "etched.local/compat-tests/harness"
 )
@@ -81,10 +82,10 @@ func (c *containers) allWrite(members ...*Server) {
 	}
 }
 
-// writeUntilProbed gives the members time to compare hashes with each address that they know, and to probe it.
-func (c *containers) writeUntilProbed(s *Server) {
-	writer := client(c.T, s)
-	repeatFor(c.T, 5*time.Second, func() { put(c.T, writer, "k", "v") })
+// untilProbed repeats a call until the members have had the time to probe each address that they know.
+func (c *containers) untilProbed(s *Server, call func(*testing.T, *clientv3.Client, string, string)) {
+	caller := client(c.T, s)
+	repeatFor(c.T, 5*time.Second, func() { call(c.T, caller, "k", "v") })
 }
 
 // besideStranger lets another server take the address of the first member. That returns at a new one, and leads.
@@ -94,10 +95,12 @@ func besideStranger(t *testing.T, kind Kind, prepare func(c *containers, strange
 	WithNames(t, func(*Names) {
 		c := startContainers(t, kind, Etched, Etched)
 		moved, stranger := c.members[0], PrepareCluster(t, []Kind{kind}).Members[0]
+		lead(t, c.members, c.members[1])
 		c.stop(moved)
 		stranger.Launch(t, append(prepare(c, stranger), listenAt(2))...)
 		c.allWrite(stranger)
-		c.writeUntilProbed(c.members[1])
+		// Without a write, the history of a copy does not contradict that of the cluster yet.
+		c.untilProbed(c.members[1], get)
 		c.launch(moved, 5)
 		c.allWrite(c.members...)
 		lead(t, c.members, moved)
@@ -134,7 +137,7 @@ func TestMembersThatSwapTheirAddressesAllServe(t *testing.T) {
 		c.stop(c.members[1])
 		c.launch(c.members[1], 2)
 		c.allWrite(c.members[1])
-		c.writeUntilProbed(c.members[2])
+		c.untilProbed(c.members[2], put)
 		c.launch(c.members[0], 3)
 		c.allWrite(c.members...)
 		renewsEverywhere(t, c.members)

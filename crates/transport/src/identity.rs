@@ -74,7 +74,7 @@ impl Recipient {
         {
             return Err(Error::OtherMember(self.member_id));
         }
-        match named.map(|_| Proof::Named).or(known.filter(|known| *known != Proof::Named)) {
+        match known.filter(|known| *known != Proof::Named).or(named.map(|_| Proof::Named)) {
             None if self.needs_proof => Err(Error::Unidentified(self.member_id)),
             proof => Ok(proof),
         }

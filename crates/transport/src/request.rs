@@ -174,8 +174,9 @@ impl Dialer {
             })
         };
         let Some(recipient) = &target.recipient else { return take(None) };
-        take(Some(Proof::Named))
-            .or_else(|| take(Some(Proof::Stream(self.routes.get(recipient.member_id)?.number))))
+        // An older connection may lead to a copy of the member, whose history did not differ yet.
+        let route = self.routes.get(recipient.member_id);
+        take(Some(route.map_or(Proof::Named, |route| Proof::Stream(route.number))))
     }
 
     /// Keeps a connection whose response has been read.
