@@ -183,3 +183,34 @@ func TestATxnWithOnlyComparisonsIsLinearizable(t *testing.T) {
 	require.NoError(t, err)
 	require.False(t, current.Succeeded)
 }
+
+func TestLateProposalsRemoveAnAbandonedKeyAndSpareALaterLock(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, threeEtched, 0, "--election-timeout=5000")
+	first, delayed := members[0], members[2]
+	abandoned, relocked := newLockQueue(t, first, "election"), newLockQueue(t, first, "lock")
+	_, cancelFirst := abandoned.wait(members[1])
+	_, cancelSecond := abandoned.wait(delayed)
+	cancelFirst()
+	relays[delayed].Hold(id(t, first))
+	relays[first].Hold(id(t, delayed))
+
+	unlock := &lockpb.UnlockRequest{Key: fmt.Appendf(nil, "lock/%x", relocked.holder)}
+	brief, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
+	defer cancel()
+	_, err := lockpb.NewLockClient(delayed.Dial(t)).Unlock(brief, unlock)
+	require.Error(t, err)
+	cancelSecond()
+	Eventually(t, "the end of the call", func() bool { return Metric(t, delayed, "etcd_debugging_mvcc_watcher_total") == 0 })
+	abandoned.release()
+	_, err = lockpb.NewLockClient(first.Dial(t)).Unlock(soon(t), unlock)
+	require.NoError(t, err)
+	won, _ := relocked.call(first, relocked.holder)
+	require.NoError(t, <-won)
+
+	relays[first].Heal()
+	relays[delayed].Heal()
+	Eventually(t, "the deletion of the abandoned key", func() bool { return abandoned.version() == 0 })
+	get(t, client(t, first), string(unlock.Key), "")
+}

@@ -89,3 +89,12 @@ func (r *PeerRelay) Narrow(bytes int, ids ...uint64) {
 
 // Heal passes everything on again.
 func (r *PeerRelay) Heal() { r.network.Set(relay.Rules{}) }
+
+// Hold delays the bytes between the server and the members with these ids until Heal.
+func (r *PeerRelay) Hold(ids ...uint64) {
+	rules := relay.Rules{}
+	for _, id := range ids {
+		rules[[2]uint64{id, behind}], rules[[2]uint64{behind, id}] = relay.Rule{Hang: true}, relay.Rule{Hang: true}
+	}
+	r.network.Set(rules)
+}

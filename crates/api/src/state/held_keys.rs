@@ -28,9 +28,11 @@ pub(crate) struct HeldKeys {
 
 /// The revisions that a key has after a put.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Revisions {
+pub(crate) struct LastPut {
     pub(crate) created: i64,
     pub(crate) modified: i64,
+    /// No call had won with the key by then: the put has created it, or an older key still existed later.
+    pub(crate) precedes_win: bool,
 }
 
 #[derive(Default)]
@@ -38,7 +40,7 @@ struct Key {
     /// Number of calls that have entered and not left.
     calls: usize,
     /// Zeros if none of them has put the key.
-    last_put: Revisions,
+    last_put: LastPut,
     /// Highest create revision that one of them keeps, or 0.
     kept: i64,
     withdrawn: bool,
@@ -69,9 +71,9 @@ impl HeldKeys {
     }
 
     /// Called when one of the calls has put the key.
-    pub(crate) fn put(&self, key: &Bytes, revisions: Revisions) {
+    pub(crate) fn put(&self, key: &Bytes, put: LastPut) {
         if let Some(place) = self.keys.lock().get_mut(key) {
-            place.last_put = place.last_put.max(revisions);
+            place.last_put = place.last_put.max(put);
         }
     }
 
@@ -84,7 +86,7 @@ impl HeldKeys {
 
     /// Called when a call leaves. If it was the last one and none keeps the key, returns the revisions of the key
     /// that it has to delete. After that it must call [`Self::withdrawn`].
-    pub(crate) fn leave(&self, key: &Bytes) -> Option<Revisions> {
+    pub(crate) fn leave(&self, key: &Bytes) -> Option<LastPut> {
         let mut keys = self.keys.lock();
         let place = keys.get_mut(key)?;
         place.calls -= 1;
@@ -112,8 +114,8 @@ mod tests {
 
     const KEY: Bytes = Bytes::from_static(b"n/1");
 
-    fn created(revision: i64) -> Revisions {
-        Revisions { created: revision, modified: revision }
+    fn created(revision: i64) -> LastPut {
+        LastPut { created: revision, modified: revision, precedes_win: true }
     }
 
     fn with_calls(calls: usize) -> HeldKeys {

@@ -5,10 +5,10 @@
 //!
 //! | the deletion | has an effect if |
 //! | --- | --- |
-//! | of a key that the call has created, within the request timeout | nobody has put the key since, as a repeated call does |
+//! | of a key that had not won at its last put here, within the request timeout | nobody has put the key since, as a repeated call does |
 //! | each other one | that is true, and an older key exists, so that no call can have won with this one |
 //!
-//! The second row also protects a call that was repeated at a member of etcd, which does not put the key again.
+//! The second row also protects, after that time, a call that was repeated at a member of etcd, which does not put the key again.
 //!
 //! There may be no leader, or apply may refuse the deletion because users or roles have changed. So it is repeated.
 
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::{created_at, deletion, op, under};
 use crate::state::Api;
-use crate::state::held_keys::Revisions;
+use crate::state::held_keys::LastPut;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op;
@@ -39,8 +39,7 @@ const REPEAT_PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct AbandonedKey {
     pub(super) prefix: Bytes,
     pub(super) key: Bytes,
-    /// After the last put by this member.
-    pub(super) revisions: Revisions,
+    pub(super) last_put: LastPut,
 }
 
 /// A deletion that is proposed.
@@ -82,10 +81,10 @@ impl Cleanup {
 impl AbandonedKey {
     /// Proposes in the name of the server, because the caller may have lost the permission.
     fn propose_deletion(&self, shared: &Api, is_late: bool) -> oneshot::Receiver<Outcome> {
-        let Revisions { created, modified } = self.revisions;
+        let LastPut { created, precedes_win, .. } = self.last_put;
         let mut txn = deletion(&self.key, created);
         txn.compare.push(self.is_unmodified());
-        if is_late || modified != created {
+        if is_late || !precedes_win {
             txn = pb::TxnRequest {
                 compare: vec![self.is_oldest()],
                 success: Vec::new(),
@@ -100,7 +99,7 @@ impl AbandonedKey {
             result: CompareResult::Equal as i32,
             target: CompareTarget::Mod as i32,
             key: self.key.clone(),
-            target_union: Some(TargetUnion::ModRevision(self.revisions.modified)),
+            target_union: Some(TargetUnion::ModRevision(self.last_put.modified)),
             ..Default::default()
         }
     }
@@ -110,7 +109,7 @@ impl AbandonedKey {
         pb::Compare {
             result: CompareResult::Greater as i32,
             range_end: under(&self.prefix).range_end,
-            ..created_at(&self.prefix, self.revisions.created - 1)
+            ..created_at(&self.prefix, self.last_put.created - 1)
         }
     }
 }

@@ -54,7 +54,7 @@ pub(super) async fn lease_of(shared: &Client, named: i64) -> Result<i64, Status>
         return Ok(named);
     }
     shared.admit(quota::LEASE_COST)?;
-    shared.require(&shared.credentials, Action::SignedIn)?;
+    shared.require_current(&shared.credentials, Action::SignedIn).await?;
     let id = shared.next_lease_id();
     let request = pb::LeaseGrantRequest { ttl: SESSION_TTL, id };
     let outcome = shared
@@ -141,6 +141,14 @@ pub(super) async fn look(
     ranges: Vec<pb::RangeRequest>,
 ) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
     shared.wait_for_linearizable_read().await?;
+    look_locally(shared, ranges).await
+}
+
+/// As [`look`], but the state may be stale.
+pub(super) async fn look_locally(
+    shared: &Client,
+    ranges: Vec<pb::RangeRequest>,
+) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
     let success = ranges.into_iter().map(|range| op(request_op::Request::RequestRange(range)));
     let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
     let allowed = shared.require(&shared.credentials, Action::Txn(&txn))?;

@@ -12,7 +12,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::super::reply::reply;
-use super::client::{Client, lease_of, refusal};
+use super::client::{Client, deletion, lease_of, look_locally, refusal, transact};
 use super::queue::QueuedKey;
 use crate::state::Api;
 use etched_net::grpc::Framed;
@@ -55,10 +55,29 @@ async fn release(shared: Client, request: UnlockRequest) -> Result<Framed, Statu
     if delete.key.is_empty() {
         return Err(Error::EmptyKey.into());
     }
+    if let Some(revision) = release_known_key(&shared, &delete.key).await? {
+        return reply(&UnlockResponse { header: Some(shared.header(revision)) });
+    }
     let outcome = shared
         .writes
         .propose(&*shared.credentials, Field::DeleteRange, &delete.encode_to_vec(), 0)
         .await?;
     shared.answer(outcome.result)?;
     reply(&UnlockResponse { header: Some(shared.header(outcome.revision)) })
+}
+
+/// Deletes only the key that this member knows. The proposal may be delayed until its client has unlocked at another
+/// member, and holds the lock again. None for a single member, and for a caller that may not read the key.
+async fn release_known_key(shared: &Client, key: &Bytes) -> Result<Option<i64>, Status> {
+    let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
+    let has_peers = shared.cluster().members.len() > 1;
+    while has_peers && let Ok((found, _)) = look_locally(shared, vec![range.clone()]).await {
+        let created = found.iter().flatten().next().map_or(0, |kv| kv.create_revision);
+        let (reply, revision) = transact(shared, &deletion(key, created)).await?;
+        // Otherwise this member was behind, and has caught up now.
+        if reply.succeeded {
+            return Ok(Some(revision));
+        }
+    }
+    Ok(None)
 }

@@ -6,6 +6,9 @@
 //! ```
 //! Calls with the same lease share the place. The last of them gives it up ([`crate::state::Api::held_keys`]). In a
 //! cluster, a call that finds its key puts it again. That voids the [`Cleanup`] of an earlier call at another member.
+//! So does a call whose turn has come, if another call has put the key after it.
+
+use std::cell::Cell;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -18,7 +21,7 @@ use tonic::Status;
 use super::cleanup::{AbandonedKey, Cleanup};
 use super::client::{Client, first_of, key_of, look, op, transact, under, update};
 use super::watching::{EventKind, KeyWatch};
-use crate::state::held_keys::Revisions;
+use crate::state::held_keys::LastPut;
 
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op;
@@ -29,6 +32,8 @@ struct Claim {
     shared: Client,
     prefix: Bytes,
     key: Bytes,
+    /// The revision at which this call has last put the key, or 0.
+    modified: Cell<i64>,
     /// Tells the task that repeats the deletion.
     guard: Option<oneshot::Sender<Cleanup>>,
 }
@@ -62,7 +67,13 @@ impl QueuedKey {
             return Err(Error::Timeout.into());
         }
         let (guard, cleanup) = oneshot::channel();
-        let claim = Claim { shared: shared.clone(), prefix, key: key.clone(), guard: Some(guard) };
+        let claim = Claim {
+            shared: shared.clone(),
+            prefix,
+            key: key.clone(),
+            modified: Cell::new(0),
+            guard: Some(guard),
+        };
         let (sender, receiver) = oneshot::channel();
         let shared = shared.clone();
         // This runs in a task of its own. So if the client leaves before the answer is known, the key is still deleted.
@@ -89,10 +100,18 @@ impl QueuedKey {
                 pb::RangeRequest { key: self.key.clone(), keys_only: true, ..Default::default() };
             let (found, revision) = look(&self.claim.shared, vec![own, self.older()]).await?;
             let [own, older] = <[Option<KeyValue>; 2]>::try_from(found).unwrap_or_default();
-            if own.is_none_or(|own| own.create_revision != self.created) {
-                return Err(Status::unknown(lost));
+            let own = own.filter(|own| own.create_revision == self.created);
+            let modified = own.ok_or_else(|| Status::unknown(lost))?.mod_revision;
+            let is_last_writer = modified == self.claim.modified.get();
+            let Some(older) = older else {
+                if !is_last_writer && !self.claim.take_over(self.created).await? {
+                    return Err(Status::unknown(lost));
+                }
+                return Ok(waited.map(|()| revision));
+            };
+            if is_last_writer {
+                self.claim.note(LastPut { created: self.created, modified, precedes_win: true });
             }
-            let Some(older) = older else { return Ok(waited.map(|()| revision)) };
             waited = Some(());
             self.wait_for_end(older.key, revision).await?;
         }
@@ -168,11 +187,15 @@ impl Claim {
         match reply.responses.first() {
             Some(response) if !reply.succeeded => Ok((first_of(response)?, revision)),
             _ => {
-                let revisions = Revisions { created: revision, modified: revision };
-                self.shared.held_keys.put(&self.key, revisions);
+                self.note(LastPut { created: revision, modified: revision, precedes_win: true });
                 Ok((None, revision))
             }
         }
+    }
+
+    fn note(&self, put: LastPut) {
+        self.modified.set(put.modified);
+        self.shared.held_keys.put(&self.key, put);
     }
 
     /// Voids the deletions that other members may propose. Returns false if one of them has come first.
@@ -190,7 +213,7 @@ impl Claim {
     async fn put_again(&self, created: i64, put: pb::PutRequest) -> Result<bool, Status> {
         let (reply, modified) = transact(&self.shared, &update(created, put)).await?;
         if reply.succeeded {
-            self.shared.held_keys.put(&self.key, Revisions { created, modified });
+            self.note(LastPut { created, modified, precedes_win: false });
         }
         Ok(reply.succeeded)
     }
@@ -198,8 +221,8 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let Some(revisions) = self.shared.held_keys.leave(&self.key) else { return };
-        let key = AbandonedKey { prefix: self.prefix.clone(), key: self.key.clone(), revisions };
+        let Some(last_put) = self.shared.held_keys.leave(&self.key) else { return };
+        let key = AbandonedKey { prefix: self.prefix.clone(), key: self.key.clone(), last_put };
         let cleanup = Cleanup::start(&self.shared, key);
         if let Some(guard) = self.guard.take() {
             let _ = guard.send(cleanup);

@@ -109,7 +109,9 @@ async fn watch_histories(shared: &MemberState) {
         let is_led =
             |history| survey.leads_other_history(own, urls.as_deref().unwrap_or(&[]), history);
         if is_led(&before) && is_led(&history) {
-            tracing::error!("this member stops serving, because a cluster with another history runs at its peers' addresses");
+            tracing::error!(
+                "this member stops serving, because a cluster with another history runs at its peers' addresses"
+            );
             return shared.stop_for(Finding::OtherHistory { history, others });
         }
         let mut apart = survey.with_other_history(own, &history);
