@@ -36,7 +36,10 @@ pub(super) fn s3(
     env: &mut Variables,
     url: &Url,
 ) -> Result<(AmazonS3Builder, &'static str), String> {
-    let (name, profile) = read_profile(env)?;
+    let (name, profile) = match read_profile(env) {
+        Err(_) if needs_no_profile(env) => Default::default(),
+        read => read?,
+    };
     add_settings(env, &profile);
     add_credentials(env, &name, &profile)?;
     check_credentials(env)?;
@@ -79,6 +82,14 @@ pub(super) fn s3(
     let builder =
         settings(env, "AWS_")?.fold(builder, |all, (key, value)| all.with_config(key, value));
     Ok((builder, hint))
+}
+
+/// Whether the variables name the store and the login, and no profile. Then a file that cannot be read changes neither.
+fn needs_no_profile(env: &Variables) -> bool {
+    let has_any = |names: &[&str]| names.iter().any(|name| env.contains_key(*name));
+    has_any(&["AWS_ACCESS_KEY_ID"])
+        && has_any(&S3_ENDPOINTS)
+        && !has_any(&["AWS_PROFILE", "AWS_DEFAULT_PROFILE"])
 }
 
 fn variable_of(setting: &str) -> String {

@@ -140,6 +140,15 @@ fn the_host_of_sts_in_china_has_that_domain() {
 }
 
 #[test]
+fn a_broken_default_profile_is_ignored_only_if_variables_name_the_store_and_the_login() {
+    let (key, url) = (("AWS_ACCESS_KEY_ID", "a"), ("AWS_ENDPOINT_URL", "http://127.0.0.1:9000"));
+    assert_eq!(with_file("broken", &[key, url], "endpoint").unwrap(), url.1);
+    for pairs in [&[key][..], &[url], &[key, url, ("AWS_PROFILE", "default")]] {
+        assert!(with_file("broken", pairs, "endpoint").unwrap_err().contains("line 1"));
+    }
+}
+
+#[test]
 fn the_role_of_the_machine_replaces_no_other_login() {
     for (text, cause) in [
         ("credential_process = a", "credential_process"),
