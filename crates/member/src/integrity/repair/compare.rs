@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::verdict::{Verdict, Vote, judge};
 use crate::integrity::corruption::in_turn;
+use crate::integrity::stray_leases::{StrayLeases, agree};
 use crate::pipeline::apply::hasher::EMPTY_STATE;
 use crate::state::clock;
 use crate::state::gate::Gate;
@@ -102,6 +103,7 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
         has_joined,
         met: watch::Sender::default(),
         agreed: RefCell::default(),
+        stray_leases: RefCell::default(),
     };
     tokio::select! {
         _ = async { tokio::join!(comparison.of_entries(), comparison.of_stores()) } => {}
@@ -118,6 +120,7 @@ struct Comparison {
     met: watch::Sender<BTreeSet<u64>>,
     /// Those that have had the same whole store, with the nonce of their process that has last agreed.
     agreed: RefCell<BTreeMap<u64, u64>>,
+    stray_leases: RefCell<StrayLeases>,
 }
 
 impl Comparison {
@@ -175,7 +178,7 @@ impl Comparison {
                     // Stores that were never written are equal. A member that has restarted must agree once more.
                     let was_equal =
                         own.state == Some(EMPTY_STATE) || self.agreed.borrow().contains_key(&id);
-                    if was_equal && own.state.is_some() && hashed.hash == own {
+                    if was_equal && own.state.is_some() && agree(&own, &hashed.hash) {
                         self.agreed.borrow_mut().extend(hashed.nonce.map(|nonce| (id, nonce)));
                     }
                     hashes.push((id, hashed));
@@ -184,6 +187,7 @@ impl Comparison {
                 Err(CallError::Failed(_)) => {}
             }
         }
+        self.stray_leases.borrow_mut().exclude(&mut hashes);
         let parts: [fn(&RollingHash) -> Option<u32>; 2] = [|hash| hash.state, |hash| hash.changes];
         let votes = parts.into_iter().filter(|part| part(&own).is_some()).map(|part| {
             hashes
