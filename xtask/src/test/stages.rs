@@ -6,10 +6,11 @@ use std::process::Command;
 use crate::tools::{self, through};
 
 /// The commits that were released, and the tests that upgrade from each one. The first two have no repairs.
-const RELEASES: [(&str, &str); 3] = [
+const RELEASES: [(&str, &str); 4] = [
     ("ba3c630719ff", "EarlierReleaseApplies"),
     ("427ba12cdcc9", "EarlierReleaseApplies"),
     ("8e1ac7e87051", "EarlierRelease"),
+    ("1b6d0cf27232", "EarlierRelease"),
 ];
 
 /// With the same packages and features, cargo's commands share one build. The feature adds the tests of generated sources.
@@ -254,7 +255,7 @@ fn crash() -> Plan {
 
 fn robust() -> Plan {
     let rounds = parts(&["--seed=1", "--rounds=30", "--minutes=60", "robust"]);
-    let packages = ["./disks", "./relay", "./robust"];
+    let packages = ["./disks", "./relay", "./robust", "./robust/promises"];
     packages.iter().fold(rounds, |plan, package| plan.with_go("compat-tests", package))
 }
 
@@ -270,7 +271,8 @@ fn etcd_newest() -> Plan {
 
 /// The long tests with etcd 3.5.
 fn etcd_older() -> Plan {
-    let mut plan = parts(&["--only=Etcd35|MoveFromBitnami", "kube-apiserver"]);
+    let mut plan =
+        parts(&["--only=Etcd35|MoveFromBitnami", "--rounds=8", "kube-apiserver", "operator"]);
     plan.tests[0].env("ETCHED_LONG_MOVES", "1");
     let faults = parts(&["--seed=1", "--rounds=25", "--minutes=60", "robust"]);
     plan.builds.extend(faults.builds);
