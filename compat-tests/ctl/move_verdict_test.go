@@ -49,6 +49,8 @@ func TestTheRehearsalAndTheCheckAdviseOnlyAStartThatWorks(t *testing.T) {
 			require.Contains(t, rehearsed(t, 1, snapshot, s.DataDir, "--settings", unit), words)
 			require.Contains(t, s.Refused(t, flag), words)
 		}
+		require.Contains(t, check(0, "--peer-auto-tls", "--data-dir="+t.TempDir()), "WARNING: the settings name")
+		require.Contains(t, check(0, "--peer-auto-tls", "\nEnvironmentFile=-"+unit+".missing"), unit+".missing")
 		require.NotContains(t, check(0, "--peer-auto-tls"), "WARNING")
 		becomeEtched(t, members)
 	})

@@ -23,7 +23,7 @@ pub(super) fn read(path: &Path, root: &Node) -> Result<Vec<Invocation>, String> 
         return Err(NOT_WHOLE.to_owned());
     }
     let dir = std::path::absolute(path).map_err(|error| io_reason(&error))?.with_file_name("");
-    let mut variables = variables::load(&dir.join(".env"), true)?;
+    let mut variables = variables::load_commented(&dir.join(".env"), true)?;
     variables.extend(environment::of_process());
     let project = Project { dir, variables };
     let mut found = Vec::new();
@@ -92,7 +92,10 @@ impl Project {
         let mut found = Environment::new();
         for file in service.items("env_file") {
             let path = self.dir.join(self.text(file.get("path").or(Some(file)))?);
-            found.extend(variables::load(&path, file.get("required") == Some(&Node::Bool(false)))?);
+            found.extend(variables::load_commented(
+                &path,
+                file.get("required") == Some(&Node::Bool(false)),
+            )?);
         }
         let inherited = |name: &String| Some((name.clone(), self.variables.get(name)?.clone()));
         for item in service.items("environment") {

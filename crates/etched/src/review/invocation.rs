@@ -57,6 +57,18 @@ impl Invocation {
     /// Replaces the files and directories in the settings for which `map` knows another path.
     pub(super) fn map_paths(&mut self, map: impl Fn(&Path) -> Option<PathBuf>) {
         let mapped = |name: &str, value: &str| {
+            if name.ends_with("-auth-token") || name == "ETCD_AUTH_TOKEN" {
+                let key_file = |option: &str| {
+                    let (kind, path) = option.split_once("-key=")?;
+                    Some(format!(
+                        "{kind}-key={}",
+                        map(Path::new(path))?.components().as_path().display()
+                    ))
+                };
+                let options =
+                    value.split(',').map(|text| key_file(text).unwrap_or_else(|| text.to_owned()));
+                return options.collect::<Vec<_>>().join(",");
+            }
             let is_path = ["-file", "-dir", "_FILE", "_DIR"].iter().any(|end| name.ends_with(end));
             let path = map(Path::new(value)).filter(|_| is_path && !value.is_empty());
             path.map_or_else(

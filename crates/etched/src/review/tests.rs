@@ -42,6 +42,10 @@ fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
             "environment: {ETCD_QUOTA_BACKEND_BYTES: 7}\n  init: {image: etcd, command: etcdctl version}",
         ),
         compose("env_file: etcd"),
+        compose("env_file: commented"),
+        unit(
+            "StateDirectory=a\nExecStart=etcd --data-dir $STATE_DIRECTORY --quota-backend-bytes 7",
+        ),
         compose("command: etcd --config-file=/c/etcd.yml\n    volumes: ['./conf:/c:ro']"),
         compose(
             "environment: [ETCD_CONFIG_FILE=/c]\n    volumes: [{source: ./conf/etcd.yml, target: /c}]",
@@ -52,6 +56,7 @@ fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
             let found = reviewed(&[
                 ("etcd.service", &text),
                 ("etcd", "ETCD_QUOTA_BACKEND_BYTES=7"),
+                ("commented", "ETCD_QUOTA_BACKEND_BYTES='7' # it's small"),
                 (".env", "FLAGS='--name a --quota-backend-bytes 7'"),
                 ("conf/etcd.yml", "quota-backend-bytes: 7"),
             ]);
@@ -101,6 +106,13 @@ fn a_data_directory_in_a_container_is_named_only_by_its_path_on_this_machine() {
         let member = reviewed(&[("settings", &text)]).unwrap().member.unwrap();
         assert_eq!(member.data_dir.as_deref(), wanted.map(Path::new));
     }
+}
+
+#[test]
+fn the_key_of_signed_tokens_is_looked_for_behind_its_mount() {
+    let text = "services: {a: {command: 'etcd --auth-token jwt,priv-key=/c/key,sign-method=HS256', volumes: ['./keys:/c']}}";
+    let found = reviewed(&[("settings", text), ("keys/key", &"k".repeat(64))]).unwrap();
+    assert!(found.refused.is_empty(), "{found:?}");
 }
 
 #[test]

@@ -122,6 +122,9 @@ impl Service<'_> {
 
     fn environment(&self) -> Result<Environment, String> {
         let mut environment = Environment::new();
+        if let [name] = &self.values("StateDirectory")?[..] {
+            environment.insert("STATE_DIRECTORY".to_owned(), format!("/var/lib/{name}"));
+        }
         for line in self.values("Environment")? {
             environment
                 .extend(words::split(&line)?.iter().filter_map(|word| words::assignment(word)));

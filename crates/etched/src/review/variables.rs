@@ -49,10 +49,29 @@ pub(super) fn parse(text: &str) -> Option<Environment> {
 
 /// Reads a file of variables that another file names. An optional one may be missing, but not unreadable.
 pub(super) fn load(path: &Path, is_optional: bool) -> Result<Environment, String> {
+    load_lines(path, is_optional, |line| line)
+}
+
+/// As [`load`], for Compose. Unlike systemd, it allows a comment after a value.
+pub(super) fn load_commented(path: &Path, is_optional: bool) -> Result<Environment, String> {
+    load_lines(path, is_optional, |line| {
+        let is_unquoted = |at: &usize| {
+            ['"', '\''].iter().all(|quote| line[..*at].matches(*quote).count().is_multiple_of(2))
+        };
+        line.match_indices(" #").map(|(at, _)| at).find(is_unquoted).map_or(line, |at| &line[..at])
+    })
+}
+
+fn load_lines(
+    path: &Path,
+    is_optional: bool,
+    trim: fn(&str) -> &str,
+) -> Result<Environment, String> {
     if is_optional && matches!(path.try_exists(), Ok(false)) {
         return Ok(Environment::new());
     }
     read_text(path)
+        .map(|text| text.lines().map(trim).collect::<Vec<_>>().join("\n"))
         .and_then(|text| parse(&text).ok_or_else(|| "a line is not NAME=value".to_owned()))
         .map_err(|reason| format!("{}: {reason}", path.display()))
 }

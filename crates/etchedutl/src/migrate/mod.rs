@@ -285,11 +285,26 @@ fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
     let condition = review
         .condition
         .map(|text| format!("WARNING: the other members could not be asked. {text}"));
-    let unread = review
-        .member
-        .is_none()
-        .then(|| "settings and certificates were not checked: add --settings".to_owned());
-    Ok(condition.into_iter().chain(unread).collect())
+    let mut caveats = Vec::from_iter(condition);
+    let Some(member) = review.member else {
+        caveats.push("settings and certificates were not checked: add --settings".to_owned());
+        return Ok(caveats);
+    };
+    let wal_dir = directory.wal_dir.unwrap_or_else(|| directory.data_dir.join("member/wal"));
+    for (named, checked) in [(member.data_dir, directory.data_dir), (member.wal_dir, wal_dir)] {
+        let other = named.filter(|named| {
+            named.is_absolute() && named.canonicalize().ok() != checked.canonicalize().ok()
+        });
+        caveats.extend(other.map(|named| {
+            format!(
+                "WARNING: the settings name {}, but {} was checked",
+                named.display(),
+                checked.display()
+            )
+        }));
+    }
+    caveats.extend(review.notes);
+    Ok(caveats)
 }
 
 fn take_over_time(database_bytes: u64) -> Duration {
