@@ -40,12 +40,13 @@ initial-advertise-peer-urls: http://localhost:2380
 #  client-cert-auth: true
 #  trusted-ca-file: /etc/etched/ca.crt
 
-# TLS between members. These keys are the flags --peer-..., without that prefix.
+# TLS between members. These keys are the flags --peer-..., without that prefix. Members need a CA of their own:
+# each certificate of this CA gives access to all data, without a login.
 #peer-transport-security:
 #  cert-file: /etc/etched/peer.crt
 #  key-file: /etc/etched/peer.key
 #  client-cert-auth: true
-#  trusted-ca-file: /etc/etched/ca.crt
+#  trusted-ca-file: /etc/etched/peer-ca.crt
 
 #log-level: info
 #log-outputs: [stderr]
