@@ -134,10 +134,14 @@ func TestACancelledCallKeepsTheKeyThatItsRepetitionHasWon(t *testing.T) {
 				require.ErrorContains(t, err, "timed out")
 			}
 			reconnect()
-			// This deletion is proposed after the others.
 			Within(t, time.Minute, "the deletion of a key that nobody wants", func() bool { return abandoned.version() == 0 })
 			for q := range queues {
-				require.NotZero(t, q.version(), "the key of the winner of the %s", q.name)
+				// A further call waits for the cleanup of this member. It would create a deleted key again.
+				Within(t, time.Minute, "the end of the cleanup", func() bool {
+					won, _ := q.call(members[2], q.waiter)
+					return <-won == nil
+				})
+				require.Greater(t, q.version(), int64(1), "the key of the winner of the %s", q.name)
 			}
 		})
 	}
