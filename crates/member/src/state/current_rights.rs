@@ -4,6 +4,8 @@
 //! calls. Those that need a quorum fail without a read index. Those that one member serves alone must also work at the
 //! last survivor of a cluster, so they use the local users if no quorum answers.
 
+use std::time::Duration;
+
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, TokenKind};
@@ -13,6 +15,8 @@ use crate::state::member::MemberState;
 
 /// A leader that no quorum confirms within so many election timeouts counts as lost. A learner never forgets its leader.
 const QUORUM_ELECTION_TIMEOUTS: u32 = 3;
+/// The longest such wait. It is below the timeouts of a read index and of etcdctl.
+const QUORUM_WAIT_MAX: Duration = Duration::from_secs(3);
 
 impl MemberState {
     /// Whether authentication is enabled, or one more entry could enable it. In other clusters, frequent calls do not
@@ -68,7 +72,7 @@ impl MemberState {
         if !self.may_have_auth() || !self.has_leader_soon().await {
             return Ok(());
         }
-        let patience = QUORUM_ELECTION_TIMEOUTS * self.config.election_timeout;
+        let patience = QUORUM_WAIT_MAX.min(QUORUM_ELECTION_TIMEOUTS * self.config.election_timeout);
         tokio::select! {
             biased;
             result = self.wait_for_linearizable_read() => result,
