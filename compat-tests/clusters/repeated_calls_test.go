@@ -218,3 +218,17 @@ func TestLateProposalsRemoveAnAbandonedKeyAndSpareALaterLock(t *testing.T) {
 	Eventually(t, "the deletion of the abandoned key", func() bool { return abandoned.version() == 0 })
 	get(t, client(t, first), string(unlock.Key), "")
 }
+
+func TestASingleMemberCleansUpAfterACallThatWasRepeatedAfterItsRestart(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	s := Start(t, Etched)
+	q := newLockQueue(t, s, "lock")
+	q.wait(s)
+	s.Kill()
+	s.Restart(t)
+	_, cancel := q.wait(s)
+	require.EqualValues(t, 1, q.version())
+	cancel()
+	Eventually(t, "the deletion of the key", func() bool { return q.version() == 0 })
+}

@@ -32,7 +32,7 @@ struct Claim {
     shared: Client,
     prefix: Bytes,
     key: Bytes,
-    /// The revision at which this call has last put the key, or 0.
+    /// The revision at which this call has last put the key. A single member adopts the one that it finds.
     modified: Cell<i64>,
     /// Tells the task that repeats the deletion.
     guard: Option<oneshot::Sender<Cleanup>>,
@@ -169,7 +169,10 @@ impl Claim {
                 Some(kv) if value.as_ref().is_some_and(|value| *value != kv.value) => {
                     self.put_again(created, put.clone()).await?
                 }
-                Some(_) => self.take_over(created).await?,
+                Some(kv) => {
+                    self.modified.set(kv.mod_revision);
+                    self.take_over(created).await?
+                }
             };
             if is_queued {
                 return Ok(QueuedKey { claim: self, key, created, taken });
