@@ -20,10 +20,10 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 use crate::client_tls::ClientTls;
-use crate::identity::Routes;
 use crate::idle::Idle;
 use crate::request_body::RequestBody;
 use crate::resolver::Resolver;
+use crate::routes::Routes;
 use crate::url::{Address, PeerUrl};
 use crate::{Error, tcp};
 

@@ -7,16 +7,9 @@
 //! ```
 //! etcd and etched 0.1 name no member. But they open a stream only if its request names their cluster and their id.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
-use parking_lot::Mutex;
 
 use crate::Error;
-use crate::url::PeerUrl;
 use crate::wire::{CLUSTER_ID, HISTORY, parse_id, text};
 
 /// The ids of the cluster and the member that a request is for.
@@ -43,7 +36,7 @@ pub struct Recipient {
 pub(crate) enum Proof {
     /// It names the member.
     Named,
-    /// The stream with this [`Route::number`] was open at the same address.
+    /// The stream with this [number](crate::routes::Route::number) was open at the same address.
     Stream(u64),
 }
 
@@ -83,46 +76,4 @@ impl Recipient {
 
 pub(crate) fn header_value(cluster_id: u64, member_id: u64) -> HeaderValue {
     HeaderValue::try_from(format!("{cluster_id:x}/{member_id:x}")).expect("hex digits")
-}
-
-/// Where a member's stream is open.
-pub(crate) struct Route {
-    /// Tells this stream from all others.
-    pub(crate) number: u64,
-    pub(crate) url: PeerUrl,
-    /// None for a Unix socket.
-    pub(crate) address: Option<SocketAddr>,
-}
-
-/// The routes by member id.
-#[derive(Default)]
-pub(crate) struct Routes {
-    open: Mutex<HashMap<u64, Arc<Route>>>,
-    next_number: AtomicU64,
-}
-
-/// Removes a route when its stream ends.
-pub(crate) struct RouteGuard<'r>(&'r Routes, u64);
-
-impl Routes {
-    pub(crate) fn insert(
-        &self,
-        member_id: u64,
-        url: PeerUrl,
-        address: Option<SocketAddr>,
-    ) -> RouteGuard<'_> {
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        self.open.lock().insert(member_id, Arc::new(Route { number, url, address }));
-        RouteGuard(self, number)
-    }
-
-    pub(crate) fn get(&self, member_id: u64) -> Option<Arc<Route>> {
-        self.open.lock().get(&member_id).cloned()
-    }
-}
-
-impl Drop for RouteGuard<'_> {
-    fn drop(&mut self) {
-        self.0.open.lock().retain(|_, route| route.number != self.1);
-    }
 }

@@ -38,6 +38,7 @@ mod raft;
 mod request;
 mod request_body;
 mod resolver;
+mod routes;
 mod snapshot;
 mod status;
 mod stream_reader;

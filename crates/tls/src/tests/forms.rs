@@ -59,7 +59,7 @@ fn a_server_needs_the_name_in_the_url_and_a_usage_for_servers() {
 fn a_server_is_refused_if_its_root_has_an_unknown_critical_extension() {
     let (folder, odd) =
         (CertificateFolder::new(), root(with_critical(99, &[5, 0], authority("odd"))));
-    folder.write("ca.pem", &format!("{}{}", folder.client_ca.pem, odd.pem));
+    folder.write("ca.pem", format!("{}{}", folder.client_ca.pem, odd.pem));
     folder.serve(&folder.client_ca.signs(params("client")));
     let config = Client::new(&folder.info(), false).unwrap().config().unwrap();
     for (ca, is_accepted) in [(&folder.client_ca, true), (&odd, false)] {

@@ -21,7 +21,7 @@ use crate::{Config, Dialer, Idle, MessageRefused, Raft, SnapshotBody, SnapshotRe
 
 pub(crate) const CLUSTER: u64 = 0xc1;
 /// No test waits for as long as this, unless it fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What a member was told.
 #[derive(Debug, PartialEq)]

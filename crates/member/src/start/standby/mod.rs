@@ -223,7 +223,7 @@ pub fn can_wait<D: Disk>(config: &Config, files: &RepairFiles<D>, finding: &Find
 }
 
 /// Whether a member that has just heard of its removal was replaced while its volume was missing. It then joins again.
-pub(super) async fn was_replaced(shared: &MemberState) -> bool {
+pub(crate) async fn was_replaced(shared: &MemberState) -> bool {
     let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| shared.config.has(Gate::AutoJoin)) else { return false };
     let survey = monitor::ask(shared, &monitor::urls_of_others(shared)).await;

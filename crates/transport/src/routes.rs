@@ -1,0 +1,52 @@
+//! The addresses at which the raft streams of peers are open. Other requests for these peers go there too.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::url::PeerUrl;
+
+/// Where a member's stream is open.
+pub(crate) struct Route {
+    /// Tells this stream from all others.
+    pub(crate) number: u64,
+    pub(crate) url: PeerUrl,
+    /// None for a Unix socket.
+    pub(crate) address: Option<SocketAddr>,
+}
+
+/// The routes by member id.
+#[derive(Default)]
+pub(crate) struct Routes {
+    open: Mutex<HashMap<u64, Arc<Route>>>,
+    next_number: AtomicU64,
+}
+
+/// Removes a route when its stream ends.
+pub(crate) struct RouteGuard<'r>(&'r Routes, u64);
+
+impl Routes {
+    pub(crate) fn insert(
+        &self,
+        member_id: u64,
+        url: PeerUrl,
+        address: Option<SocketAddr>,
+    ) -> RouteGuard<'_> {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        self.open.lock().insert(member_id, Arc::new(Route { number, url, address }));
+        RouteGuard(self, number)
+    }
+
+    pub(crate) fn get(&self, member_id: u64) -> Option<Arc<Route>> {
+        self.open.lock().get(&member_id).cloned()
+    }
+}
+
+impl Drop for RouteGuard<'_> {
+    fn drop(&mut self) {
+        self.0.open.lock().retain(|_, route| route.number != self.1);
+    }
+}
