@@ -75,7 +75,8 @@ func TestAMemberThatLostItsClusterRefusesAsEtcdDoes(t *testing.T) {
 			"get":                     asked(kv.Range, &pb.RangeRequest{Key: key}),
 			"serializable get":        asked(kv.Range, &pb.RangeRequest{Key: key, Serializable: true}),
 			"delete":                  asked(kv.DeleteRange, &pb.DeleteRangeRequest{Key: key}),
-			"transaction":             asked(kv.Txn, &pb.TxnRequest{}),
+			"transaction":             asked(kv.Txn, rangeTxn(&pb.RangeRequest{Key: key})),
+			"serializable txn":        asked(kv.Txn, rangeTxn(&pb.RangeRequest{Key: key, Serializable: true})),
 			"compaction":              asked(kv.Compact, &pb.CompactionRequest{Revision: 1}),
 			"grant":                   asked(leases.LeaseGrant, &pb.LeaseGrantRequest{TTL: 100}),
 			"revocation":              asked(leases.LeaseRevoke, &pb.LeaseRevokeRequest{ID: number}),
@@ -120,4 +121,8 @@ func TestAMemberThatLostItsClusterRefusesAsEtcdDoes(t *testing.T) {
 	if etcd != etched {
 		t.Errorf("etcd says\n%s\n\nand etched\n%s", etcd, etched)
 	}
+}
+
+func rangeTxn(request *pb.RangeRequest) *pb.TxnRequest {
+	return &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: request}}}}
 }

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -17,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -205,8 +207,9 @@ func isCompacted(t *testing.T, dir string, compacted int64, before *pb.HashKVRes
 func unanswered(t *testing.T, leader *harness.Server, followers []*harness.Server, count int, compacted int64) {
 	t.Helper()
 	conn := leader.Dial(t)
-	_, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("connect")})
+	connected, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("connect")})
 	require.NoError(t, err)
+	follower := hash(t, followers[0], 0).Header.MemberId
 	signal := func(signal syscall.Signal, members ...*harness.Server) {
 		for _, member := range members {
 			require.NoError(t, syscall.Kill(member.Pid(), signal))
@@ -243,6 +246,10 @@ func unanswered(t *testing.T, leader *harness.Server, followers []*harness.Serve
 		put := &pb.PutRequest{Key: []byte(fmt.Sprint("unanswered", number)), Value: []byte("value")}
 		send("/etcdserverpb.KV/Put", put, &pb.PutResponse{})
 	}
+	// etched asks a quorum before it proposes a compaction. So only one that a follower had sent gets into this log.
+	if !leader.Real() {
+		forward(t, leader, connected.Header, follower, &pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: 1}, Compaction: compaction})
+	}
 	signal(syscall.SIGCONT, leader)
 	for _, member := range followers {
 		member.Kill()
@@ -256,6 +263,23 @@ func unanswered(t *testing.T, leader *harness.Server, followers []*harness.Serve
 		_, _ = log.ReadAt(head, 0)
 		return !slices.ContainsFunc(entries, func(entry []byte) bool { return !bytes.Contains(head, entry) })
 	})
+}
+
+// forward sends a proposal as the member `from` does. `ids` is a header of the leader.
+func forward(t *testing.T, leader *harness.Server, ids *pb.ResponseHeader, from uint64, proposal *pb.InternalRaftRequest) {
+	t.Helper()
+	data, err := proto.Marshal(proposal)
+	require.NoError(t, err)
+	body, err := proto.Marshal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), To: &ids.MemberId, From: &from, Entries: []*raftpb.Entry{{Data: data}}})
+	require.NoError(t, err)
+	request, err := http.NewRequestWithContext(t.Context(), "POST", leader.PeerURL()+"/raft", bytes.NewReader(body))
+	require.NoError(t, err)
+	request.Header.Set("X-Etcd-Cluster-ID", fmt.Sprintf("%x", ids.ClusterId))
+	request.Header.Set("X-Server-Version", "3.7.0")
+	response, err := http.DefaultClient.Do(request)
+	require.NoError(t, err)
+	defer response.Body.Close()
+	require.Equal(t, http.StatusNoContent, response.StatusCode)
 }
 
 // holds starts a server on a recovered directory, and looks for every acknowledged write at its revision.

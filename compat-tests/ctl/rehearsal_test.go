@@ -121,7 +121,9 @@ func TestARehearsalNamesWhatDiffersOrIsMissingOrWouldBeRefused(t *testing.T) {
 		code        int
 	}{
 		{"kind: Pod\nspec:\n  containers:\n  - command: [etcd, --experimental-initial-corrupt-check=true]", "InitialCorruptCheck=true", 0},
-		{"# a comment\nETCD_PROXY=\"on\"", "would not start: ETCD_PROXY", 1},
+		// With the data of a member, etcd 3.5 ignores this variable too.
+		{"# a comment\nETCD_PROXY=\"on\"", "ETCD_PROXY is a setting of an older etcd; it has no effect", 0},
+		{"ETCD_OPTS=--proxy=on", "would not start: --proxy", 1},
 		{"ETCD_NAME=a", "--check --data-dir DATA_DIR\n", 0},
 		{"data-dir: /srv/etcd", "--check --data-dir /srv/etcd\n", 0},
 		{"wal-dir: /srv/log\nauto-compaction-mode: ''", "DATA_DIR --wal-dir /srv/log\n", 0},
