@@ -4,7 +4,7 @@
 //! old one, and raft would mix their logs. A [`History`] has a few facts about the committed entries of one member. Members
 //! of one cluster never have facts that contradict each other, however few of them each one knows.
 //!
-//! Each fork begins with a restart, and so with a new term. The first request of a term has the time in its id.
+//! Each fork begins with a restart, and so with a new term. The first request of a term has a random id.
 
 use serde::{Deserialize, Serialize};
 
