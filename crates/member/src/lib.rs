@@ -4,17 +4,24 @@
 //! network threads ── propose ──> raft::inbox ──> raft thread ──> apply ──> flush ──> store's file
 //!        └── read: store, watch hub, leases <─────────────────────┴──> watch streams
 //! ```
-//! The folders are layers. Each imports only those before it: [`state`], [`pipeline`], [`requests`], [`jobs`],
-//! [`integrity`], [`start`].
+//! Each directory has one subject. Its module `state` has what other threads share, and starts no work. [`state`] joins
+//! these parts, and [`start`] makes a running member of them.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
-pub mod integrity;
-pub mod jobs;
-pub mod pipeline;
-pub mod requests;
+pub(crate) mod apply;
+pub mod auth;
+pub mod cluster;
+pub mod leases;
+pub mod lifecycle;
+pub mod network_thread;
+pub mod peers;
+pub mod raft;
+pub mod repair;
+pub mod spans;
 pub mod start;
 pub mod state;
+pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Runs whole members in tests of this crate and of others.
 //!
-//! The test provides the disk. [`stepped`](crate::pipeline::raft::stepped) runs a member step by step instead of on threads.
+//! The test provides the disk. [`stepped`](crate::raft::stepped) runs a member step by step instead of on threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
+use crate::peers::state::ask::PeerClient;
+use crate::peers::state::received_snapshots::ReceivedSnapshots;
+use crate::raft::state::event::Event;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::open_storage;
 use crate::start::bootstrap::{MemberParts, Process, boot};
 use crate::state::config::Config;
 use crate::state::member::MemberState;
-use crate::state::peers::ask::PeerClient;
-use crate::state::peers::received_snapshots::ReceivedSnapshots;
-use crate::state::raft::event::Event;
 
 /// Settings with limits so small that a short test reaches them.
 pub fn config() -> Config {
@@ -112,7 +112,7 @@ pub fn with_member<D: Disk, T>(
         .build()
         .expect("a runtime without network");
     let local = LocalSet::new();
-    crate::state::network_thread::enter::enter(&local, &shared, 0);
+    crate::network_thread::enter::enter(&local, &shared, 0);
     let result = local.block_on(&runtime, work(Arc::clone(&shared), end));
     shared.store.flush.stop();
     let [raft_thread, flusher] = threads;
@@ -138,8 +138,8 @@ pub async fn propose(shared: &MemberState, field: Field, message: &impl Message)
 pub struct Internals<'m> {
     pub lessor: &'m parking_lot::Mutex<etched_lease::Lessor>,
     pub storage: &'m Arc<etched_storage::Storage>,
-    pub flush: &'m crate::state::flush_queue::FlushQueue,
-    pub inbox: &'m crate::state::raft::inbox::Inbox<Event>,
+    pub flush: &'m crate::store::state::flush_queue::FlushQueue,
+    pub inbox: &'m crate::raft::state::inbox::Inbox<Event>,
     pub received: &'m ReceivedSnapshots,
 }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use etched_audit::Audit;
 use etched_datadir::error::StartError;
+use etched_member::repair::state::ticket::JoinSecret;
 use etched_member::state::config::{Config, Feature};
 use etched_member::state::gate::Gate;
-use etched_member::state::repair::ticket::JoinSecret;
 
 use crate::error::{Error, ErrorKind};
 use crate::run::{self, Extras, Handle};

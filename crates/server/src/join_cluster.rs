@@ -3,11 +3,11 @@
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_datadir::error::StartError;
 use etched_discovery as discovery;
+use etched_member::peers::state::ask::PeerClient;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::running_cluster::join;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
-use etched_member::state::peers::ask::PeerClient;
 
 /// Warns if the flags have other peer URLs than the cluster. A member with data ignores these flags.
 pub(crate) fn warn_of_other_peer_urls(shared: &MemberState) {

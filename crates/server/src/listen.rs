@@ -21,8 +21,8 @@ use etched_api::http::{
 use etched_api::state::Api;
 use etched_api::v3rpc;
 use etched_datadir::error::StartError;
+use etched_member::lifecycle::StopReason;
 use etched_member::state::config::{Config, Listen, ListenAddress};
-use etched_member::state::lifecycle::StopReason;
 use etched_net::grpc;
 use etched_net::http2::{self, RequestBody};
 use etched_transport::Idle;

@@ -9,10 +9,10 @@ use etched_cluster::member::Member;
 use etched_datadir::error::StartError;
 use etched_datadir::exchange::Exchange;
 use etched_datadir::takeover;
-use etched_member::jobs::peer_versions::versions_of;
+use etched_member::cluster::older_releases::{self, Situation};
+use etched_member::cluster::peer_versions::versions_of;
+use etched_member::peers::state::ask::PeerClient;
 use etched_member::state::config::Config;
-use etched_member::state::older_releases::{self, Situation};
-use etched_member::state::peers::ask::PeerClient;
 use tokio::task::JoinSet;
 
 use crate::tls_settings::read_only_dialer;

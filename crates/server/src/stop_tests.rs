@@ -4,9 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use etched_member::lifecycle::{StopReason, Transition};
+use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
 use etched_member::state::config::{Config, Listen};
-use etched_member::state::lifecycle::{StopReason, Transition};
-use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
 use etched_wal::disk::RealDisk;
 
 use crate::listen::Ports;

@@ -1,7 +1,7 @@
 //! Modules of a crate that import each other in a circle: a reader would have to know all of them to understand one.
 //!
-//! A module may import its parents, because it is a part of them. Tests may import everything. The folders of
-//! `crates/member` are layers too.
+//! A module may import its parents, because it is a part of them. Tests may import everything. The modules of
+//! `crates/member` also have layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,14 @@ const LEFT: [(&str, usize); 1] = [
     ("proxy", 1),
 ];
 
-/// The folders of `crates/member/src`, from the lowest one. A module imports only from its own layer and from lower ones.
-const MEMBER_LAYERS: [&str; 6] = ["state", "pipeline", "requests", "jobs", "integrity", "start"];
+/// The layers of `crates/member/src`, from the lowest one. A module imports only from its own layer and from lower ones.
+/// Each module named `state` is in the lowest layer. For the others, the longest matching path decides.
+const MEMBER_LAYERS: [&str; 4] = [
+    "lifecycle network_thread spans auth cluster::older_members cluster::older_releases cluster::own_version cluster::report",
+    "raft apply peers store::flush store::watch_catch_up cluster::publish auth::root_user",
+    "cluster leases store",
+    "repair start",
+];
 
 /// The modules of a crate by their paths, such as `watch::hub`, with their sources. The root has an empty path.
 type Modules<'f> = BTreeMap<String, &'f str>;
@@ -35,7 +41,6 @@ pub(super) fn check(files: &[TextFile]) -> Vec<String> {
 
 /// Sentences about modules that are in no layer, or import from a higher one.
 fn upward_imports(modules: &Modules<'_>) -> Vec<String> {
-    let layer = |module: &str| MEMBER_LAYERS.iter().position(|layer| is_within(module, layer));
     let mut failures = Vec::new();
     for module in modules.keys().filter(|module| !module.is_empty()) {
         if layer(module).is_none() {
@@ -50,6 +55,16 @@ fn upward_imports(modules: &Modules<'_>) -> Vec<String> {
         );
     }
     failures
+}
+
+fn layer(module: &str) -> Option<usize> {
+    if module.split("::").any(|name| name == "state") {
+        return Some(0);
+    }
+    let layers = MEMBER_LAYERS.iter().enumerate();
+    let paths = layers.flat_map(|(layer, paths)| paths.split(' ').map(move |path| (layer, path)));
+    let matching = paths.filter(|(_, path)| is_within(module, path));
+    matching.max_by_key(|(_, path)| path.len()).map(|(layer, _)| layer)
 }
 
 fn refuse(name: &str, modules: &mut Modules<'_>) -> Option<String> {
@@ -232,11 +247,11 @@ mod tests {
     #[test]
     fn a_layer_of_the_member_imports_only_downwards() {
         let files = [
-            ("state/a.rs", "use crate::jobs::b::B;"),
+            ("state/a.rs", "use crate::repair::b::B;"),
             ("state/mod.rs", "mod a;"),
-            ("jobs/mod.rs", "mod b;"),
-            ("jobs/b.rs", ""),
-            ("jobs/c.rs", "use crate::state::a::A;"),
+            ("repair/mod.rs", "mod b;"),
+            ("repair/b.rs", ""),
+            ("repair/c.rs", "use crate::state::a::A;"),
             ("d.rs", ""),
         ];
         let failures =
@@ -245,7 +260,7 @@ mod tests {
             failures,
             [
                 "crates/member: d is in no layer",
-                "crates/member: state::a imports jobs::b from a higher layer"
+                "crates/member: state::a imports repair::b from a higher layer"
             ]
         );
     }

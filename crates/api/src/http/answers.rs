@@ -38,7 +38,7 @@ pub(super) fn version(shared: &Api) -> String {
 
 /// The body of `/version` at a peer URL.
 pub(super) fn version_for_peers(shared: &Api) -> String {
-    versions(shared, &etched_member::state::own_version::for_peers(shared))
+    versions(shared, &etched_member::cluster::own_version::for_peers(shared))
 }
 
 fn versions(shared: &Api, server: &str) -> String {

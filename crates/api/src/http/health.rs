@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etched_member::state::lifecycle::Impairment;
+use etched_member::lifecycle::Impairment;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use etched_exposition::Family;
-use etched_member::state::repair::repair_state::{metrics, render_free_space};
+use etched_member::repair::state::repair_state::{metrics, render_free_space};
 
 use crate::state::Api;
 

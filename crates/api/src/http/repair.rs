@@ -1,4 +1,4 @@
-//! Answers the requests of [`etched_member::state::repair::protocol`] at the peer port.
+//! Answers the requests of [`etched_member::repair::state::protocol`] at the peer port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use etched_member::integrity::repair::donor::Rows;
-use etched_member::integrity::repair::serve::{Answer, answer};
+use etched_member::repair::running::donor::Rows;
+use etched_member::repair::running::serve::{Answer, answer};
+use etched_member::repair::state::protocol::MARK;
+use etched_member::repair::state::refusal::Refusal;
 use etched_member::state::member::MemberState;
-use etched_member::state::repair::protocol::MARK;
-use etched_member::state::repair::refusal::Refusal;
 use http::{HeaderValue, Response, StatusCode};
 use tokio::sync::mpsc;
 use tonic::Status;

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use etched_apply::answer::Answer;
 use etched_apply::error::Error;
-use etched_member::integrity::corruption::PEER_HASHES_MAX;
+use etched_member::repair::corruption::PEER_HASHES_MAX;
 use etched_member::state::member::MemberState;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};

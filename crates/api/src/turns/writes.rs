@@ -21,8 +21,8 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_authentication::HasCredentials;
 use etched_budgets::Budgets;
+use etched_member::network_thread::deadlines::{Elapsed, within};
 use etched_member::state::member::MemberState;
-use etched_member::state::network_thread::deadlines::{Elapsed, within};
 use tokio::time::Instant;
 
 use super::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
-use etched_member::state::network_thread::deadlines;
+use etched_member::network_thread::deadlines;
 use etched_proto::as_go::{self, Malformed};
 use etched_proto::schema::Schema;
 use http::{Request, Response};

@@ -8,8 +8,8 @@ use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_cluster::peer_urls;
-use etched_member::integrity::repair::promote;
-use etched_member::requests::member_changes;
+use etched_member::cluster::member_changes;
+use etched_member::repair::running::promote;
 use etched_proto::etcdserverpb as pb;
 use tonic::Status;
 

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_member::state::lifecycle::{Impairment, Phase};
+use etched_member::lifecycle::{Impairment, Phase};
 use http::{Request, Response};
 use tokio::sync::{mpsc, watch};
 use tonic::Status;

@@ -9,7 +9,7 @@ use etched_apply::quota;
 use etched_apply::raft_request::Field;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
-use etched_member::requests::leader;
+use etched_member::cluster::leader;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tonic::Status;

@@ -9,10 +9,10 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
-use etched_member::integrity::corruption::hash_in_turn;
-use etched_member::pipeline::flush::defragment;
-use etched_member::pipeline::peers;
-use etched_member::requests::downgrade;
+use etched_member::cluster::downgrade;
+use etched_member::peers;
+use etched_member::repair::corruption::hash_in_turn;
+use etched_member::store::flush::defragment;
 use etched_proto::etcdserverpb as pb;
 use tonic::Status;
 

@@ -11,7 +11,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
-use etched_member::state::spans;
+use etched_member::spans;
 use etched_mvcc::{Chunk, FIRST_CHUNK_KEYS, RangeStream, check};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::raw::{RangeReply, Wire};

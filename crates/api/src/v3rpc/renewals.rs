@@ -3,7 +3,7 @@
 //! ```text
 //! requests that are there ──> batch ──> Renewals ──> answers
 //! ```
-//! The stream goes on reading while earlier renewals wait. [`etched_member::requests::leases`] has the rest.
+//! The stream goes on reading while earlier renewals wait. [`etched_member::leases`] has the rest.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
@@ -14,8 +14,8 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
-use etched_member::requests::leases::stream::{Renewals, Renewed};
-use etched_member::state::spans;
+use etched_member::leases::stream::{Renewals, Renewed};
+use etched_member::spans;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;

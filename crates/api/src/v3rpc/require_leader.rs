@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_member::state::lifecycle::{Impairment, Transition};
+use etched_member::lifecycle::{Impairment, Transition};
 use etched_member::state::member::MemberState;
 use http::Response;
 use tokio::sync::watch;

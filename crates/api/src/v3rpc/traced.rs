@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_member::state::spans;
+use etched_member::spans;
 use http::Response;
 use tonic::{Code, Status};
 

@@ -1,6 +1,5 @@
 //! Makes a running member of a data directory.
 
 pub mod bootstrap;
-pub mod standby;
 pub mod supervisor;
 pub mod tasks;

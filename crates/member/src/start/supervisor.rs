@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
-use super::standby::{self, Briefing, Start};
+use crate::lifecycle::{Cause, Failure, StopReason};
+use crate::peers::state::received_snapshots::ReceivedSnapshots;
+use crate::repair::standby::{self, Briefing, Start};
+use crate::repair::state::damage::Finding;
+use crate::repair::state::files::RepairFiles;
+use crate::repair::state::ticket::JoinSecret;
 use crate::state::clock;
 use crate::state::config::Config;
-use crate::state::lifecycle::{Cause, Failure, StopReason};
 use crate::state::member::MemberState;
-use crate::state::peers::received_snapshots::ReceivedSnapshots;
-use crate::state::repair::damage::Finding;
-use crate::state::repair::files::RepairFiles;
-use crate::state::repair::ticket::JoinSecret;
 
 /// After a failure for lack of space, the member waits so long before each start. The pause doubles up to the second value.
 const SPACE_PAUSE: Duration = Duration::from_millis(250);

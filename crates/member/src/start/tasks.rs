@@ -6,14 +6,16 @@ use etched_wal::disk::Disk;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
-use crate::integrity::corruption;
-use crate::integrity::repair::{compare, full_member, monitor, promote};
-use crate::jobs::{auto_compaction, upkeep, version_monitor};
-use crate::pipeline::flush::defragment;
-use crate::pipeline::publish;
-use crate::requests::proposer::Proposer;
+use crate::cluster::proposer::Proposer;
+use crate::cluster::publish;
+use crate::cluster::version_monitor;
+use crate::repair::corruption;
+use crate::repair::running::{compare, full_member, monitor, promote};
+use crate::repair::state::files::RepairFiles;
 use crate::state::member::MemberState;
-use crate::state::repair::files::RepairFiles;
+use crate::store::auto_compaction;
+use crate::store::flush::defragment;
+use crate::store::upkeep;
 
 /// Starts the tasks on one network thread. They run until `stop` is true.
 pub fn spawn<D: Disk>(

@@ -12,17 +12,17 @@ use etched_cluster::member::Member;
 use etched_transport::{Recipient, Transport};
 use tokio::sync::oneshot;
 
+use crate::lifecycle::{Cause, Failure};
+use crate::network_thread;
+use crate::peers::state::ask::PeerClient;
+use crate::raft::state::event::{Event, Waiter};
+use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::repair::state::files::PastRepair;
+use crate::repair::state::history::History;
+use crate::repair::state::protocol::Caller;
+use crate::spans::Tracer;
 use crate::state::gate::Gate;
-use crate::state::lifecycle::{Cause, Failure};
 use crate::state::member::MemberState;
-use crate::state::network_thread;
-use crate::state::peers::ask::PeerClient;
-use crate::state::raft::event::{Event, Waiter};
-use crate::state::repair::damage::{Damage, Finding, Kind};
-use crate::state::repair::files::PastRepair;
-use crate::state::repair::history::History;
-use crate::state::repair::protocol::Caller;
-use crate::state::spans::Tracer;
 
 /// How far the log of a member is.
 #[derive(Debug, Clone, Copy)]

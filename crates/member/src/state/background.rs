@@ -10,8 +10,8 @@ use etched_apply::fatal::Fatal;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::raft::state::status::RaftStatus;
 use crate::state::clock;
-use crate::state::raft::status::RaftStatus;
 
 /// Stack size that is enough for the deepest nested transaction. Only the used part takes memory.
 pub const STACK_BYTES: usize = 8 << 20;

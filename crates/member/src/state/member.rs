@@ -28,21 +28,21 @@ use parking_lot::RwLock;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
+use crate::leases::state::Leases;
+use crate::lifecycle::{Lifecycle, Phase, StopReason, Transition};
+use crate::network_thread::deadlines::{Elapsed, within};
+use crate::network_thread::wakes::StreamWakers;
+use crate::network_thread::{self, Mailbox};
+use crate::peers::state::PeerHandles;
+use crate::peers::state::received_snapshots::ReceivedSnapshots;
+use crate::raft::state::event::{Event, Waiter};
+use crate::raft::state::handle::RaftHandle;
+use crate::repair::state::repair_state::RepairState;
+use crate::spans;
 use crate::state::clock;
 use crate::state::config::Config;
-use crate::state::disk_state::FileState;
-use crate::state::leases::Leases;
-use crate::state::lifecycle::{Lifecycle, Phase, StopReason, Transition};
-use crate::state::network_thread::deadlines::{Elapsed, within};
-use crate::state::network_thread::wakes::StreamWakers;
-use crate::state::network_thread::{self, Mailbox};
-use crate::state::peers::PeerHandles;
-use crate::state::peers::received_snapshots::ReceivedSnapshots;
-use crate::state::raft::event::{Event, Waiter};
-use crate::state::raft::handle::RaftHandle;
-use crate::state::repair::repair_state::RepairState;
-use crate::state::spans;
-use crate::state::store::Store;
+use crate::store::state::Store;
+use crate::store::state::disk_state::FileState;
 
 /// A read that its client cancels after this time counts as slow. etcd asks for the read index again then.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
@@ -63,7 +63,7 @@ impl<F: Fn()> Drop for OnCancel<F> {
 }
 
 /// What becomes of a request that is checked before its proposal.
-pub(super) enum Prepared {
+pub(crate) enum Prepared {
     /// With `has_guard`, the outcome needs [`MemberState::remove_guard`].
     Entry {
         data: Bytes,
@@ -363,7 +363,7 @@ impl MemberState {
 
     /// Chooses the error for a proposal without an outcome: leader failure, lost connection, no leader, or a plain
     /// timeout.
-    pub(super) fn timeout_error(&self, started: Instant) -> Error {
+    pub(crate) fn timeout_error(&self, started: Instant) -> Error {
         // See `RaftThread::end_wait_for_leader`.
         std::sync::atomic::fence(Ordering::SeqCst);
         let led_since = Duration::from_nanos(self.raft.status.led_since.load(Ordering::Acquire));
@@ -503,7 +503,7 @@ impl MemberState {
         self.store.sizes()
     }
 
-    /// Raises alarm NOSPACE, unless `integrity::repair::full_member` first asks the other members.
+    /// Raises alarm NOSPACE, unless `repair::running::full_member` first asks the other members.
     pub(crate) fn report_full_disk(&self) {
         let disk = &self.store.disk;
         disk.found_full.notify_one();

@@ -9,13 +9,13 @@ use tokio::task::spawn_local;
 use super::lines;
 use super::others::assert_has;
 use super::running::{Running, caller, pass, with_member};
-use crate::integrity::repair::compare;
-use crate::state::gate::Gate::SelfRepair;
-use crate::state::lifecycle::Transition;
-use crate::state::repair::damage::{Damage, Finding, Kind};
-use crate::state::repair::protocol::{
+use crate::lifecycle::Transition;
+use crate::repair::running::compare;
+use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::repair::state::protocol::{
     Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash, StoreHashRequest,
 };
+use crate::state::gate::Gate::SelfRepair;
 
 impl Running {
     async fn put(&self) -> i64 {

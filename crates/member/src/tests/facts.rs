@@ -6,18 +6,18 @@ use http::Response;
 
 use super::others::{CLUSTER, Others, assert_has, history, member, removal, urls, view};
 use super::running::{caller, pass};
+use crate::peers::state::ask::{CLUSTER_ID, PeerClient};
+use crate::repair::state::callers::Callers;
+use crate::repair::state::damage::Kind;
+use crate::repair::state::files::{PastRepair, Peers};
+use crate::repair::state::forks::Forks;
+use crate::repair::state::history::History;
+use crate::repair::state::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
+use crate::repair::state::removals::Removal;
+use crate::repair::state::repair_state::{RepairState, metrics};
+use crate::repair::state::survey::Survey;
+use crate::repair::state::ticket::{self, JoinSecret};
 use crate::state::clock;
-use crate::state::peers::ask::{CLUSTER_ID, PeerClient};
-use crate::state::repair::callers::Callers;
-use crate::state::repair::damage::Kind;
-use crate::state::repair::files::{PastRepair, Peers};
-use crate::state::repair::forks::Forks;
-use crate::state::repair::history::History;
-use crate::state::repair::protocol::{ClusterView, STATUS, Standby, Status, StatusRequest};
-use crate::state::repair::removals::Removal;
-use crate::state::repair::repair_state::{RepairState, metrics};
-use crate::state::repair::survey::Survey;
-use crate::state::repair::ticket::{self, JoinSecret};
 
 fn survey(view: ClusterView) -> Survey {
     Survey(vec![(urls(view.member_id), Ok(Status::Running(view)))])

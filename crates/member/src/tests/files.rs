@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 use super::others::damage;
 use super::stopped::{OLD_STORE, Stopped};
-use crate::state::repair::damage::{Damage, Kind};
-use crate::state::repair::files::{Peers, RepairFiles};
+use crate::repair::state::damage::{Damage, Kind};
+use crate::repair::state::files::{Peers, RepairFiles};
 
 #[test]
 fn only_errors_that_prove_damage_cause_a_repair() {

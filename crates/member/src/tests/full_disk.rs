@@ -8,10 +8,10 @@ use etched_proto::etcdserverpb::AlarmType;
 use super::others::{CLUSTER, assert_has, member, view};
 use super::running::{Running, caller, pass, with_member};
 use super::stopped::Stopped;
-use crate::integrity::repair::full_member;
+use crate::repair::running::full_member;
+use crate::repair::state::damage::{Finding, FullDisk};
+use crate::repair::state::protocol::{ClusterView, STATUS, Status, StatusRequest};
 use crate::state::gate::Gate::{AutoDisarm, SelfRepair};
-use crate::state::repair::damage::{Finding, FullDisk};
-use crate::state::repair::protocol::{ClusterView, STATUS, Status, StatusRequest};
 
 fn short(id: u64) -> ClusterView {
     ClusterView { has_little_space: true, ..view(id) }

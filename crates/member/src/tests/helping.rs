@@ -9,16 +9,16 @@ use tokio::task::spawn_local;
 
 use super::others::{history, removal, urls, view};
 use super::running::{Running, SECRET, caller, pass, with_member};
-use crate::integrity::repair::serve::{self, Answer};
-use crate::integrity::repair::{join, promote};
-use crate::state::gate::Gate::{AutoJoin, SelfRepair};
-use crate::state::lifecycle::Transition;
-use crate::state::repair::protocol::{
+use crate::lifecycle::Transition;
+use crate::repair::running::serve::{self, Answer};
+use crate::repair::running::{join, promote};
+use crate::repair::state::protocol::{
     self, Caller, ClusterView, JOIN, JoinRequest, Joined, PROMOTE, ROLLING_HASH, STATUS, STORE,
     STORE_HASH, Standby, Status, StatusRequest, StoreRequest,
 };
-use crate::state::repair::refusal::Refusal;
-use crate::state::repair::ticket::{JoinSecret, Ticket};
+use crate::repair::state::refusal::Refusal;
+use crate::repair::state::ticket::{JoinSecret, Ticket};
+use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 /// The status of a damaged process that has sent this ticket to the member `helper`.
 fn standby(ticket: Option<Ticket>, helper: u64) -> Standby {

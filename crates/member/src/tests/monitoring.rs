@@ -8,12 +8,12 @@ use tokio::task::spawn_local;
 use super::lines;
 use super::others::{config, history, removal, urls, view};
 use super::running::{Running, pass, with_config, with_member};
-use crate::integrity::repair::monitor;
-use crate::start::standby::was_replaced;
+use crate::repair::running::monitor;
+use crate::repair::standby::was_replaced;
+use crate::repair::state::history::{EMPTY, UNRECORDED};
+use crate::repair::state::protocol::{ClusterView, STATUS};
 use crate::state::config::Config;
 use crate::state::gate::Gate::{AutoJoin, SelfRepair};
-use crate::state::repair::history::{EMPTY, UNRECORDED};
-use crate::state::repair::protocol::{ClusterView, STATUS};
 
 impl Running {
     async fn monitor(&self) {

@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
+use crate::peers::state::calls::{Calls, Pending, Pieces};
+use crate::repair::state::damage::{Damage, Kind};
+use crate::repair::state::history::History;
+use crate::repair::state::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
+use crate::repair::state::removals::{Removal, Replaced};
 use crate::state::config::{Config, Feature};
 use crate::state::gate::Gate;
-use crate::state::peers::calls::{Calls, Pending, Pieces};
-use crate::state::repair::damage::{Damage, Kind};
-use crate::state::repair::history::History;
-use crate::state::repair::protocol::{ClusterView, JOIN, STATUS, Standby, Status};
-use crate::state::repair::removals::{Removal, Replaced};
 
 pub(super) const CLUSTER: u64 = 9;
 

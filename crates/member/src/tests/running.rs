@@ -14,20 +14,20 @@ use tokio::task::LocalSet;
 use tokio::time::sleep;
 
 use super::others::{self, Others, config, member};
-use crate::integrity::repair::serve::{self, Answer};
-use crate::pipeline::raft::stepped::{SteppedMember, Thread};
+use crate::lifecycle::Transition;
+use crate::network_thread;
+use crate::peers::state::ask::PeerClient;
+use crate::raft::stepped::{SteppedMember, Thread};
+use crate::repair::running::serve::{self, Answer};
+use crate::repair::state::files::RepairFiles;
+use crate::repair::state::protocol::{Caller, ClusterView};
+use crate::repair::state::refusal::Refusal;
+use crate::repair::state::ticket::JoinSecret;
 use crate::start::bootstrap::Process;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
-use crate::state::lifecycle::Transition;
 use crate::state::member::MemberState;
-use crate::state::network_thread;
-use crate::state::peers::ask::PeerClient;
-use crate::state::repair::files::RepairFiles;
-use crate::state::repair::protocol::{Caller, ClusterView};
-use crate::state::repair::refusal::Refusal;
-use crate::state::repair::ticket::JoinSecret;
 
 pub(super) const SECRET: &[u8] = b"secret";
 

@@ -12,16 +12,16 @@ use super::lines;
 use super::others::{CLUSTER, assert_has, damage, history, removal, urls, view};
 use super::running::caller;
 use super::stopped::{OLD_STORE, Stopped, mark};
-use crate::integrity::repair::store::OwnLog;
-use crate::start::bootstrap::initial_cluster::InitialCluster;
-use crate::start::standby::{Start, advice, can_wait};
-use crate::state::gate::Gate::{AutoJoin, SelfRepair};
-use crate::state::raft::lost_entries::Loss;
-use crate::state::repair::damage::{Finding, Kind};
-use crate::state::repair::files::RepairFiles;
-use crate::state::repair::protocol::{
+use crate::raft::state::lost_entries::Loss;
+use crate::repair::running::store::OwnLog;
+use crate::repair::standby::{Start, advice, can_wait};
+use crate::repair::state::damage::{Finding, Kind};
+use crate::repair::state::files::RepairFiles;
+use crate::repair::state::protocol::{
     ClusterView, JOIN, JoinRequest, Joined, STATUS, STORE, Standby, Status,
 };
+use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::state::gate::Gate::{AutoJoin, SelfRepair};
 
 const NO_HELP: &str = "no quorum that can help";
 const HOPELESS: &str = "No other member can repair this one";

@@ -18,14 +18,14 @@ use http::Response;
 use prost::Message as _;
 
 use super::others::{CLUSTER, Others, config, damage, history, member, urls};
-use crate::start::standby::{Machine, Pages, Start};
+use crate::peers::state::ask::PeerClient;
+use crate::repair::standby::{Machine, Pages, Start};
+use crate::repair::state::damage::{Finding, Kind};
+use crate::repair::state::files::{Peers, RepairFiles};
+use crate::repair::state::protocol::{self, MARK, STORE};
 use crate::state::clock;
 use crate::state::config::{Config, wal_options};
 use crate::state::gate::Gate;
-use crate::state::peers::ask::PeerClient;
-use crate::state::repair::damage::{Finding, Kind};
-use crate::state::repair::files::{Peers, RepairFiles};
-use crate::state::repair::protocol::{self, MARK, STORE};
 
 pub(super) const OLD_STORE: &[u8] = b"the old store";
 

@@ -1,4 +1,4 @@
-//! Gives a member in standby its ports, its threads and its connections. [`etched_member::start::standby`] has the rules.
+//! Gives a member in standby its ports, its threads and its connections. [`etched_member::repair::standby`] has the rules.
 
 mod standby;
 
@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use etched_datadir::error::StartError;
 use etched_datadir::load::OpenedFile;
-use etched_member::start::standby::{Briefing, Machine, Pages, Start};
+use etched_member::peers::state::ask::PeerClient;
+use etched_member::repair::standby::{Briefing, Machine, Pages, Start};
 use etched_member::state::config::Config;
-use etched_member::state::peers::ask::PeerClient;
 use etched_storage::{Options, Storage};
 use etched_wal::disk::RealDisk;
 use tokio::task::LocalSet;

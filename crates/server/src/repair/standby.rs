@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use etched_api::http::PortKind;
 use etched_datadir::error::StartError;
-use etched_member::start::standby::Pages;
+use etched_member::repair::standby::Pages;
+use etched_member::repair::state::protocol::STATUS;
 use etched_member::state::config::Config;
-use etched_member::state::repair::protocol::STATUS;
 use etched_net::grpc::Body;
 use http::{Response, StatusCode};
 use hyper::server::conn::http1;

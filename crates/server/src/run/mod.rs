@@ -15,27 +15,29 @@ use etched_audit::Audit;
 use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
-use etched_member::pipeline::peers::Links;
-use etched_member::pipeline::{publish, root_user, watch_catch_up};
+use etched_member::auth::root_user;
+use etched_member::cluster::publish;
+use etched_member::lifecycle::{
+    Cause, Failure, Impairment, Lifecycle, Phase, StopReason, Transition,
+};
+use etched_member::network_thread;
+use etched_member::peers::Links;
+use etched_member::peers::state::ask::PeerClient;
+use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
+use etched_member::raft::state::event::Event;
+use etched_member::repair::standby::{self, Briefing};
+use etched_member::repair::state::damage::{Damage, Finding};
+use etched_member::repair::state::files::RepairFiles;
+use etched_member::repair::state::ticket::JoinSecret;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
 use etched_member::start::bootstrap::{self, MemberParts};
-use etched_member::start::standby::{self, Briefing};
 use etched_member::start::supervisor::Exit;
 use etched_member::start::tasks;
 use etched_member::state::config::Config;
-use etched_member::state::lifecycle::{
-    Cause, Failure, Impairment, Lifecycle, Phase, StopReason, Transition,
-};
 use etched_member::state::member::MemberState;
-use etched_member::state::network_thread;
-use etched_member::state::peers::ask::PeerClient;
-use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
-use etched_member::state::raft::event::Event;
-use etched_member::state::repair::damage::{Damage, Finding};
-use etched_member::state::repair::files::RepairFiles;
-use etched_member::state::repair::ticket::JoinSecret;
+use etched_member::store::watch_catch_up;
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
@@ -311,7 +313,7 @@ pub(crate) fn start_on<D: Disk>(
     let shared = Arc::clone(&booted.shared);
     first.block_on(standby::check_opened(&booted, &survey, initialized))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
-    etched_member::pipeline::peers::connect(&shared, &remotes)?;
+    etched_member::peers::connect(&shared, &remotes)?;
     let flusher = booted.flusher.take().expect("taken once");
     let flusher = spawn_vital("flusher", &shared, move |_| flusher.run());
     if let Err(failure) = booted.raft_thread.start() {
@@ -408,7 +410,7 @@ impl Running {
         {
             return;
         }
-        let Some(to) = etched_member::pipeline::peers::longest_connected(shared) else { return };
+        let Some(to) = etched_member::peers::longest_connected(shared) else { return };
         let deadline = Instant::now() + shared.config.request_timeout();
         shared.tell_raft(Event::Resign(to));
         while [0, shared.member_id].contains(&shared.leader()) {
@@ -532,7 +534,7 @@ fn spawn_peers(
     spawn("peers", move || {
         let (local, shared) = (LocalSet::new(), api.member());
         network_thread::enter::enter(&local, shared, number);
-        local.spawn_local(etched_member::requests::leases::pulse::run(Arc::clone(shared), number));
+        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
         let (sender, receiver) = mpsc::unbounded_channel();
         spawn_accept(&local, bound, &[sender], &stopped);
         local.block_on(&runtime, serve_connections(api, receiver, stopped));
@@ -563,10 +565,7 @@ fn spawn_network<D: Disk>(
         handles.push(spawn(&format!("network-{number}"), move || {
             let (local, shared) = (LocalSet::new(), api.member());
             network_thread::enter::enter(&local, shared, number);
-            local.spawn_local(etched_member::requests::leases::pulse::run(
-                Arc::clone(shared),
-                number,
-            ));
+            local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
             if let Some((bound, senders, disk)) = accepting {
                 let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
                 local.spawn_local(async move {

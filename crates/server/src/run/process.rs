@@ -9,14 +9,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
+use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
+use etched_member::repair::standby::{self, Briefing, Start};
+use etched_member::repair::state::damage::{Damage, Finding, Kind};
+use etched_member::repair::state::files::RepairFiles;
 use etched_member::start::bootstrap::MemberParts;
-use etched_member::start::standby::{self, Briefing, Start};
 use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
-use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
-use etched_member::state::repair::damage::{Damage, Finding, Kind};
-use etched_member::state::repair::files::RepairFiles;
 use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use etched_member::spans::Tracer;
 use etched_member::state::config::TracingConfig;
-use etched_member::state::spans::Tracer;
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::{
     RetryPolicy, SpanExporter as OtlpExporter, WithExportConfig, WithTonicConfig,

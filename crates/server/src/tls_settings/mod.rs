@@ -10,7 +10,7 @@ use std::time::Duration;
 use etched_api::http::PortKind;
 use etched_api::state::Certificates;
 use etched_datadir::error::StartError;
-use etched_member::pipeline::peers::local_address::local_address;
+use etched_member::peers::local_address::local_address;
 use etched_member::state::config::Config;
 use etched_transport::{ClientTls, Dialer};
 

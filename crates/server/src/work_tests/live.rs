@@ -52,7 +52,7 @@ impl Live {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a runtime");
         let local = LocalSet::new();
-        etched_member::state::network_thread::enter::enter(&local, &member.shared, 0);
+        etched_member::network_thread::enter::enter(&local, &member.shared, 0);
         let (own, other) = UnixStream::pair().expect("two sockets");
         for socket in [&own, &other] {
             socket.set_nonblocking(true).expect("a socket");

@@ -10,15 +10,15 @@ use std::time::Duration;
 use etched_api::state::Api;
 use etched_apply::raft_request::{self, Field};
 use etched_authentication::TokenProvider;
-use etched_member::pipeline::flush::Flusher;
-use etched_member::pipeline::raft::RaftThread;
+use etched_member::peers::state::ask::PeerClient;
+use etched_member::raft::RaftThread;
+use etched_member::raft::state::event::Event;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::start::bootstrap::open_storage::OpenedStorage;
 use etched_member::start::bootstrap::{MemberParts, Process, boot};
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
-use etched_member::state::peers::ask::PeerClient;
-use etched_member::state::raft::event::Event;
+use etched_member::store::flush::Flusher;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::{SimDisk, SimMedium};
 use etched_storage::Storage;
@@ -173,7 +173,7 @@ pub(crate) fn with_member<T>(work: impl AsyncFnOnce(&mut Member, &mut Client) ->
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
     let local = LocalSet::new();
-    etched_member::state::network_thread::enter::enter(&local, &member.shared, 0);
+    etched_member::network_thread::enter::enter(&local, &member.shared, 0);
     let (own, other) = UnixStream::pair().expect("two sockets");
     for socket in [&own, &other] {
         socket.set_nonblocking(true).expect("a socket");

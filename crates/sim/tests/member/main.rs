@@ -15,11 +15,11 @@ use etched_authentication::{Credentials, NoCredentials};
 use etched_cluster::member::Member;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
+use etched_member::peers::state::received_snapshots::ReceivedSnapshots;
+use etched_member::raft::state::event::{Event, Waiter};
 use etched_member::start::bootstrap::MemberParts;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
-use etched_member::state::peers::received_snapshots::ReceivedSnapshots;
-use etched_member::state::raft::event::{Event, Waiter};
 use etched_member::testing::{self, config, propose, with_member};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
@@ -96,12 +96,12 @@ async fn write_concurrently(
     rng: &mut Rng,
     done: &mut Acknowledged,
     copies: &mut Vec<
-        tokio::task::JoinHandle<Result<(), etched_member::pipeline::flush::defragment::Error>>,
+        tokio::task::JoinHandle<Result<(), etched_member::store::flush::defragment::Error>>,
     >,
 ) {
     for number in 0..120 {
         if number % 40 == 30 {
-            let copy = etched_member::pipeline::flush::defragment::run(Arc::clone(shared));
+            let copy = etched_member::store::flush::defragment::run(Arc::clone(shared));
             copies.push(tokio::task::spawn_local(copy));
         }
         let revision = shared.reader.current_revision();
@@ -316,7 +316,7 @@ fn a_defragmented_file_is_not_ahead_of_the_commit_index_in_the_log() {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         propose(&shared, Field::Put, &put).await.expect("the disk works");
         shared.internals().flush.commit_now().await.expect("the flusher writes all");
-        etched_member::pipeline::flush::defragment::run(Arc::clone(&shared))
+        etched_member::store::flush::defragment::run(Arc::clone(&shared))
             .await
             .expect("there is room");
         disk.crash_after(0);
@@ -397,7 +397,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
     let raft_thread = std::thread::spawn(move || raft_thread.run());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let local = LocalSet::new();
-    etched_member::state::network_thread::enter::enter(&local, &shared, 0);
+    etched_member::network_thread::enter::enter(&local, &shared, 0);
     local.block_on(&runtime.expect("a runtime without network"), async {
         let put = |length: usize| {
             let (key, value) = ("k".into(), vec![b'v'; length].into());
@@ -405,7 +405,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         };
         let large = put(1 << 20);
         while shared.reader.memory_bytes()
-            < etched_member::state::flush_queue::MEMORY_TABLE_BYTES_MAX
+            < etched_member::store::state::flush_queue::MEMORY_TABLE_BYTES_MAX
         {
             shared.propose(NoCredentials, Field::Put, &large).await.expect("there is memory");
         }

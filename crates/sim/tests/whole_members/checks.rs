@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_consensus::{Entry, EntryKind};
-use etched_member::pipeline::raft::stepped::Journal;
+use etched_member::raft::stepped::Journal;
 use etched_mvcc::{KvHash, Record, Revision};
 use etched_proto::etcdserverpb::InternalRaftRequest;
 use etched_proto::mvccpb::{Event, KeyValue, event::EventType};

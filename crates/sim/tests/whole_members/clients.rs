@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
 use etched_consensus::ConfChange;
-use etched_member::requests::leases::stream::Renewals;
-use etched_member::state::raft::event::{Event, Waiter};
+use etched_member::leases::stream::Renewals;
+use etched_member::raft::state::event::{Event, Waiter};
 use tokio::sync::oneshot;
 
 use crate::host::Running;

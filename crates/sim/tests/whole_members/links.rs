@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_member::pipeline::peers::send_snapshot::announced_mark;
-use etched_member::requests::leases::forward;
-use etched_member::state::peers::calls::{Calls, Pending, Pieces};
-use etched_member::state::peers::network::Network;
-use etched_member::state::raft::event::Event;
+use etched_member::leases::forward;
+use etched_member::peers::send_snapshot::announced_mark;
+use etched_member::peers::state::calls::{Calls, Pending, Pieces};
+use etched_member::peers::state::network::Network;
+use etched_member::raft::state::event::Event;
 use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseKeepAliveRequest};
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::network::Packet;

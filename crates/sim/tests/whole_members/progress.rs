@@ -15,7 +15,7 @@ use etched_apply::raft_request::Field;
 use etched_authentication::NoCredentials;
 use etched_consensus::DISK_STALL_MAX;
 use etched_fuzz::Rng;
-use etched_member::requests::leases::stream::Renewals;
+use etched_member::leases::stream::Renewals;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{self as pb, InternalRaftRequest};

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use etched_fuzz::Rng;
-use etched_member::integrity::repair::store::{OwnLog, Replacement};
-use etched_member::pipeline::peers::send_snapshot;
-use etched_member::state::repair::damage::{Damage, Kind};
-use etched_member::state::repair::files::RepairFiles;
+use etched_member::peers::send_snapshot;
+use etched_member::repair::running::store::{OwnLog, Replacement};
+use etched_member::repair::state::damage::{Damage, Kind};
+use etched_member::repair::state::files::RepairFiles;
 use etched_sim::Loss;
 
 use crate::cluster::Cluster;

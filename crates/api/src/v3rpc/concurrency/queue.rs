@@ -12,7 +12,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_member::state::spans;
+use etched_member::spans;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use tokio::sync::oneshot;

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use etched_apply::error::Error;
-use etched_member::state::network_thread;
+use etched_member::network_thread;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
 use etched_proto::raw::WatchReply;

@@ -35,33 +35,33 @@ use etched_watch::{CatchUp, Hub};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
-use crate::integrity::corruption::PEER_HASHES_MAX;
-use crate::pipeline::flush::Flusher;
-use crate::pipeline::peers::Links;
-use crate::pipeline::raft::RaftThread;
-use crate::pipeline::raft::log::Log;
+use crate::leases::state::Leases;
+use crate::lifecycle::Lifecycle;
+use crate::network_thread::wakes::StreamWakers;
+use crate::peers::Links;
+use crate::peers::state::PeerHandles;
+use crate::peers::state::ask::PeerClient;
+use crate::peers::state::network::NoNetwork;
+use crate::raft::RaftThread;
+use crate::raft::log::Log;
+use crate::raft::state::handle::RaftHandle;
+use crate::raft::state::lost_entries;
+use crate::repair::corruption::PEER_HASHES_MAX;
+use crate::repair::state::files::{Peers, RepairFiles};
+use crate::repair::state::history::{EMPTY, FIRST_TERM};
+use crate::repair::state::protocol::Caller;
+use crate::repair::state::repair_state::RepairState;
+use crate::repair::state::ticket::JoinSecret;
+use crate::spans::Tracer;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::OpenedStorage;
 use crate::state::config::{Config, wal_options};
-use crate::state::file_sizes::FileSizes;
 use crate::state::gate::Gate;
-use crate::state::leases::Leases;
-use crate::state::lifecycle::Lifecycle;
 use crate::state::member::MemberState;
-use crate::state::network_thread::wakes::StreamWakers;
-use crate::state::peers::PeerHandles;
-use crate::state::peers::ask::PeerClient;
-use crate::state::peers::network::NoNetwork;
-use crate::state::raft::handle::RaftHandle;
-use crate::state::raft::lost_entries;
-use crate::state::repair::files::{Peers, RepairFiles};
-use crate::state::repair::history::{EMPTY, FIRST_TERM};
-use crate::state::repair::protocol::Caller;
-use crate::state::repair::repair_state::RepairState;
-use crate::state::repair::ticket::JoinSecret;
 use crate::state::request_id::IdGenerator;
-use crate::state::spans::Tracer;
-use crate::state::store::Store;
+use crate::store::flush::Flusher;
+use crate::store::state::Store;
+use crate::store::state::file_sizes::FileSizes;
 
 /// The parts of a member that is about to run. Each of them gets its own thread.
 pub struct MemberParts<D: Disk> {
@@ -567,9 +567,7 @@ mod tests {
                 propose(&shared, Field::Put, &put).await.expect("a working disk");
             }
             shared.store.flush.commit_now().await.expect("the flusher writes all");
-            crate::pipeline::flush::defragment::run(Arc::clone(&shared))
-                .await
-                .expect("there is room");
+            crate::store::flush::defragment::run(Arc::clone(&shared)).await.expect("there is room");
             disk.crash_after(0);
         });
         disk.restart(Loss::Unsynced);

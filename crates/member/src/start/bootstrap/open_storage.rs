@@ -14,9 +14,9 @@ use etched_mvcc::IndexLoader;
 use etched_storage::{FORMAT_VERSION, OpenedState, Storage};
 use etched_wal::disk::Disk;
 
-use crate::pipeline::peers::receive_snapshot;
+use crate::peers::receive_snapshot;
+use crate::peers::state::received_snapshots::ReceivedSnapshots;
 use crate::state::config::Config;
-use crate::state::peers::received_snapshots::ReceivedSnapshots;
 
 /// The store's file, opened.
 pub struct OpenedStorage {

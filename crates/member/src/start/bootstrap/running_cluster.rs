@@ -13,11 +13,11 @@ use etched_cluster::version::{self, Version};
 use etched_datadir::error::StartError;
 use tokio::task::JoinSet;
 
-use crate::jobs::peer_versions::{downgrade_enabled, versions_of};
+use crate::cluster::older_releases::{self, Situation, UnsafeRelease};
+use crate::cluster::peer_versions::{downgrade_enabled, versions_of};
+use crate::peers::state::ask::{PeerClient, PeerRequest, PeerResponse};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, urls_of_others};
 use crate::state::config::Config;
-use crate::state::older_releases::{self, Situation, UnsafeRelease};
-use crate::state::peers::ask::{PeerClient, PeerRequest, PeerResponse};
 
 /// Timeout for a member's answer with the members of its cluster, as in etcd.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);

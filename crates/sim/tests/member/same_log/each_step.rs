@@ -1,10 +1,10 @@
 //! A crash at each step of a compaction. `received_snapshot.rs` does the same for a received snapshot, and the tests of
-//! [`defragment`](etched_member::pipeline::flush::defragment) do it for a copy of the store's file.
+//! [`defragment`](etched_member::store::flush::defragment) do it for a copy of the store's file.
 
 use bytes::Bytes;
 use etched_apply::raft_request::{self, Field};
 use etched_consensus::Entry;
-use etched_member::pipeline::raft::stepped::Error;
+use etched_member::raft::stepped::Error;
 use etched_member::state::config::Config;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::{Loss, SimDisk};

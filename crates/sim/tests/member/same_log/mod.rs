@@ -4,12 +4,12 @@
 //! Entries ──> Leader ── appends, snapshots ──> Followers, each with a fate of its own ──> Facts, equal at equal index
 //! ```
 //! One seed decides everything, so that it gives the same run again: followers are moved by hand, see
-//! [`stepped`](etched_member::pipeline::raft::stepped). What the entries do is not judged here; `compat-tests/peer` asks an etcd.
+//! [`stepped`](etched_member::raft::stepped). What the entries do is not judged here; `compat-tests/peer` asks an etcd.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use etched_fuzz::Rng;
-use etched_member::pipeline::raft::stepped;
+use etched_member::raft::stepped;
 use etched_sim::SimDisk;
 
 mod each_step;

@@ -11,7 +11,7 @@ mod site;
 
 use std::time::Duration;
 
-use etched_member::state::network_thread::deadlines;
+use etched_member::network_thread::deadlines;
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::cluster::with_clock;

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_fuzz::Rng;
-use etched_member::integrity::repair::promote;
-use etched_member::requests::member_changes;
+use etched_member::cluster::member_changes;
+use etched_member::peers::state::ask::PeerClient;
+use etched_member::repair::running::promote;
 use etched_member::state::clock;
 use etched_member::state::config::{Config, Feature};
 use etched_member::state::gate::Gate;
 use etched_member::state::member::MemberState;
-use etched_member::state::peers::ask::PeerClient;
 use etched_sim::{Loss, SimDisk};
 use etched_wal::disk::Disk as _;
 use tokio::sync::watch;

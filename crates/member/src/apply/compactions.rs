@@ -1,0 +1,125 @@
+//! The part of a compaction that follows its entry: its hash, and the removal of old history in slices.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use etched_apply::fatal::Fatal;
+
+use super::Apply;
+use crate::raft::state::event::{Event, Waiter};
+use crate::state::clock;
+
+/// Pause of a compaction while a reader reads below the compact revision, or while it waits for the flusher.
+const BLOCKED_SWEEP_PAUSE: Duration = Duration::from_millis(50);
+
+/// Compactions whose old records are not all removed yet.
+#[derive(Default)]
+pub(super) struct PendingCompactions {
+    /// When the present compaction began.
+    began: Option<Instant>,
+    /// The end of the pause after the last slice.
+    pub(super) paused_until: Option<Instant>,
+    /// Clients that wait until its records are gone.
+    waiters: Vec<Waiter>,
+    /// Clients whose compaction is swept. They are answered when its records are gone from the file.
+    swept_waiters: Vec<Waiter>,
+}
+
+impl PendingCompactions {
+    pub(super) fn take_swept(&mut self) -> Vec<Waiter> {
+        std::mem::take(&mut self.swept_waiters)
+    }
+}
+
+/// Time since `started`, in milliseconds.
+fn millis(started: Instant) -> f64 {
+    clock::since(started).as_secs_f64() * 1000.0
+}
+
+impl Apply {
+    /// Called when a compaction is applied. Returns its client, unless that one waits until the records are gone.
+    pub(super) fn begin_compaction(
+        &mut self,
+        began: Instant,
+        is_physical: bool,
+        waiter: Option<Waiter>,
+    ) -> Option<Waiter> {
+        self.compactions.began = Some(began);
+        self.shared.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
+        if !is_physical {
+            return waiter;
+        }
+        self.compactions.waiters.push(waiter?);
+        self.shared.raft.status.removals_awaited.fetch_add(1, Ordering::Relaxed);
+        None
+    }
+
+    /// Computes a compaction's hash on another thread, which reads the store while entries go on being applied.
+    pub(super) fn run_hash_job(&self, job: etched_mvcc::HashJob) {
+        let shared = Arc::clone(&self.shared);
+        let work = move || {
+            crate::state::background::lower_priority();
+            match job.run(&|| !shared.store.flush.is_stopping()) {
+                Ok(None) => {}
+                Ok(Some(hash)) => tracing::info!(
+                    hash = hash.hash,
+                    revision = hash.revision,
+                    "compact-revision" = hash.compact_revision,
+                    "storing new hash"
+                ),
+                Err(error) => shared.raft.inbox.push(Event::unreadable(error.to_string())),
+            }
+            shared.raft.inbox.push(Event::HashDone);
+        };
+        if let Err(error) = self.shared.lifecycle.threads.spawn("compact-hash", work) {
+            tracing::warn!(error = %error, "no hash of this compaction: cannot start a thread");
+        }
+    }
+
+    /// When the next slice of old history is due. None if no compaction is in progress.
+    pub(crate) fn next_sweep(&self) -> Option<Instant> {
+        let due = self.compactions.paused_until.unwrap_or(self.shared.lifecycle.started);
+        self.applier.is_sweeping().then_some(due)
+    }
+
+    /// Removes one slice of old history, if one is due.
+    pub(crate) fn sweep_if_due(&mut self) -> Result<(), Fatal> {
+        if self.next_sweep().is_some_and(|due| due <= clock::now()) { self.sweep() } else { Ok(()) }
+    }
+
+    /// Removes one slice of old history. The next one comes after a pause, so that requests are not delayed.
+    pub(crate) fn sweep(&mut self) -> Result<(), Fatal> {
+        let now = clock::now();
+        let pause = if !self.shared.store.flush.removes_enough() && self.sweep_slice() {
+            self.finish_batch()?;
+            self.shared.store.flush.sweeping.store(self.applier.is_sweeping(), Ordering::Release);
+            self.shared.config.compaction_pause
+        } else {
+            BLOCKED_SWEEP_PAUSE
+        };
+        self.compactions.paused_until = Some(now + pause);
+        Ok(())
+    }
+
+    /// Returns false while a reader still reads below the compact revision, or the file lacks the compaction.
+    fn sweep_slice(&mut self) -> bool {
+        let started = clock::now();
+        let limit = self.shared.store.flush.begin_sweep(self.shared.reader.compact_revision());
+        let Some(swept) = self.applier.sweep_to(limit, self.shared.config.compaction_batch) else {
+            return false;
+        };
+        let metrics = &self.shared.metrics;
+        metrics.compaction_pause.observe(millis(started));
+        metrics.compaction_keys.inc_by(swept.records as u64);
+        if let Some(finished) = swept.finished.filter(|_| !self.applier.is_sweeping()) {
+            let compactions = &mut self.compactions;
+            compactions.swept_waiters.append(&mut compactions.waiters);
+            if let Some(began) = compactions.began.take() {
+                metrics.compaction_total.observe(millis(began));
+            }
+            self.shared.mark_compacted(finished);
+        }
+        true
+    }
+}

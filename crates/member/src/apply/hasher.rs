@@ -1,0 +1,137 @@
+//! Makes the [rolling hashes](crate::repair::state::rolling) and the [history](crate::repair::state::history) while entries are applied.
+
+use etched_apply::answer::Answer;
+use etched_apply::error::Error;
+use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
+use etched_mvcc::{Record, Revision};
+
+use crate::repair::state::removals::Removal;
+use crate::repair::state::repair_state::RepairState;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+/// The part of apply that makes the hashes.
+#[derive(Debug)]
+pub(crate) struct Hasher {
+    is_on: bool,
+    /// The sum over the ids of all leases.
+    leases: u64,
+    /// The revision of users and roles; 0 while authentication is off.
+    users: u64,
+    /// The revision and the state after each entry of the present batch.
+    batch: Vec<(i64, [u32; 2])>,
+    /// The term of the last entry, and whether the history has a request of it.
+    term: (u64, bool),
+}
+
+impl Hasher {
+    /// The state is that after entry `applied`.
+    pub(crate) fn new(shared: &MemberState, applied: u64) -> Self {
+        let ids = shared.leases.lessor.lock().listing().ids();
+        let leases = ids.into_iter().fold(0, |sum: u64, id| sum.wrapping_add(mix(id as u64)));
+        let is_on = shared.config.has(Gate::SelfRepair);
+        let hasher =
+            Self { is_on, leases, users: users(shared), batch: Vec::new(), term: (0, false) };
+        shared
+            .repair
+            .hashes
+            .lock()
+            .restart_at(applied, hasher.state(shared.reader.current_revision()));
+        hasher
+    }
+
+    /// Follows the result of a request. `revoked` is the lease that it has asked to revoke.
+    pub(crate) fn answered(
+        &mut self,
+        shared: &MemberState,
+        answer: &Result<Answer, Error>,
+        revoked: i64,
+    ) {
+        match answer {
+            Ok(Answer::LeaseGranted { id, .. }) => {
+                self.leases = self.leases.wrapping_add(mix(*id as u64))
+            }
+            Ok(Answer::LeaseRevoked) => self.leases = self.leases.wrapping_sub(mix(revoked as u64)),
+            Ok(Answer::Auth(_)) => self.users = users(shared),
+            _ => {}
+        }
+    }
+
+    /// Called after each entry.
+    pub(crate) fn applied(&mut self, repair: &RepairState, entry: &Entry, revision: i64) {
+        self.batch.push((revision, self.state(revision)));
+        if self.term == (entry.term, true) {
+            return;
+        }
+        let is_request = entry.kind == EntryKind::Normal && !entry.data.is_empty();
+        let mut history = repair.history.lock();
+        history.note(entry.index - 1, self.term.0, None);
+        history.note(entry.index, entry.term, is_request.then(|| crc32c::crc32c(&entry.data)));
+        repair.forks.compare(&history);
+        self.term = (entry.term, is_request);
+        repair.changed.notify_one();
+    }
+
+    /// Called before a valid change of the members is applied.
+    pub(crate) fn changing_members(shared: &MemberState, index: u64, change: &ConfChange) {
+        // `--force-new-cluster` makes removals without an id. Those members are meant to join again.
+        if change.kind != ConfChangeKind::RemoveNode || change.id == 0 {
+            return;
+        }
+        let (member_id, replaced) = (change.node_id, serde_json::from_slice(&change.context).ok());
+        let peer_urls =
+            shared.cluster().members.get(&member_id).map(|member| member.peer_urls.clone());
+        let removal =
+            Removal { index, member_id, peer_urls: peer_urls.unwrap_or_default(), replaced };
+        shared.repair.forks.forget(member_id);
+        shared.repair.removals.lock().add(removal);
+        shared.repair.changed.notify_one();
+    }
+
+    /// Called with the new records of a batch that ends at `applied`.
+    pub(crate) fn finish_batch(
+        &mut self,
+        shared: &MemberState,
+        applied: u64,
+        mut records: &[(Revision, Record)],
+    ) {
+        shared.repair.history.lock().note(applied, self.term.0, None);
+        let has_others = self.is_on && shared.cluster.read().members.len() > 1;
+        let mut hashes = shared.repair.hashes.lock();
+        if !has_others && let Some((_, state)) = self.batch.drain(..).next_back() {
+            hashes.restart_at(applied, state);
+        }
+        for (revision, state) in self.batch.drain(..) {
+            let own;
+            (own, records) =
+                records.split_at(records.iter().take_while(|(at, _)| at.main <= revision).count());
+            let hash = own.iter().fold(state, |pair, (_, record)| {
+                pair.map(|hash| crc32c::crc32c_append(hash, &record.bytes))
+            });
+            hashes.push(hash, state);
+        }
+        assert_eq!(hashes.last(), applied, "each entry has a hash");
+    }
+
+    /// With the set of leases, and without it.
+    fn state(&self, revision: i64) -> [u32; 2] {
+        [self.leases, 0].map(|leases| state(revision, self.users, leases))
+    }
+}
+
+/// The state of a store that was never written.
+pub(crate) const EMPTY_STATE: u32 = state(1, 0, 0);
+
+const fn state(revision: i64, users: u64, leases: u64) -> u32 {
+    mix(mix(revision as u64 ^ users << 40) ^ leases) as u32
+}
+
+fn users(shared: &MemberState) -> u64 {
+    if shared.auth.is_enabled() { shared.auth.revision() } else { 0 }
+}
+
+/// Spreads the bits of a number. All members must compute the same, so this can never change.
+const fn mix(number: u64) -> u64 {
+    let number = (number ^ number >> 32).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    number ^ number >> 29
+}

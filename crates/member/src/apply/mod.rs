@@ -1,0 +1,430 @@
+//! Applies committed entries. Passes the results to clients, the flusher, watch streams, metrics and the log.
+//!
+//! ```text
+//! entries ──> Applier ──> changes ──> FlushQueue
+//!                ├──> events ──> watch streams
+//!                └──> outcomes ──> network threads
+//! ```
+//! [`Apply`] knows nothing of raft. It may read the store's file, so in a cluster it has a thread of its own
+//! ([`thread`]).
+
+mod compactions;
+mod deletions;
+pub(crate) mod hasher;
+mod long_requests;
+mod slow;
+pub(crate) mod thread;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use etched_apply::answer::{Answer, Outcome};
+use etched_apply::applier::{Applier, ApplyResult, Notice};
+use etched_apply::entry::with_decoded;
+use etched_apply::error::Error;
+use etched_apply::fatal::Fatal;
+use etched_apply::quota;
+use etched_apply::raft_request::{Decoded, Request};
+use etched_apply::v2_request::OldRequest;
+use etched_audit::{Deletion, is_proposer};
+use etched_cluster::conf_change::{self, Change, ConfChangeError};
+use etched_consensus::{ConfChange, Entry, EntryKind};
+use etched_failpoints::{Failpoint, hit};
+use etched_metrics::Operation;
+use etched_proto::etcdserverpb::AlarmType;
+use etched_proto::raftpb::ConfState;
+use etched_storage::Applied;
+
+use crate::apply::hasher::Hasher;
+use crate::cluster::report;
+use crate::raft::waiters::{Answers, Waiters};
+use crate::state::clock;
+use crate::state::member::MemberState;
+use compactions::PendingCompactions;
+
+/// Most bytes of entries whose changes go to the flusher together. A start may have to apply the whole log.
+const BATCH_BYTES_MAX: usize = 8 << 20;
+
+/// A batch ends after this time. Its clients then get their answers.
+const BATCH_TIME: Duration = Duration::from_millis(20);
+
+/// The state of apply.
+pub(crate) struct Apply {
+    applier: Applier,
+    shared: Arc<MemberState>,
+    waiters: Arc<Waiters>,
+    answers: Answers,
+    compactions: PendingCompactions,
+    hasher: Hasher,
+    /// The revisions of the present batch whose deletions the audit log must get.
+    unlogged: Vec<Deletion>,
+    /// Whether this member's quota was used up when the last batch was applied.
+    quota_is_used_up: bool,
+    applied: Applied,
+    /// Bytes of the entries in the present batch.
+    batch_bytes: usize,
+    /// Set if a test wants to know what is applied.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) journal: Option<Journal>,
+}
+
+/// What was applied, for a test that compares members.
+#[cfg(any(test, feature = "testing"))]
+#[derive(Debug, Default)]
+pub struct Journal {
+    /// Each entry, the error with which apply refused it, and the revision of the store after it.
+    pub entries: Vec<(Entry, Option<Error>, i64)>,
+    /// The new records of these entries.
+    pub records: Vec<(etched_mvcc::Revision, etched_mvcc::Record)>,
+}
+
+impl Apply {
+    /// The store of `applier` is at `applied`.
+    pub(crate) fn new(
+        applier: Applier,
+        shared: Arc<MemberState>,
+        waiters: Arc<Waiters>,
+        applied: Applied,
+    ) -> Self {
+        shared.raft.status.applied.store(applied.index, Ordering::Release);
+        Self {
+            applier,
+            answers: Answers::new(&shared.raft.mailboxes),
+            hasher: Hasher::new(&shared, applied.index),
+            shared,
+            waiters,
+            compactions: PendingCompactions::default(),
+            unlogged: Vec::new(),
+            quota_is_used_up: false,
+            applied,
+            batch_bytes: 0,
+            #[cfg(any(test, feature = "testing"))]
+            journal: None,
+        }
+    }
+
+    /// Applies entries that are no membership changes, and answers their clients. Early entries do not wait for slow
+    /// later ones: a batch ends after [`BATCH_TIME`], and before an entry that may take long. Once `ends` is true, no
+    /// further batch begins. `by_others` is false for a single member.
+    pub(crate) fn apply(
+        &mut self,
+        entries: &[Entry],
+        by_others: bool,
+        ends: impl Fn() -> bool,
+    ) -> Result<(), Fatal> {
+        self.shared.timings.committed(by_others);
+        let mut batch_ends = clock::now() + BATCH_TIME;
+        let bytes_max = BATCH_BYTES_MAX.min(self.shared.store.flush.fitting_step_bytes());
+        for (at, entry) in entries.iter().enumerate() {
+            let mut compacts = false;
+            assert_eq!(entry.kind, EntryKind::Normal, "raft must see a membership change");
+            hit(Failpoint::BeforeApplyOneEntryNormal);
+            let ended = with_decoded(entry, |decoded| {
+                let request = decoded.as_ref().and_then(|decoded| decoded.request.as_ref());
+                compacts = matches!(request, Some(Request::Compaction(_)));
+                if self.batch_bytes > 0 && request.is_some_and(|request| self.is_long(request)) {
+                    self.finish_batch()?;
+                }
+                self.quietly_in_replay(entry, |apply| apply.apply_request(entry, decoded))
+            })?;
+            let is_last = at + 1 == entries.len();
+            // The changes after a compaction may need the space that it frees, so they must not share its commit.
+            if ended >= batch_ends || self.batch_bytes >= bytes_max || compacts || is_last {
+                self.finish_batch()?;
+                if is_last || ends() {
+                    break;
+                }
+                batch_ends = clock::now() + BATCH_TIME;
+            }
+        }
+        for job in self.applier.take_hash_jobs() {
+            self.run_hash_job(job);
+        }
+        Ok(())
+    }
+
+    /// Applies a membership change. `in_raft` applies it in raft, unless it is refused. Returns the change and its
+    /// answer. The caller answers the client.
+    pub(crate) fn apply_conf_change(
+        &mut self,
+        entry: &Entry,
+        change: &ConfChange,
+        in_raft: impl FnOnce() -> Result<ConfState, etched_consensus::Error>,
+    ) -> Result<Result<(Change, Answer), Error>, Fatal> {
+        hit(Failpoint::BeforeApplyOneConfChange);
+        let result =
+            self.quietly_in_replay(entry, |apply| match apply.applier.validate(change) {
+                Ok(valid) => {
+                    let conf_state = in_raft()?;
+                    Hasher::changing_members(&apply.shared, entry.index, change);
+                    report::change(&apply.shared, &valid);
+                    let members = apply.applier.change_members(valid.clone(), conf_state);
+                    Ok(Ok((valid, Answer::Members(members))))
+                }
+                // raft does not get this change, because its members stay the same too.
+                Err(ConfChangeError::Refused(refusal)) => {
+                    let error = refusal.to_string();
+                    tracing::error!(error, "Validation on configuration change failed");
+                    Ok(Err(refusal.into()))
+                }
+                Err(ConfChangeError::Malformed(reason)) => {
+                    Err(conf_change::bad(entry, reason).into())
+                }
+            })?;
+        self.note(entry, result.as_ref().err());
+        self.finish_batch()?;
+        Ok(result)
+    }
+
+    /// Runs `work`, which applies `entry`. An entry from before this start is not logged again.
+    fn quietly_in_replay<T>(
+        &mut self,
+        entry: &Entry,
+        work: impl FnOnce(&mut Self) -> Result<T, Fatal>,
+    ) -> Result<T, Fatal> {
+        assert_eq!(entry.index, self.applied.index + 1, "each entry is applied once, in order");
+        assert!(entry.term >= self.applied.term, "entry {} has an older term", entry.index);
+        self.applied = Applied { index: entry.index, term: entry.term };
+        self.shared.raft.status.visible.store(entry.index, Ordering::Release);
+        self.batch_bytes += entry.data.len();
+        match entry.index <= self.shared.raft.replayed {
+            true => report::without_logging(|| work(self)),
+            false => work(self),
+        }
+    }
+
+    /// Wakes watch streams, hands the changes of the batch to the flusher, and answers.
+    fn finish_batch(&mut self) -> Result<(), Fatal> {
+        let batch = self.applier.finish_batch(self.applied)?;
+        let (shared, status) = (&self.shared, &self.shared.raft.status);
+        self.hasher.finish_batch(shared, self.applied.index, &batch.commit.records);
+        if let Some(audit) = shared.audit.as_ref() {
+            self.unlogged
+                .drain(..)
+                .for_each(|one| deletions::log(audit, &one, &batch.commit.records));
+        }
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(journal) = &mut self.journal {
+            journal.records.extend(batch.commit.records.iter().cloned());
+        }
+        if !batch.wakes.is_empty() {
+            shared.wakes.wake(batch.wakes);
+        }
+        if batch.revoked_leases {
+            shared.leases.revoked.notify_waiters();
+        }
+        shared.store.file_sizes.add(&batch.commit);
+        self.quota_is_used_up = shared.exceeds_quota(0);
+        let bytes = std::mem::take(&mut self.batch_bytes);
+        let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);
+        assert!(unapplied >= bytes, "the raft thread counts entries before it hands them over");
+        // A client that has its answer and asks for the status must find the index of its entry there.
+        status.applied.store(self.applied.index, Ordering::Release);
+        let log_bytes = status.wal_bytes.load(Ordering::Relaxed);
+        let log_bytes = log_bytes.saturating_sub((unapplied - bytes) as u64);
+        shared.store.flush.push(
+            batch.commit,
+            batch.record_bytes,
+            log_bytes,
+            self.compactions.take_swept(),
+        );
+        status.handed_to_flusher.store(self.applied.index, Ordering::Release);
+        self.waiters.count(status);
+        self.answers.deliver();
+        self.waiters.release_reads(self.applied.index);
+        Ok(())
+    }
+
+    /// Returns the time at which the request was done.
+    fn apply_request(&mut self, entry: &Entry, decoded: Option<Decoded>) -> Result<Instant, Fatal> {
+        let started = clock::now();
+        if decoded.is_none() {
+            self.promote_lessor(entry.term);
+        }
+        let waiter = decoded.as_ref().and_then(|decoded| self.waiters.take(decoded.id));
+        let Some(Decoded { id, caller, request: Some(request), .. }) = decoded else {
+            if let Some(old) = OldRequest::of(entry).filter(OldRequest::is_write_of_client) {
+                tracing::error!(
+                    index = entry.index,
+                    path = old.path,
+                    "skipped a write of the v2 API; only members of etcd 3.5 keep such data"
+                );
+            }
+            self.note(entry, None);
+            return Ok(started);
+        };
+        let (operation, put_bytes) = (Operation::of(&request), put_bytes(&request));
+        let revoked = if let Request::LeaseRevoke(revoke) = &request { revoke.id } else { 0 };
+        let exceeds_quota = self.quota_is_used_up && quota::adds_data(&request);
+        let now = started.saturating_duration_since(self.shared.lifecycle.started);
+        let is_replayed = entry.index <= self.shared.raft.replayed;
+        let is_logged = waiter.is_some()
+            || (revoked != 0 && !is_replayed && is_proposer(self.shared.member_id, id));
+        let before = self.applier.revision();
+        let ApplyResult { answer, notice } =
+            self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
+        let took = clock::since(started);
+        self.shared.timings.applied(id, entry.index, started, took);
+        if exceeds_quota && answer.is_ok() {
+            // A client of another member with a larger quota was not refused. One alarm for each batch is enough: it is
+            // applied in a later one.
+            self.quota_is_used_up = false;
+            self.shared.raise(AlarmType::Nospace);
+        }
+        if let Some(notice) = notice {
+            if let Some(audit) = self.shared.audit.as_ref()
+                && !is_replayed
+            {
+                audit.applied(self.shared.member_id, id, &notice, self.applier.revision());
+            }
+            self.follow_notice(&notice, now);
+        }
+        if let Err(error) = answer {
+            self.shared.note_refusal(entry, &caller, error);
+        }
+        self.count(operation, put_bytes, &answer, took);
+        self.hasher.answered(&self.shared, &answer, revoked);
+        self.note(entry, answer.as_ref().err());
+        let revision = self.applier.revision();
+        if revision > before && !is_logged && self.shared.audit.as_ref().is_some() {
+            self.unlogged.push(Deletion {
+                revision,
+                user: caller.username,
+                lease: revoked,
+                is_replayed,
+            });
+        }
+        self.report(&slow::AppliedEntry { entry, took, result: &answer, revision });
+        let waiter = match answer {
+            Ok(Answer::Compacted { physical }) => self.begin_compaction(started, physical, waiter),
+            _ => waiter,
+        };
+        if let Some(waiter) = waiter {
+            self.answers.add(waiter, Outcome { result: answer, revision });
+        }
+        Ok(started + took)
+    }
+
+    /// Called after each entry.
+    #[cfg_attr(
+        not(any(test, feature = "testing")),
+        expect(unused_variables, reason = "for the journal")
+    )]
+    fn note(&mut self, entry: &Entry, error: Option<&Error>) {
+        let revision = self.applier.revision();
+        self.hasher.applied(&self.shared.repair, entry, revision);
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(journal) = &mut self.journal {
+            journal.entries.push((entry.clone(), error.copied(), revision));
+        }
+    }
+
+    /// Called for the first entry of a leader's term. If this member leads in that term, leases expire here from now
+    /// on. All earlier entries are applied, and some of them may have the remaining time of leases.
+    fn promote_lessor(&self, term: u64) {
+        let shared = &self.shared;
+        // The raft thread changes the term before it takes this lock to demote the lessor. So a lessor is never
+        // promoted after that.
+        let mut lessor = shared.leases.lessor.lock();
+        if shared.raft.status.leading_term.load(Ordering::Acquire) != term {
+            return;
+        }
+        if !lessor.is_primary() {
+            // A former leader that is only cut off may renew leases for two election timeouts.
+            let timeouts = 1 + u32::from(shared.raft.status.after_failover.load(Ordering::Acquire));
+            lessor.promote(shared.now(), timeouts * shared.config.election_timeout);
+        }
+        shared.raft.became_leader.notify_one();
+    }
+
+    /// The store's file has all records up to `upto`, so they leave the memory.
+    fn flushed(&mut self, upto: etched_mvcc::Revision) {
+        self.shared.store.flush.free_later(self.applier.flushed(upto));
+    }
+
+    fn count(
+        &self,
+        operation: Operation,
+        put_bytes: u64,
+        answer: &Result<Answer, Error>,
+        took: Duration,
+    ) {
+        let metrics = &self.shared.metrics;
+        // As in etcd, a compaction below the last one is no failure.
+        let success = matches!(answer, Ok(_) | Err(Error::Compacted));
+        metrics.applied(operation, success, took);
+        match answer {
+            Ok(Answer::Put(_)) => {
+                metrics.mvcc_put.inc();
+                self.shared.raft.status.put_bytes.fetch_add(put_bytes, Ordering::Relaxed);
+            }
+            Ok(Answer::DeleteRange(_)) => metrics.mvcc_delete.inc(),
+            Ok(Answer::Txn(_)) => metrics.mvcc_txn.inc(),
+            Ok(Answer::LeaseGranted { ttl, .. }) => {
+                metrics.lease_granted.inc();
+                metrics.lease_ttl.observe(*ttl as f64);
+            }
+            Ok(Answer::LeaseRevoked) => metrics.lease_revoked.inc(),
+            Ok(Answer::Compacted { .. }) => {
+                metrics.index_pause.observe(took.as_secs_f64() * 1000.0);
+            }
+            _ => {}
+        }
+    }
+
+    fn report(&self, applied: &slow::AppliedEntry<'_>) {
+        let expected = self.shared.config.warning_apply;
+        if applied.took > expected {
+            self.shared.metrics.slow_apply.inc();
+            applied.report_slow(expected);
+        }
+        if let Err(error) = applied.result
+            && !matches!(error, Error::Compacted)
+        {
+            applied.report_failed(error);
+        }
+    }
+
+    /// Counts and logs a rare change, and updates state of this member that is not replicated.
+    fn follow_notice(&self, notice: &Notice, now: Duration) {
+        let metrics = &self.shared.metrics;
+        match notice {
+            Notice::AlarmRaised { member_id, kind } => {
+                metrics.count_alarm(*member_id, *kind, 1.0);
+                report::alarm(*member_id, *kind);
+                if *kind == AlarmType::Nospace as i32 {
+                    self.shared.raft.status.raises_nospace.store(false, Ordering::Release);
+                    self.shared.raft.alarm_raised.notify_waiters();
+                }
+            }
+            Notice::AlarmDisarmed { member_id, kind } => {
+                metrics.count_alarm(*member_id, *kind, -1.0);
+                report::disarmed(*member_id, *kind);
+                let own = (self.shared.member_id, AlarmType::Nospace as i32);
+                if (*member_id, *kind) == own && self.applied.index > self.shared.raft.replayed {
+                    self.shared.store.own_alarm.disarmed();
+                }
+            }
+            Notice::ClusterVersion { before, now } => {
+                report::version(&self.shared, before.as_deref(), now);
+                metrics.cluster_version(before.as_deref(), now);
+            }
+            Notice::LeaseRevoked { .. } => {}
+            Notice::Auth { request, changed } => {
+                self.shared.auth.after_apply(request, *changed, now);
+                if *changed {
+                    self.shared.end_forbidden_watches(request);
+                }
+            }
+        }
+    }
+}
+
+/// Bytes of the key and value of a put.
+fn put_bytes(request: &Request) -> u64 {
+    match request {
+        Request::Put(request) => (request.key.len() + request.value.len()) as u64,
+        _ => 0,
+    }
+}

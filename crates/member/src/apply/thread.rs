@@ -1,0 +1,191 @@
+//! Runs apply: on the raft thread for a single server, on its own thread in a cluster.
+//!
+//! ```text
+//! alone:  raft thread ── entries ──> Apply, on the same thread
+//! others: raft thread ── Job ──> apply thread ──> Apply ──> RaftStatus::applied
+//! ```
+//! Apply may read the store's file, and one entry may take seconds. In a cluster neither may delay a heartbeat
+//! (`docs/decisions/0090-apply-has-a-thread-in-a-cluster.md`).
+//!
+//! The apply thread does not wake the raft thread after each batch. The raft thread reads the applied index in its next
+//! turn, and asks for an event only if it waits for that index ([`ApplyThread::report_progress`]).
+//!
+//! Invariant: only the thread that has locked [`Apply`] takes jobs. So they are done in order.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::thread::JoinHandle;
+
+use etched_apply::fatal::Fatal;
+use etched_consensus::Entry;
+use etched_mvcc::Revision;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::Apply;
+use crate::raft::state::event::Event;
+use crate::raft::state::inbox::Inbox;
+use crate::state::background::spawn_permanent;
+
+/// A compaction gets a slice after so many bytes of entries. Otherwise a member that catches up would remove nothing until
+/// it has applied all of them.
+const SWEEP_AFTER_BYTES: usize = 1 << 20;
+
+/// A job of the apply thread.
+pub(crate) enum Job {
+    /// Committed entries, without membership changes. The raft thread limits how many of them wait.
+    Entries(Vec<Entry>),
+    /// See [`Event::Flushed`].
+    Flushed(Revision),
+    /// A compaction may be able to go on.
+    Sweep,
+}
+
+/// Apply, as the raft thread sees it.
+pub(crate) struct ApplyThread {
+    queue: Arc<Queue>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// What the raft thread and the apply thread share.
+struct Queue {
+    jobs: Inbox<Job>,
+    state: Mutex<State>,
+    /// Whether the raft thread wants an event after the next jobs.
+    reports: AtomicBool,
+    ends: AtomicBool,
+}
+
+/// Apply, and the jobs that were taken for it.
+pub(crate) struct State {
+    pub(crate) apply: Apply,
+    /// Empty between two turns, and kept to use its memory again.
+    jobs: Vec<Job>,
+}
+
+impl ApplyThread {
+    pub(crate) fn new(apply: Apply) -> Self {
+        let queue = Queue {
+            jobs: Inbox::new(),
+            state: Mutex::new(State { apply, jobs: Vec::new() }),
+            reports: AtomicBool::new(false),
+            ends: AtomicBool::new(false),
+        };
+        Self { queue: Arc::new(queue), thread: None }
+    }
+
+    pub(crate) fn push(&self, job: Job) {
+        self.queue.jobs.push(job);
+    }
+
+    /// Does all waiting jobs on this thread, and returns apply. This may wait for the disk.
+    pub(crate) fn drain(&self) -> Result<MutexGuard<'_, State>, Fatal> {
+        self.queue.run_jobs()
+    }
+
+    /// Returns apply. If all entries are applied, this waits for no disk.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+        self.queue.state.lock()
+    }
+
+    /// Asks for [`Event::Wake`] after the next jobs. After this call, the caller must check again what it waits for.
+    pub(crate) fn report_progress(&self) {
+        self.queue.reports.store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+    }
+
+    /// Starts the apply thread, unless it runs.
+    pub(crate) fn start(&mut self) {
+        if self.thread.is_none() {
+            let (queue, shared) = (Arc::clone(&self.queue), Arc::clone(&self.lock().apply.shared));
+            let failed = move |error| shared.raft.fail(error);
+            self.thread = Some(spawn_permanent("apply", move || queue.serve(), failed));
+        }
+    }
+
+    /// Whether the apply thread has something to do.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn has_work(&self) -> bool {
+        let is_due = |at| at <= crate::state::clock::now();
+        !self.queue.jobs.is_empty() || self.lock().apply.next_sweep().is_some_and(is_due)
+    }
+
+    /// Ends the apply thread after its present batch. The next start applies the other entries.
+    pub(crate) fn close(mut self) {
+        self.queue.end();
+        if let Some(thread) = self.thread.take() {
+            thread.join().expect("the thread catches its panics");
+        }
+    }
+}
+
+impl Drop for ApplyThread {
+    fn drop(&mut self) {
+        // This does not wait for the thread, because the disk may not answer.
+        self.queue.end();
+    }
+}
+
+impl Queue {
+    /// Runs the apply thread.
+    fn serve(&self) -> Result<(), Fatal> {
+        while !self.ends.load(Ordering::Acquire) {
+            let mut state = self.run_jobs()?;
+            state.apply.sweep_if_due()?;
+            let next_sweep = state.apply.next_sweep();
+            // Fair, because the raft thread may wait with a membership change.
+            MutexGuard::unlock_fair(state);
+            if !self.ends.load(Ordering::Acquire) {
+                self.jobs.wait(next_sweep);
+            }
+        }
+        Ok(())
+    }
+
+    fn end(&self) {
+        self.ends.store(true, Ordering::Release);
+        self.jobs.push(Job::Sweep);
+    }
+
+    fn run_jobs(&self) -> Result<MutexGuard<'_, State>, Fatal> {
+        let mut state = self.state.lock();
+        let State { apply, jobs } = &mut *state;
+        self.jobs.take(jobs);
+        if jobs.is_empty() {
+            return Ok(state);
+        }
+        // All waiting entries are applied together, so that they share batches.
+        let mut entries = Vec::new();
+        for job in jobs.drain(..) {
+            match job {
+                Job::Entries(more) if entries.is_empty() => entries = more,
+                Job::Entries(more) => entries.extend(more),
+                Job::Flushed(upto) => apply.flushed(upto),
+                Job::Sweep => apply.compactions.paused_until = None,
+            }
+        }
+        let ends = || self.ends.load(Ordering::Acquire);
+        let mut rest = &entries[..];
+        loop {
+            let mut bytes = 0;
+            let fits = |entry: &&Entry| {
+                let before = bytes;
+                bytes += entry.data.len();
+                before < SWEEP_AFTER_BYTES
+            };
+            let part;
+            (part, rest) = rest.split_at(rest.iter().take_while(fits).count());
+            apply.apply(part, true, ends)?;
+            if rest.is_empty() || ends() {
+                break;
+            }
+            if apply.next_sweep().is_some() {
+                apply.sweep()?;
+            }
+        }
+        fence(Ordering::SeqCst);
+        if self.reports.swap(false, Ordering::Relaxed) {
+            apply.shared.raft.inbox.push(Event::Wake);
+        }
+        Ok(state)
+    }
+}

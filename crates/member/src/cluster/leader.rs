@@ -1,0 +1,164 @@
+//! Asks the leader for things that only it knows, at its peer URLs.
+//!
+//! ```text
+//! time to live, promotion, renewals ──> do I lead? no ──> who does? ──> POST /leases/internal,
+//!        └── yes: here                                                  /members/promote/<id>, /leases
+//! ```
+//! If the leader cannot be reached or no longer leads, the request is repeated until its timeout. A new leader is asked
+//! at once.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_cluster::member::Member;
+use etched_proto::etcdserverpb as pb;
+use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
+use http::StatusCode;
+use http::header::{AUTHORIZATION, HeaderValue};
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::peers::state::ask::{PeerRequest, PeerResponse};
+use crate::state::member::MemberState;
+
+/// Path that renews a lease.
+pub const LEASES: &str = "/leases";
+/// Path that returns the remaining time of a lease.
+pub const LEASES_INTERNAL: &str = "/leases/internal";
+/// Path that promotes a learner. The id of the learner follows in decimal digits.
+pub const PROMOTE: &str = "/members/promote/";
+
+/// Content type of the first two.
+pub(crate) const PROTOBUF: &str = "application/protobuf";
+/// The first pause before the leader is asked again. It doubles up to [`AGAIN_AFTER`].
+const FIRST_PAUSE: Duration = Duration::from_millis(4);
+/// etcd's pause.
+const AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// What a response of the leader means.
+pub(crate) enum LeaderAnswer<T> {
+    /// The request is done, with this result.
+    Done(Result<T, Error>),
+    /// The response gives no result: ask again.
+    AskAgain,
+}
+
+/// Asks the leader for the remaining time of a lease. None if there is no such lease.
+///
+/// # Errors
+/// [`Error::NoLeader`], [`Error::Timeout`].
+pub async fn time_to_live(
+    shared: &MemberState,
+    id: i64,
+    keys: bool,
+) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
+    let asked = pb::LeaseTimeToLiveRequest { id, keys };
+    let request = LeaseInternalRequest { lease_time_to_live_request: Some(asked) };
+    let mut question = PeerRequest::post(LEASES_INTERNAL, request.encode_to_vec());
+    (question.content_type, question.repeatable) = (Some(PROTOBUF), true);
+    let deadline = Instant::now() + shared.config.request_timeout();
+    ask_leader(shared, &question, deadline, |response| match response.status {
+        StatusCode::OK => {
+            let answer = LeaseInternalResponse::decode(response.body).ok();
+            let answer = answer.and_then(|answer| answer.lease_time_to_live_response);
+            match answer.filter(|answer| answer.id == id) {
+                Some(answer) => LeaderAnswer::Done(Ok(Some(answer))),
+                None => LeaderAnswer::AskAgain,
+            }
+        }
+        StatusCode::NOT_FOUND => LeaderAnswer::Done(Ok(None)),
+        _ => LeaderAnswer::AskAgain,
+    })
+    .await
+}
+
+/// Asks the leader to promote a learner, with the token of the caller. Returns all members after the change.
+///
+/// # Errors
+/// Why the leader refuses; [`Error::NoLeader`], [`Error::Timeout`].
+pub async fn promote(
+    shared: &MemberState,
+    id: u64,
+    token: Option<HeaderValue>,
+) -> Result<Vec<Member>, Error> {
+    let mut question = PeerRequest::post(format!("{PROMOTE}{id}"), Bytes::new());
+    question.headers.extend(token.map(|token| (AUTHORIZATION, token)));
+    let deadline = Instant::now() + shared.config.request_timeout();
+    ask_leader(shared, &question, deadline, promotion).await
+}
+
+fn promotion(response: PeerResponse) -> LeaderAnswer<Vec<Member>> {
+    let says = |error: Error| {
+        let text = error.peer_text();
+        response.body.windows(text.len()).any(|window| window == text.as_bytes())
+    };
+    match response.status {
+        StatusCode::OK => match serde_json::from_slice(&response.body) {
+            Ok(members) => LeaderAnswer::Done(Ok(members)),
+            Err(_) => LeaderAnswer::AskAgain,
+        },
+        StatusCode::PRECONDITION_FAILED if says(Error::LearnerNotReady) => {
+            LeaderAnswer::Done(Err(Error::LearnerNotReady))
+        }
+        StatusCode::PRECONDITION_FAILED if says(Error::MemberNotLearner) => {
+            LeaderAnswer::Done(Err(Error::MemberNotLearner))
+        }
+        StatusCode::NOT_FOUND => LeaderAnswer::Done(Err(Error::MemberNotFound)),
+        _ => LeaderAnswer::AskAgain,
+    }
+}
+
+/// Sends `question` to the leader until `judge` accepts a response.
+pub(crate) async fn ask_leader<T>(
+    shared: &MemberState,
+    question: &PeerRequest,
+    deadline: Instant,
+    judge: impl Fn(PeerResponse) -> LeaderAnswer<T>,
+) -> Result<T, Error> {
+    let mut pause = FIRST_PAUSE;
+    loop {
+        let leader = timeout_at(deadline, leader_other_than(shared, 0)).await;
+        let leader = leader.map_err(|_| Error::NoLeader)?;
+        if leader.peer_urls.is_empty() {
+            return Err(Error::NoLeader);
+        }
+        let client = shared.client_for(leader.id);
+        for url in &leader.peer_urls {
+            let wait = deadline.saturating_duration_since(Instant::now());
+            let response = tokio::select! {
+                biased;
+                // A leader that is frozen, or whose machine is gone, would keep the request until its timeout.
+                _ = leader_other_than(shared, leader.id), if question.repeatable => break,
+                response = client.ask(url, question.clone(), wait) => response.ok(),
+            };
+            if let Some(LeaderAnswer::Done(answer)) = response.map(&judge) {
+                return answer;
+            }
+        }
+        if Instant::now() + AGAIN_AFTER >= deadline {
+            return Err(Error::Timeout);
+        }
+        // A new leader refuses until it has applied its first entry, which takes little time.
+        shared.raft.wait_for_leader(Instant::now() + pause, |id| id != leader.id).await;
+        pause = if shared.leader() == leader.id { AGAIN_AFTER.min(2 * pause) } else { FIRST_PAUSE };
+    }
+}
+
+/// Waits until there is a leader that is not `former`.
+async fn leader_other_than(shared: &MemberState, former: u64) -> Member {
+    loop {
+        let changed = shared.raft.leader_changed.notified();
+        let id = shared.leader();
+        if id == 0 || id == former {
+            changed.await;
+            continue;
+        }
+        let known = shared.cluster.read().members.get(&id).cloned();
+        match known {
+            Some(leader) => return leader,
+            // This member has not applied the entry that adds the leader yet.
+            None => sleep(AGAIN_AFTER).await,
+        }
+    }
+}

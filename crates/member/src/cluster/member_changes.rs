@@ -1,0 +1,299 @@
+//! Adds, removes, updates and promotes members. A promotion first checks that the learner has caught up.
+//!
+//! ```text
+//! MemberAdd ... ──> would the quorum be lost? ──> entry ──> apply: `etched_cluster::conf_change` ──> answer
+//! ```
+//! The check before the proposal uses this member's view of the cluster. It refuses bad changes early, and
+//! `--strict-reconfig-check=false` switches it off.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_apply::answer::Answer;
+use etched_apply::error::Error;
+use etched_cluster::member::Member;
+use etched_cluster::state::Cluster;
+use etched_cluster::{conf_change, id};
+use etched_consensus::{ConfChange, ConfChangeKind};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::network_thread::{self, deadlines};
+use crate::peers;
+use crate::raft::state::event::{Event, Waiter};
+use crate::state::clock;
+use crate::state::member::MemberState;
+
+/// A member counts as healthy after it has been connected for so long, as in etcd.
+const HEALTHY_AFTER: Duration = Duration::from_secs(5);
+
+/// The part of the leader's log that a learner must have before it may vote, as in etcd.
+const READY: f64 = 0.9;
+
+/// Adds a member. Returns it, and all members after the change.
+///
+/// # Errors
+/// Why the change was not made.
+pub async fn add(
+    shared: &MemberState,
+    peer_urls: Vec<String>,
+    is_learner: bool,
+) -> Result<(Member, Vec<Member>), Error> {
+    let now = shared.unix_time().as_secs();
+    // As in etcd, the id depends on the time. In a new cluster it depends on the cluster's token instead.
+    let id = id::member_id(&peer_urls, &now.to_string());
+    let member = Member { id, peer_urls, is_learner, ..Member::default() };
+    check_add(shared, is_learner)?;
+    // etcd 3.5 has no --max-learners, and would be the only one to refuse the entry.
+    if is_learner && shared.allows_etcd_3_5() && shared.config.max_learners > 1 {
+        shared.wait_for_linearizable_read().await?;
+        if shared.members().iter().any(|member| member.is_learner) {
+            return Err(Error::TooManyLearners);
+        }
+    }
+    let kind = if is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
+    let members = propose(shared, kind, id, member.json()).await?;
+    Ok((member, members))
+}
+
+/// Removes a member. Returns the other members. If this member removes itself, the list may be out of date.
+///
+/// # Errors
+/// Why the change was not made.
+pub async fn remove(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+    remove_with(shared, id, Bytes::new()).await
+}
+
+/// As [`remove`], with this context in the entry.
+pub(crate) async fn remove_with(
+    shared: &MemberState,
+    id: u64,
+    context: Bytes,
+) -> Result<Vec<Member>, Error> {
+    check_remove(shared, id)?;
+    if id == shared.leader()
+        && let Some(next) = next_leader(shared, id)
+    {
+        // A leader first hands over its leadership. Otherwise no client could write for an election timeout. If no
+        // other member takes over, the leader is removed all the same.
+        if peers::transfer_leadership(shared, next, shared.config.election_timeout).await {
+            // A new leader that runs etcd drops membership changes until it has applied all entries of its log.
+            let _ = shared.wait_for_linearizable_read().await;
+        }
+    }
+    propose(shared, ConfChangeKind::RemoveNode, id, context).await
+}
+
+/// The member that takes over from a leader that is removed. It is this member, unless this member is removed itself.
+fn next_leader(shared: &MemberState, removed: u64) -> Option<u64> {
+    let own = shared.member_id;
+    if own == removed { peers::longest_connected(shared) } else { Some(own) }
+}
+
+/// Changes the peer URLs of a member. Returns all members after the change.
+///
+/// # Errors
+/// Why the change was not made.
+pub async fn update(
+    shared: &MemberState,
+    id: u64,
+    peer_urls: Vec<String>,
+) -> Result<Vec<Member>, Error> {
+    // etcd before 3.5.31 and 3.6.12 takes this field from the entry too. Later releases ignore it.
+    let is_learner = shared.cluster().members.get(&id).is_some_and(|member| member.is_learner);
+    let member = Member { id, peer_urls, is_learner, ..Member::default() };
+    propose(shared, ConfChangeKind::UpdateNode, id, member.json()).await
+}
+
+/// Makes a learner a voting member. Only the leader can do this. Returns all members after the change.
+///
+/// # Errors
+/// [`Error::NotLeader`], because only the leader knows how much of the log a learner has; otherwise, why the change was
+/// not made.
+pub async fn promote(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+    let promoted = promote_here(shared, id).await;
+    match &promoted {
+        Ok(_) => shared.metrics.learner_promote_successes.inc(),
+        // The caller asks the leader next, and the leader counts the result.
+        Err(Error::NotLeader) => {}
+        Err(error) => {
+            let failures = &shared.metrics.learner_promote_failures;
+            failures.with_label_values(&[error.peer_text()]).inc();
+        }
+    }
+    promoted
+}
+
+async fn promote_here(shared: &MemberState, id: u64) -> Result<Vec<Member>, Error> {
+    check_learner_is_ready(shared, id).await?;
+    if shared.config.strict_reconfig_check {
+        let voters = Voters::of(&shared.cluster.read());
+        // The learner counts as started.
+        refuse_unless(voters.started + 1 >= quorum(voters.all + 1), "promote")?;
+    }
+    propose(shared, ConfChangeKind::AddNode, id, conf_change::promotion(id)).await
+}
+
+/// The voting members. A member that has ever started has a name.
+struct Voters {
+    all: usize,
+    started: usize,
+    ids: Vec<u64>,
+}
+
+impl Voters {
+    fn of(cluster: &Cluster) -> Self {
+        Self::without(cluster, None)
+    }
+
+    fn without(cluster: &Cluster, left_out: Option<u64>) -> Self {
+        let voters = cluster.members.values().filter(|member| !member.is_learner);
+        let voters: Vec<&Member> = voters.filter(|member| Some(member.id) != left_out).collect();
+        let started = voters.iter().filter(|member| !member.name.is_empty()).count();
+        let ids = voters.iter().map(|member| member.id).collect();
+        Self { all: voters.len(), started, ids }
+    }
+}
+
+fn quorum(members: usize) -> usize {
+    members / 2 + 1
+}
+
+fn refuse_unless(enough: bool, what: &str) -> Result<(), Error> {
+    if enough {
+        return Ok(());
+    }
+    let error = Error::NotEnoughStarted.status().1;
+    tracing::warn!(error, "rejecting member {what} request; not enough healthy members");
+    Err(Error::NotEnoughStarted)
+}
+
+/// Applies `--strict-reconfig-check` to an addition.
+///
+/// # Errors
+/// Too few members are started or connected.
+pub fn check_add(shared: &MemberState, is_learner: bool) -> Result<(), Error> {
+    if !shared.config.strict_reconfig_check {
+        return Ok(());
+    }
+    let voters = Voters::of(&shared.cluster.read());
+    // A single member may always get a second one. Otherwise the cluster could never grow.
+    let grows = voters.all == 1 && voters.started == 1;
+    let enough = is_learner || grows || voters.started >= quorum(voters.all + 1);
+    refuse_unless(enough, "add")?;
+    if voters.all > 1 && connected(shared, &voters.ids) < quorum(voters.all + 1) {
+        let error = Error::Unhealthy.status().1;
+        tracing::warn!(
+            error,
+            "rejecting member add request; local member has not been connected to majority peers, \
+             reconfigure breaks active quorum"
+        );
+        return Err(Error::Unhealthy);
+    }
+    Ok(())
+}
+
+/// Applies `--strict-reconfig-check` to a removal.
+///
+/// # Errors
+/// Too few members are started or connected.
+pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
+    if !shared.config.strict_reconfig_check {
+        return Ok(());
+    }
+    let (voters, left) = {
+        let cluster = shared.cluster.read();
+        if cluster.members.get(&id).is_some_and(|member| member.is_learner) {
+            return Ok(());
+        }
+        (Voters::of(&cluster), Voters::without(&cluster, Some(id)))
+    };
+    refuse_unless(left.started >= quorum(left.all), "remove")?;
+    // A member that is down may be removed, because the quorum works without it.
+    if id != shared.member_id && shared.active_since(id).is_none() {
+        return Ok(());
+    }
+    let active = connected(shared, &voters.ids);
+    if active.saturating_sub(1) < quorum(voters.all.saturating_sub(1)) {
+        let error = Error::Unhealthy.status().1;
+        tracing::warn!(
+            error,
+            "active-peers" = active,
+            "rejecting member remove request; local member has not been connected to all peers, \
+             reconfigure breaks active quorum"
+        );
+        return Err(Error::Unhealthy);
+    }
+    Ok(())
+}
+
+/// How many of these members have been connected for long enough. This member always counts.
+fn connected(shared: &MemberState, ids: &[u64]) -> usize {
+    let healthy = |id: &u64| {
+        let since = shared.active_since(*id);
+        *id == shared.member_id || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
+    };
+    ids.iter().filter(|id| healthy(id)).count()
+}
+
+async fn check_learner_is_ready(shared: &MemberState, id: u64) -> Result<(), Error> {
+    let (sender, matched) = oneshot::channel();
+    shared.raft.inbox.push(Event::Matched(sender));
+    let matched = matched.await.map_err(|_| Error::Stopped)?.ok_or(Error::NotLeader)?;
+    let of = |id: u64| matched.iter().find(|(member, _)| *member == id).map(|(_, at)| *at);
+    let learner = of(id).ok_or(Error::MemberNotFound)?;
+    let own = of(shared.member_id).unwrap_or_default();
+    let part = learner as f64 / own as f64;
+    if part < READY {
+        tracing::error!(
+            "learner-ready-percent" = part,
+            "ready-percent-threshold" = READY,
+            "rejecting promote learner: learner is not ready"
+        );
+        return Err(Error::LearnerNotReady);
+    }
+    Ok(())
+}
+
+async fn propose(
+    shared: &MemberState,
+    kind: ConfChangeKind,
+    node_id: u64,
+    context: Bytes,
+) -> Result<Vec<Member>, Error> {
+    let change = ConfChange { id: shared.raft.ids.next(), kind, node_id, context };
+    let (sender, receiver) = oneshot::channel();
+    let waiter = Waiter { thread: network_thread::current(), sender };
+    shared.mailbox().send(Event::Reconfigure { change, waiter });
+    let started = Instant::now();
+    let deadline = started + shared.config.request_timeout();
+    let waited = deadlines::within(Some(deadline), receiver).await;
+    let outcome = shared.proposal_outcome(waited, started.into_std())?;
+    let Answer::Members(members) = outcome.result? else { return Err(Error::Stopped) };
+    tracing::info!(
+        "local-member-id" = %format!("{:x}", shared.member_id),
+        "raft-conf-change" = ?kind,
+        "raft-conf-change-node-id" = %format!("{node_id:x}"),
+        "applied a configuration change through raft"
+    );
+    Ok(members)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_voters_with_a_name_have_started() {
+        let mut cluster = Cluster::default();
+        for (id, name, is_learner) in [(1, "a", false), (2, "", false), (3, "c", true)] {
+            let name = name.to_owned();
+            cluster.members.insert(id, Member { id, name, is_learner, ..Member::default() });
+        }
+        let voters = Voters::of(&cluster);
+        assert_eq!((voters.all, voters.started, &voters.ids[..]), (2, 1, &[1, 2][..]));
+        let left = Voters::without(&cluster, Some(1));
+        assert_eq!((left.all, left.started), (1, 0));
+        assert_eq!([1, 2, 3, 4, 5].map(quorum), [1, 2, 2, 3, 3]);
+    }
+}

@@ -1,0 +1,13 @@
+//! The members and the version of the cluster, and requests to its leader.
+
+pub mod downgrade;
+pub mod leader;
+pub mod member_changes;
+mod older_members;
+pub mod older_releases;
+pub mod own_version;
+pub mod peer_versions;
+pub(crate) mod proposer;
+pub mod publish;
+pub(crate) mod report;
+pub(crate) mod version_monitor;

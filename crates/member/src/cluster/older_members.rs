@@ -1,0 +1,203 @@
+//! Keeps the data equal to those of etcd 3.5 and 3.6, which apply some entries that etcd 3.7 and etched refuse.
+//!
+//! ```text
+//! request at this member ──> would apply refuse it, for a permission or an alarm? ──> refused without an entry
+//!                       └──> does it read at a revision? ──> the entry repeats that read where all releases check it
+//! entry of an older member ──> refused here, but perhaps not there ──> the members compare their hashes
+//!                          └──> the same for a change of users, which no hash covers ──> an error in the log
+//! ```
+//! This happens only at the cluster versions 3.5 and 3.6, and the first step also during alarm NOSPACE.
+//! Apply itself never changes, and clients get the same answers.
+//! `docs/decisions/0150-entries-that-older-members-apply.md` has the reasons.
+
+use etched_apply::answer::{Answer, Outcome};
+use etched_apply::applier::alarm_against;
+use etched_apply::error::Error;
+use etched_apply::raft_request::{self, AuthRequest, Field, Request};
+use etched_apply::users::permission_for;
+use etched_auth_store::{Action, Caller};
+use etched_authentication::Credentials;
+use etched_consensus::Entry;
+use etched_proto::etcdserverpb as pb;
+use pb::request_op::Request as Op;
+use prost::Message as _;
+
+use crate::state::member::{MemberState, Prepared};
+
+impl MemberState {
+    /// Whether the cluster version lets etcd 3.5 be a member.
+    pub(crate) fn allows_etcd_3_5(&self) -> bool {
+        self.cluster().version.starts_with("3.5.")
+    }
+
+    /// Whether the cluster version lets etcd 3.5 or 3.6 be a member.
+    pub fn allows_older_members(&self) -> bool {
+        matches!(self.cluster().version.as_bytes(), [b'3', b'.', b'5' | b'6', b'.', ..])
+    }
+
+    /// Whether requests are checked before their proposal. During an alarm, refused requests would fill the logs, also
+    /// that of a member whose disk is full.
+    pub(crate) fn checks_before_proposal(&self) -> bool {
+        self.allows_older_members() || self.has_nospace_alarm()
+    }
+
+    /// Refuses what apply would refuse, or makes an entry that has the same effect in all releases.
+    ///
+    /// A change of the permissions after this check does not matter: the entry has the revision of the auth store, so all
+    /// members then refuse it.
+    pub(crate) async fn prepare_checked(
+        &self,
+        id: u64,
+        credentials: &Credentials,
+        field: Field,
+        body: &[u8],
+    ) -> Result<Prepared, Error> {
+        let mut is_current = false;
+        loop {
+            let caller = self.caller(credentials)?;
+            let data = raft_request::encode_for(id, &caller, field, body);
+            if data.len() > self.config.max_request_bytes {
+                return Err(Error::RequestTooLarge);
+            }
+            let decoded = raft_request::decode(data.clone()).ok();
+            let Some(request) = decoded.and_then(|decoded| decoded.request) else {
+                return Ok(Prepared::Entry { data, has_guard: false });
+            };
+            let asked = permission_for(&request).filter(|_| self.auth.is_enabled());
+            // During an alarm, etcd 3.5 does not look at that revision either.
+            let is_only_check = asked.is_some() && self.has_alarm_in_3_5();
+            let alarm = alarm_against(&self.cluster(), &request);
+            let refusal = alarm.or_else(|| self.auth.authorize(&caller, asked?, self).err());
+            if !is_current && (refusal.is_some() || is_only_check) {
+                // This member may lag behind a change that the client already knows.
+                self.wait_for_linearizable_read().await?;
+                is_current = true;
+                continue;
+            }
+            return Ok(match (refusal, guard(&request).filter(|_| self.allows_older_members())) {
+                (Some(error), _) => Prepared::Refused(error),
+                (None, None) => Prepared::Entry { data, has_guard: false },
+                (None, Some(guard)) => {
+                    // Protobuf appends the operations of a second message to those of the first.
+                    let body = [body, &guard.encode_to_vec()].concat();
+                    let data = raft_request::encode_for(id, &caller, field, &body);
+                    Prepared::Entry { data, has_guard: true }
+                }
+            });
+        }
+    }
+
+    /// Removes the answer to the operation that [`guard`] has added.
+    pub(crate) fn remove_guard(outcome: &mut Outcome) {
+        if let Ok(Answer::Txn(answer)) = &mut outcome.result {
+            answer.responses.pop();
+        }
+    }
+
+    fn has_alarm_in_3_5(&self) -> bool {
+        self.allows_etcd_3_5() && !self.cluster().alarms.is_empty()
+    }
+
+    /// Called when apply has refused an entry. Notices if an older member may have applied it.
+    pub(crate) fn note_refusal(&self, entry: &Entry, caller: &Caller, error: Error) {
+        if !self.allows_older_members() {
+            return;
+        }
+        let decoded = raft_request::decode(entry.data.clone()).ok();
+        let request = decoded.and_then(|decoded| decoded.request);
+        let as_root = self.auth.authorize(caller, Action::Admin, self);
+        // etcd 3.5 also accepts a deleted user for a moment.
+        let is_unchecked = self.has_alarm_in_3_5()
+            || (as_root == Err(Error::UserNotFound) && self.allows_etcd_3_5());
+        let is_disputed = match (&request, error) {
+            (Some(Request::Auth(request)), _) => {
+                if is_unchecked && as_root.is_err() && changes_users(request) {
+                    tracing::error!(
+                        index = entry.index,
+                        request = request.name(),
+                        "refused a change of users or roles that etcd 3.5 may have applied without permission; compare \
+                         `etcdctl auth status` of all members"
+                    );
+                }
+                false
+            }
+            (Some(request), Error::Compacted | Error::FutureRevision) => lacks_guard(request),
+            // Only unusual requests, such as deeply nested transactions, are not decoded here.
+            (None, _) | (Some(Request::Txn(_)), Error::NoSpace | Error::PermissionDenied) => true,
+            (_, Error::NoSpace | Error::Corrupt) => self.allows_etcd_3_5(),
+            (_, Error::PermissionDenied | Error::UserEmpty | Error::AuthOldRevision) => {
+                is_unchecked
+            }
+            _ => false,
+        };
+        if is_disputed {
+            self.repair.disputed.notify_one();
+        }
+    }
+}
+
+const fn changes_users(request: &AuthRequest) -> bool {
+    !matches!(
+        request,
+        AuthRequest::Authenticate(_)
+            | AuthRequest::AuthEnable(_)
+            | AuthRequest::AuthStatus(_)
+            | AuthRequest::AuthUserGet(_)
+            | AuthRequest::AuthUserList(_)
+            | AuthRequest::AuthRoleGet(_)
+            | AuthRequest::AuthRoleList(_)
+    )
+}
+
+/// Whether the request needs a [`guard`], and does not end with it.
+fn lacks_guard(request: &Request) -> bool {
+    let (Request::Txn(txn), Some(guard)) = (request, guard(request)) else { return false };
+    !(txn.success.ends_with(&guard.success) && txn.failure.ends_with(&guard.failure))
+}
+
+/// One more operation for each branch of a transaction that reads at a revision.
+///
+/// An older member drops the reads of a branch unless its own client waits, so it would write although such a read fails.
+/// It keeps the reads of a nested transaction. A check before the proposal would not do, because a compaction can follow it.
+fn guard(request: &Request) -> Option<pb::TxnRequest> {
+    let Request::Txn(txn) = request else { return None };
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let repeat = |read: &pb::RequestOp| match &read.request {
+        Some(Op::RequestRange(read)) if read.revision != 0 => {
+            Some(op(Op::RequestRange(pb::RangeRequest { count_only: true, ..read.clone() })))
+        }
+        _ => None,
+    };
+    let reads =
+        [&txn.success, &txn.failure].map(|ops| Vec::from_iter(ops.iter().filter_map(repeat)));
+    if reads.iter().all(Vec::is_empty) {
+        return None;
+    }
+    let nested =
+        |success| vec![op(Op::RequestTxn(pb::TxnRequest { success, ..Default::default() }))];
+    let [success, failure] = reads.map(nested);
+    Some(pb::TxnRequest { compare: Vec::new(), success, failure })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_read_at_a_revision_that_is_not_repeated_lacks_a_guard() {
+        let reading = |revision| {
+            let read = Op::RequestRange(pb::RangeRequest { revision, ..Default::default() });
+            let failure = vec![pb::RequestOp { request: Some(read) }];
+            pb::TxnRequest { failure, ..Default::default() }.encode_to_vec()
+        };
+        let request = |body: &[u8]| {
+            let data = raft_request::encode_for(1, &Caller::default(), Field::Txn, body);
+            raft_request::decode(data).unwrap().request.unwrap()
+        };
+        let guard_of = |revision| guard(&request(&reading(revision))).unwrap().encode_to_vec();
+        assert!(!lacks_guard(&request(&reading(0))));
+        assert!(lacks_guard(&request(&reading(5))));
+        assert!(!lacks_guard(&request(&[reading(5), guard_of(5)].concat())));
+        assert!(lacks_guard(&request(&[reading(5), guard_of(6)].concat())));
+    }
+}

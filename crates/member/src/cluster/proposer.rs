@@ -1,0 +1,87 @@
+//! What a job may propose in the name of the server, and what it may know of the cluster for that.
+
+use std::ops::Deref;
+
+use etched_apply::error::Error;
+use etched_apply::raft_request::Field;
+use etched_authentication::NoCredentials;
+use etched_cluster::state::Cluster;
+use etched_cluster::version::Version;
+use etched_proto::etcdserverpb::alarm_request::AlarmAction;
+use etched_proto::etcdserverpb::{AlarmType, CompactionRequest};
+use etched_proto::membershippb::ClusterVersionSetRequest;
+use prost::Message as _;
+use tokio::sync::futures::Notified;
+
+use super::downgrade;
+use crate::cluster::own_version;
+use crate::peers::state::ask::PeerClient;
+use crate::state::member::MemberState;
+use crate::store::compaction;
+
+/// The only way of a job to change the replicated state.
+#[derive(Clone, Copy)]
+pub(crate) struct Proposer<'m>(&'m MemberState);
+
+impl<'m> Proposer<'m> {
+    pub(crate) const fn of(member: &'m MemberState) -> Self {
+        Self(member)
+    }
+
+    pub(crate) const fn member_id(self) -> u64 {
+        self.0.member_id
+    }
+
+    pub(crate) fn client_for(self, member_id: u64) -> PeerClient {
+        self.0.client_for(member_id)
+    }
+
+    pub(crate) fn has_leader(self) -> bool {
+        self.0.leader() != 0
+    }
+
+    pub(crate) fn is_leader(self) -> bool {
+        self.0.is_leader()
+    }
+
+    pub(crate) fn became_leader(self) -> Notified<'m> {
+        self.0.raft.became_leader.notified()
+    }
+
+    pub(crate) fn alarm_raised(self) -> Notified<'m> {
+        self.0.raft.alarm_raised.notified()
+    }
+
+    /// Apply waits while the result exists.
+    pub(crate) fn cluster(self) -> impl Deref<Target = Cluster> {
+        self.0.cluster()
+    }
+
+    /// The version of this server, as the other members know it.
+    pub(crate) fn own_version(self) -> Option<Version> {
+        Version::parse(&own_version::for_peers(self.0))
+    }
+
+    /// The cluster's version and the target of a downgrade.
+    pub(crate) fn cluster_and_target_version(self) -> (Option<Version>, Option<Version>) {
+        own_version::cluster_and_target(self.0)
+    }
+
+    pub(crate) async fn compact(self, request: CompactionRequest) -> Result<(), Error> {
+        compaction::propose(self.0, NoCredentials, request).await?.result.map(drop)
+    }
+
+    /// Does not wait for the outcome.
+    pub(crate) fn disarm_nospace(self, member_id: u64) {
+        self.0.propose_alarm(AlarmAction::Deactivate, member_id, AlarmType::Nospace as i32);
+    }
+
+    pub(crate) async fn set_cluster_version(self, version: Version) -> Result<(), Error> {
+        let request = ClusterVersionSetRequest { ver: version.to_string() }.encode_to_vec();
+        self.0.propose(NoCredentials, Field::ClusterVersionSet, &request).await?.result.map(drop)
+    }
+
+    pub(crate) async fn end_downgrade(self) -> Result<(), Error> {
+        downgrade::set_downgrade(self.0, NoCredentials, None).await
+    }
+}

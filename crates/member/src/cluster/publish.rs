@@ -1,0 +1,66 @@
+//! Tells the cluster this member's name and client URLs.
+//!
+//! The server accepts clients after that, because then a leader and a quorum have answered.
+
+use std::sync::Arc;
+
+use etched_apply::error::Error;
+use etched_apply::raft_request::Field;
+use etched_authentication::NoCredentials;
+use etched_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use prost::Message;
+use tokio::sync::watch;
+
+use crate::auth::root_user;
+use crate::lifecycle::Transition;
+use crate::state::background::wait_unless_stopped;
+use crate::state::member::MemberState;
+
+/// The name and the client URLs of this member.
+pub fn attributes(shared: &MemberState) -> ClusterMemberAttrSetRequest {
+    ClusterMemberAttrSetRequest {
+        member_id: shared.member_id,
+        member_attributes: Some(Attributes {
+            name: shared.config.name.clone(),
+            client_urls: shared.config.advertise_client_urls.clone(),
+        }),
+    }
+}
+
+/// Whether a member that is not published yet may answer from its own data. Not while it is still joining, or while
+/// clients would need no password.
+pub fn may_serve_alone(shared: &MemberState) -> bool {
+    shared.cluster.read().members.contains_key(&shared.member_id) && !root_user::is_missing(shared)
+}
+
+/// Proposes the attributes until that succeeds or the server stops. If the user root is missing, it is created too.
+pub async fn run(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
+    let request = attributes(&shared).encode_to_vec();
+    // A member that has served and has no entry of a leader would look as if it had been restored since then.
+    while shared.repair.history.lock().last() == (0, 0) {
+        if !wait_unless_stopped(shared.config.heartbeat_interval / 4, &mut stopped).await {
+            return;
+        }
+    }
+    loop {
+        let published = tokio::select! {
+            outcome = shared.propose(NoCredentials, Field::ClusterMemberAttrSet, &request) => outcome,
+            _ = stopped.wait_for(|stop| *stop) => return,
+        };
+        match published.and_then(|outcome| outcome.result) {
+            Ok(_) => break,
+            Err(Error::Stopped) => return,
+            Err(error) => tracing::warn!(
+                "local-member-id" = %format!("{:x}", shared.member_id),
+                "publish-timeout" = ?shared.config.request_timeout(),
+                error = error.status().1,
+                "failed to publish local member to cluster through raft"
+            ),
+        }
+    }
+    tokio::select! {
+        () = root_user::create(&shared) => {}
+        _ = stopped.wait_for(|stop| *stop) => return,
+    }
+    shared.lifecycle.advance(Transition::Published);
+}

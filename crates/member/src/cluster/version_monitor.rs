@@ -1,0 +1,126 @@
+//! Sets the cluster version, and carries out downgrades.
+//!
+//! ```text
+//! Downgrade ENABLE ──> entry DowngradeInfoSet ──> apply: row `downgrade`
+//!                                                   │ the leader looks every few seconds: `decide`
+//!                                                   v
+//! row `clusterVersion` <── apply <── entry ClusterVersionSet (the target)
+//! ```
+//! The cluster version is the lowest version of its members. During a downgrade it is the target version, so that
+//! members of that version may join. The downgrade ends when all members have the target version, or when it is
+//! cancelled. The version of the stored data follows the cluster version. This module changes it by log entries only.
+//!
+//! A member with the gate `HoldClusterVersion` tells the other members that it runs the cluster's version. So no leader
+//! raises that version, whether it is etcd or etched, and whether it has the gate or not.
+
+use std::time::Duration;
+
+use etched_cluster::member::Member;
+use etched_cluster::version::{Decision, Version, decide};
+
+use crate::cluster::peer_versions::versions_of;
+use crate::cluster::proposer::Proposer;
+use crate::state::config::Config;
+
+/// How often the leader checks the cluster version, as in etcd.
+const VERSION_INTERVAL: Duration = Duration::from_secs(4);
+
+/// On the leader, updates the cluster version when the versions of the members change.
+pub(crate) async fn watch_version(config: &Config, proposer: Proposer<'_>) {
+    loop {
+        // A new cluster has its version as soon as it has a leader.
+        let _ = tokio::time::timeout(VERSION_INTERVAL, proposer.became_leader()).await;
+        if proposer.is_leader() {
+            update(proposer, member_versions(config, proposer).await).await;
+        }
+    }
+}
+
+/// The server versions of all members. None for a member that does not answer.
+async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, Option<Version>)> {
+    let members: Vec<Member> = proposer.cluster().members.values().cloned().collect();
+    let wait = config.request_timeout();
+    let mut found = Vec::with_capacity(members.len());
+    for member in members {
+        let version = if member.id == proposer.member_id() {
+            proposer.own_version()
+        } else {
+            let versions = versions_of(&proposer.client_for(member.id), &member, wait).await;
+            versions.and_then(|versions| Version::parse(&versions.server))
+        };
+        if version.is_none() {
+            let id = format!("{:x}", member.id);
+            tracing::warn!("remote-member-id" = id, "failed to get version");
+        }
+        found.push((member.id, version));
+    }
+    found
+}
+
+async fn update(proposer: Proposer<'_>, versions: Vec<(u64, Option<Version>)>) {
+    let oldest = versions.into_iter().map(|(_, version)| version).collect::<Option<Vec<_>>>();
+    let oldest = oldest.and_then(|versions| versions.into_iter().min());
+    let (cluster, target) = proposer.cluster_and_target_version();
+    let version = match decide(cluster, oldest, target) {
+        Decision::Keep => return,
+        Decision::Set(version) => version,
+        Decision::Impossible => {
+            let text = |version: Option<Version>| version.map(|version| version.to_string());
+            let (cluster, target) = (text(cluster), text(target));
+            tracing::error!(
+                "cluster-version" = cluster,
+                "downgrade-target" = target,
+                error = "invalid downgrade target",
+                "Failed to monitor cluster version"
+            );
+            return;
+        }
+    };
+    let shown = version.short();
+    match proposer.set_cluster_version(version).await {
+        Ok(()) => tracing::info!("cluster-version" = shown, "cluster version is updated"),
+        Err(error) => {
+            tracing::warn!(error = error.status().1, "failed to update cluster version");
+        }
+    }
+}
+
+/// Ends a downgrade when all members have its target version.
+pub(crate) async fn watch_downgrade(config: &Config, proposer: Proposer<'_>) {
+    let interval = config.downgrade_check_time;
+    if interval.is_zero() {
+        return;
+    }
+    loop {
+        tokio::time::sleep(interval).await;
+        let Some(target) = proposer.cluster_and_target_version().1.filter(|_| proposer.is_leader())
+        else {
+            continue;
+        };
+        if !all_members_have(member_versions(config, proposer).await, target) {
+            continue;
+        }
+        tracing::info!("cluster-version" = %target, "the cluster has been downgraded");
+        if let Err(error) = proposer.end_downgrade().await {
+            tracing::warn!(error = error.status().1, "failed to cancel downgrade");
+        }
+    }
+}
+
+/// Whether the servers of all members have the target version of the downgrade.
+fn all_members_have(versions: Vec<(u64, Option<Version>)>, target: Version) -> bool {
+    let mut all = true;
+    for (id, version) in versions {
+        let Some(version) = version else { return false };
+        if version.without_patch() != target.without_patch() {
+            tracing::warn!(
+                "remote-member-id" = %format!("{id:x}"),
+                "current-server-version" = %version,
+                "target-version" = %target,
+                "remotes server has mismatching etcd version"
+            );
+            all = false;
+        }
+    }
+    all
+}

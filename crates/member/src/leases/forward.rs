@@ -1,0 +1,112 @@
+//! `POST /leases`: a follower asks its leader to renew leases. This module has both sides.
+
+use bytes::Bytes;
+use etched_apply::error::Error;
+use http::StatusCode;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::{RenewedTtl, here};
+use crate::cluster::leader::{LEASES, LeaderAnswer, PROTOBUF, ask_leader};
+use crate::peers::state::ask::PeerRequest;
+use crate::state::member::MemberState;
+
+/// etcd's text for a request about a lease that has waited too long.
+pub const NOT_APPLIED: &str = "waiting for node to catch up its applied index has timed out\n";
+
+/// Stands for the TTL of a lease whose renewal is not certain yet.
+const UNCERTAIN: i64 = -1;
+
+/// Leases to renew in one request. Members that run etcd read it as a `LeaseKeepAliveRequest`: they ignore the last
+/// fields, and renew only the first lease.
+#[derive(Clone, PartialEq, Message)]
+struct RenewLeasesRequest {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(sfixed64, repeated, tag = "1001")]
+    others: Vec<i64>,
+    /// The sender accepts [`UNCERTAIN`] for a single lease too. Otherwise the leader waits until it is certain.
+    #[prost(bool, tag = "1002")]
+    is_batch: bool,
+}
+
+/// The renewed leases. Members that run etcd read this as a `LeaseKeepAliveResponse`.
+#[derive(Clone, PartialEq, Message)]
+struct RenewLeasesResponse {
+    #[prost(int64, tag = "2")]
+    id: i64,
+    #[prost(int64, tag = "3")]
+    ttl: i64,
+    /// The TTLs of the other leases, in the order of the request.
+    #[prost(sint64, repeated, tag = "1001")]
+    others: Vec<i64>,
+    /// As in the request.
+    #[prost(bool, tag = "1002")]
+    is_batch: bool,
+}
+
+/// What the leader has answered.
+pub(super) struct Forwarded {
+    /// The results of all leases, or only of the first one.
+    pub(super) renewed: Vec<RenewedTtl>,
+    /// The leader is known to renew several leases in one request.
+    pub(super) takes_batches: bool,
+}
+
+/// Asks the leader to renew a batch of leases that fits into one request.
+///
+/// # Errors
+/// [`Error::NoLeader`], [`Error::Timeout`].
+pub(super) async fn ask(
+    shared: &MemberState,
+    ids: &[i64],
+    deadline: Instant,
+) -> Result<Forwarded, Error> {
+    let request = RenewLeasesRequest { id: ids[0], others: ids[1..].to_vec(), is_batch: true };
+    let mut question = PeerRequest::post(LEASES, request.encode_to_vec());
+    (question.content_type, question.repeatable) = (Some(PROTOBUF), true);
+    ask_leader(shared, &question, deadline, |response| {
+        let answer = match response.status {
+            StatusCode::OK => match RenewLeasesResponse::decode(response.body) {
+                Ok(answer) if answer.id == request.id => answer,
+                _ => return LeaderAnswer::AskAgain,
+            },
+            StatusCode::NOT_FOUND => RenewLeasesResponse::default(),
+            _ => return LeaderAnswer::AskAgain,
+        };
+        let takes_batches = answer.is_batch || !answer.others.is_empty();
+        let times = std::iter::once(answer.ttl).chain(answer.others).take(ids.len());
+        let renewed = times.map(|ttl| (ttl != UNCERTAIN).then_some(ttl)).collect();
+        LeaderAnswer::Done(Ok(Forwarded { renewed, takes_batches }))
+    })
+    .await
+}
+
+/// Answers the request of another member.
+///
+/// # Errors
+/// The status and the text of a refusal, as etcd has them.
+pub async fn answer(
+    shared: &MemberState,
+    body: Bytes,
+) -> Result<Vec<u8>, (StatusCode, &'static str)> {
+    let RenewLeasesRequest { id, others, is_batch } = RenewLeasesRequest::decode(body)
+        .map_err(|_| (StatusCode::BAD_REQUEST, "error unmarshalling request\n"))?;
+    let refusal = |error| match error {
+        Error::NotLeader => (StatusCode::BAD_REQUEST, "not a primary lessor\n"),
+        _ => (StatusCode::REQUEST_TIMEOUT, NOT_APPLIED),
+    };
+    let mut response = RenewLeasesResponse { id, is_batch, ..Default::default() };
+    if others.is_empty() && !is_batch {
+        response.ttl = here::renew_one(shared, id).await.map_err(refusal)?;
+        if response.ttl == 0 {
+            return Err((StatusCode::NOT_FOUND, "lease not found\n"));
+        }
+    } else {
+        let ids: Vec<i64> = std::iter::once(id).chain(others).collect();
+        let renewed = here::renew(shared, &ids).await.map_err(refusal)?;
+        let mut times = renewed.into_iter().map(|ttl| ttl.unwrap_or(UNCERTAIN));
+        (response.ttl, response.others) = (times.next().unwrap_or_default(), times.collect());
+    }
+    Ok(response.encode_to_vec())
+}

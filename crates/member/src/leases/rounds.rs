@@ -1,0 +1,123 @@
+//! Renews the leases of all streams together. A round is one confirmation of this leader, or one request to the leader.
+//!
+//! A round takes one or two round trips, however many leases it has. So the number of leases that a member can keep
+//! does not depend on the distance to the others, or on how many streams the leases come over.
+
+use std::sync::Arc;
+
+use etched_apply::error::Error;
+use tokio::time::Instant;
+
+use super::{RenewedTtl, forward, here};
+use crate::leases::state::Leases;
+use crate::leases::state::renewal_queue::{Renewal, RenewalQueue};
+use crate::raft::state::handle::RaftHandle;
+use crate::state::member::MemberState;
+
+/// Most renewals in a round. Their request stays below the 64 KiB that etcd reads.
+const BATCH_MAX: usize = 2048;
+/// Most rounds at the same time. Further renewals collect for the next round.
+const ROUNDS_MAX: usize = 4;
+/// The same with a leader that renews one lease in each request. Each of these rounds needs a connection.
+const SINGLE_ROUNDS_MAX: usize = 56;
+
+/// Adds renewals to the queue. Repeated ones go first, because later answers of their stream wait for them.
+pub(super) fn submit(
+    shared: &Arc<MemberState>,
+    renewals: impl DoubleEndedIterator<Item = Renewal>,
+    are_repeated: bool,
+) {
+    let mut queue = shared.leases.renewals.lock();
+    if are_repeated {
+        renewals.rev().for_each(|renewal| queue.waiting.push_front(renewal));
+    } else {
+        queue.waiting.extend(renewals);
+    }
+    let (batch, rounds) = limits(&shared.raft, &queue);
+    let wanted = queue.waiting.len().div_ceil(batch).min(rounds.saturating_sub(queue.tasks));
+    queue.tasks += wanted;
+    for _ in 0..wanted {
+        tokio::task::spawn_local(run(Arc::clone(shared)));
+    }
+}
+
+/// The most renewals in a round, and the most rounds, with the present leader.
+fn limits(raft: &RaftHandle, queue: &RenewalQueue) -> (usize, usize) {
+    match queue.single_leader == Some(raft.leader()) {
+        true => (1, SINGLE_ROUNDS_MAX),
+        false => (BATCH_MAX, ROUNDS_MAX),
+    }
+}
+
+/// Makes rounds until no renewal waits.
+async fn run(shared: Arc<MemberState>) {
+    while let Some((ids, mut batch)) = next_batch(&shared.leases, &shared.raft) {
+        // A renewal that has waited in the queue still gets a fair try.
+        let deadline = batch[0].deadline.max(Instant::now() + shared.config.election_timeout);
+        // The deadline of a renewal that arrives now.
+        let latest = Instant::now() + shared.config.request_timeout();
+        let result = round(&shared, &ids, deadline).await;
+        if let (Ok(_), &[id]) = (&result, &ids[..]) {
+            // Older renewals of this lease may have come back from a round that renewed only its first lease.
+            let is_older = |renewal: &Renewal| renewal.id == id && renewal.deadline <= latest;
+            batch.extend(shared.leases.renewals.lock().take(is_older));
+        }
+        let mut batch = batch.into_iter();
+        // A stream may be gone, and needs no result then.
+        match result {
+            Ok(renewed) => {
+                // The result for a single lease is that of all of its renewals.
+                let count = if ids.len() == 1 { batch.len() } else { renewed.len() };
+                for (ttl, renewal) in renewed.into_iter().cycle().take(count).zip(batch.by_ref()) {
+                    let _ = renewal.results.send((renewal.number, Ok(ttl)));
+                }
+                submit(&shared, batch, true);
+            }
+            Err(error) => {
+                let is_over =
+                    |renewal: &Renewal| renewal.deadline <= deadline || error == Error::Stopped;
+                let (failed, left): (Vec<_>, Vec<_>) = batch.partition(is_over);
+                for renewal in failed {
+                    let _ = renewal.results.send((renewal.number, Err(error)));
+                }
+                submit(&shared, left.into_iter(), true);
+            }
+        }
+    }
+}
+
+/// Takes the leases for the next round, and their renewals. None if there are none: then the task must end.
+fn next_batch(leases: &Leases, raft: &RaftHandle) -> Option<(Vec<i64>, Vec<Renewal>)> {
+    let mut queue = leases.renewals.lock();
+    let (most, _) = limits(raft, &queue);
+    let waiting = std::iter::from_fn(|| queue.waiting.pop_front());
+    let mut batch: Vec<_> =
+        waiting.filter(|renewal| !renewal.results.is_closed()).take(most).collect();
+    let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
+    if most == 1 {
+        // A client repeats a renewal until it is answered. With a round for each, the queue would only grow.
+        batch.extend(queue.take(|renewal| ids.contains(&renewal.id)));
+    }
+    queue.tasks -= usize::from(batch.is_empty());
+    (!batch.is_empty()).then_some((ids, batch))
+}
+
+/// Returns the results of all leases, or only of the first one.
+async fn round(
+    shared: &MemberState,
+    ids: &[i64],
+    deadline: Instant,
+) -> Result<Vec<RenewedTtl>, Error> {
+    if shared.is_leader() {
+        match here::renew(shared, ids).await {
+            Err(Error::NotLeader) => {}
+            renewed => return renewed,
+        }
+    }
+    let answer = forward::ask(shared, ids, deadline).await?;
+    if answer.takes_batches || ids.len() > 1 {
+        shared.leases.renewals.lock().single_leader =
+            (!answer.takes_batches).then(|| shared.leader());
+    }
+    Ok(answer.renewed)
+}

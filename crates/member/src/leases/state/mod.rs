@@ -1,0 +1,28 @@
+//! The leases, and the renewals that are under way.
+
+pub(crate) mod renewal_queue;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_lease::Lessor;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::leases::state::renewal_queue::RenewalQueue;
+
+pub(crate) struct Leases {
+    pub(crate) lessor: Arc<Mutex<Lessor>>,
+    pub(crate) renewals: Mutex<RenewalQueue>,
+    /// For each network thread, the time up to which leases may expire, see [`crate::leases::pulse`].
+    pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
+    /// Woken after each batch that revoked a lease.
+    pub(crate) revoked: Notify,
+}
+
+impl Leases {
+    pub(crate) fn new(lessor: Arc<Mutex<Lessor>>, network_threads: usize) -> Self {
+        let expiry_limits = Mutex::new(vec![None; network_threads]);
+        Self { lessor, renewals: Mutex::default(), expiry_limits, revoked: Notify::new() }
+    }
+}

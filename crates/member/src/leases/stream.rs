@@ -1,0 +1,246 @@
+//! The renewals of one client's stream, from their arrival to their answers.
+//!
+//! ```text
+//! add ──> in a round ──> renewed ──all earlier ones are answered──> answered
+//!            ^   └── uncertain ──pause──┐   └── the result is too old by then ──┐
+//!            └──────────────────────────┴───────────────────────────────────────┘
+//! ```
+//! Each renewal goes into a round when it arrives, and does not wait for earlier ones. Only the answers keep their
+//! order, as in etcd. But an answer waits for earlier ones for at most a fifth of its TTL. Otherwise one lease whose
+//! revocation is slow would make the client give up all the others.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etched_apply::error::Error;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, timeout_at};
+
+use super::{RenewedTtl, here, rounds};
+use crate::leases::state::renewal_queue::{Renewal, RenewalResult};
+use crate::state::member::MemberState;
+
+/// Most renewals of one stream that wait for their answers. Further ones wait in the connection, whose windows limit
+/// them.
+const WAITING_MAX: usize = 16_384;
+
+/// Most renewals that were answered before an earlier one. Each keeps its place until that one is answered.
+const ANSWERED_EARLY_MAX: usize = 65_536;
+
+/// The TTL in an answer counts from the renewal, and not from the answer. So a renewal is made again if its answer has
+/// waited for this time, and for a heartbeat interval.
+const STALE: Duration = Duration::from_millis(100);
+
+/// The shortest pause before an uncertain renewal is made again. The pause grows with the wait.
+const AGAIN_AFTER: Duration = Duration::from_millis(10);
+
+/// The answer to a renewal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Renewed {
+    pub id: i64,
+    /// 0 if there is no such lease.
+    pub ttl: i64,
+    /// The revision of the store before the renewal. So a client cannot believe that a lease still existed after a
+    /// later revision that revoked it.
+    pub revision: i64,
+}
+
+/// The renewals of one stream. Only for network threads.
+pub struct Renewals {
+    shared: Arc<MemberState>,
+    waiting: VecDeque<Waiting>,
+    /// The number of the first one in `waiting`.
+    first: u64,
+    /// How many in `waiting` are [`State::Answered`].
+    answered_early: usize,
+    sender: UnboundedSender<RenewalResult>,
+    results: UnboundedReceiver<RenewalResult>,
+    /// The earliest [`Waiting::due`], or an earlier time.
+    due: Option<Instant>,
+}
+
+struct Waiting {
+    id: i64,
+    revision: i64,
+    arrived: Instant,
+    state: State,
+}
+
+#[derive(Clone, Copy)]
+enum State {
+    InRound,
+    /// It goes into another round at this time.
+    Uncertain(Instant),
+    Renewed {
+        ttl: i64,
+        at: Instant,
+    },
+    Failed(Error),
+    /// Answered before an earlier renewal.
+    Answered,
+}
+
+impl Waiting {
+    /// When this renewal needs attention although earlier ones still wait.
+    fn due(&self) -> Option<Instant> {
+        match self.state {
+            State::Uncertain(again) => Some(again),
+            State::Renewed { ttl: ttl @ 1.., .. } => {
+                self.arrived.checked_add(Duration::from_secs(ttl.unsigned_abs()) / 5)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Renewals {
+    pub fn new(shared: Arc<MemberState>) -> Self {
+        let (sender, results) = unbounded_channel();
+        let waiting = VecDeque::new();
+        Self { shared, waiting, first: 0, answered_early: 0, sender, results, due: None }
+    }
+
+    /// How many more renewals may be added.
+    pub fn capacity(&self) -> usize {
+        (WAITING_MAX + self.answered_early.min(ANSWERED_EARLY_MAX))
+            .saturating_sub(self.waiting.len())
+    }
+
+    /// Whether all renewals are answered.
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Adds renewals that have just arrived.
+    pub fn add(&mut self, ids: &[i64]) {
+        let (shared, arrived, from) =
+            (Arc::clone(&self.shared), Instant::now(), self.waiting.len());
+        let revision = shared.reader.current_revision();
+        let is_alone = shared.raft.status.is_sole_leader.load(Ordering::Acquire);
+        let mut lessor = shared.is_leader().then(|| shared.leases.lessor.lock());
+        for id in ids {
+            let renewed = match &mut lessor {
+                // No other member can lead, so this needs no round.
+                Some(lessor) if is_alone => {
+                    here::renew_confirmed(&shared.lifecycle, &shared.metrics, lessor, *id)
+                        .ok()
+                        .flatten()
+                }
+                Some(lessor) => {
+                    // The lease must not expire while its renewal waits for a round. The round has the result.
+                    let _ = lessor.renew(*id, shared.now());
+                    None
+                }
+                None => None,
+            };
+            self.waiting.push_back(Waiting { id: *id, revision, arrived, state: State::InRound });
+            if renewed.is_some() {
+                self.set_result(self.waiting.len() - 1, Ok(renewed), arrived);
+            }
+        }
+        drop(lessor);
+        let is_open = |at: &usize| matches!(self.waiting[*at].state, State::InRound);
+        self.submit((from..self.waiting.len()).filter(is_open), false);
+    }
+
+    /// Waits for the next answers, and adds them to `answers`. A call that is dropped loses nothing.
+    ///
+    /// # Errors
+    /// The error of the next renewal. It ends the stream.
+    pub async fn next(&mut self, answers: &mut Vec<Renewed>) -> Result<(), Error> {
+        let mut received = None;
+        loop {
+            let now = Instant::now();
+            while let Some((number, result)) =
+                received.take().or_else(|| self.results.try_recv().ok())
+            {
+                self.set_result((number - self.first) as usize, result, now);
+            }
+            self.take_answers(now, answers);
+            if !answers.is_empty() {
+                return Ok(());
+            }
+            if let Some(State::Failed(error)) = self.waiting.front().map(|first| first.state) {
+                return Err(error);
+            }
+            received = match self.due {
+                Some(due) => timeout_at(due, self.results.recv()).await.ok().flatten(),
+                None => self.results.recv().await,
+            };
+        }
+    }
+
+    fn set_result(&mut self, at: usize, result: Result<RenewedTtl, Error>, now: Instant) {
+        let renewal = &mut self.waiting[at];
+        let waited = now - renewal.arrived;
+        renewal.state = match result {
+            Ok(Some(ttl)) => State::Renewed { ttl, at: now },
+            Ok(None) if waited >= self.shared.config.request_timeout() => {
+                State::Failed(Error::Timeout)
+            }
+            Ok(None) => State::Uncertain(now + AGAIN_AFTER.max(waited / 8)),
+            Err(error) => State::Failed(error),
+        };
+        self.due = [self.due, renewal.due()].into_iter().flatten().min();
+    }
+
+    /// Answers what can be answered at `now`, and repeats the renewals that need it.
+    fn take_answers(&mut self, now: Instant, answers: &mut Vec<Renewed>) {
+        let stale = STALE.max(self.shared.config.heartbeat_interval);
+        let mut is_first_stale = false;
+        while let Some(&Waiting { id, revision, state, .. }) = self.waiting.front() {
+            match state {
+                State::Renewed { ttl: 1.., at } if now - at > stale => {
+                    is_first_stale = true;
+                    break;
+                }
+                State::Renewed { ttl, .. } => answers.push(Renewed { id, ttl, revision }),
+                State::Answered => self.answered_early -= 1,
+                State::InRound | State::Uncertain(_) | State::Failed(_) => break,
+            }
+            self.waiting.pop_front();
+            self.first += 1;
+        }
+        if self.waiting.is_empty() {
+            self.due = None;
+        }
+        if !is_first_stale && self.due.is_none_or(|due| due > now) {
+            return;
+        }
+        let mut again = Vec::new();
+        for (place, renewal) in self.waiting.iter_mut().enumerate() {
+            let is_due = renewal.due().is_some_and(|due| due <= now);
+            match renewal.state {
+                // All old results go into one round. A round for each would take longer than their leases last.
+                State::Renewed { ttl: 1.., at }
+                    if now - at > stale && (is_due || is_first_stale) => {}
+                State::Uncertain(_) if is_due => {}
+                State::Renewed { ttl, .. } if is_due => {
+                    answers.push(Renewed { id: renewal.id, ttl, revision: renewal.revision });
+                    renewal.state = State::Answered;
+                    self.answered_early += 1;
+                    continue;
+                }
+                _ => continue,
+            }
+            renewal.state = State::InRound;
+            again.push(place);
+        }
+        self.due = self.waiting.iter().filter_map(Waiting::due).min();
+        self.submit(again.into_iter(), true);
+    }
+
+    /// Puts the renewals at these places into the next round.
+    fn submit(&self, places: impl DoubleEndedIterator<Item = usize>, are_repeated: bool) {
+        let deadline = Instant::now() + self.shared.config.request_timeout();
+        let renewal = |place: usize| Renewal {
+            id: self.waiting[place].id,
+            number: self.first + place as u64,
+            deadline,
+            results: self.sender.clone(),
+        };
+        rounds::submit(&self.shared, places.map(renewal), are_repeated);
+    }
+}

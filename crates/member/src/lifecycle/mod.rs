@@ -1,0 +1,102 @@
+//! The [`Phase`] of a running member, the failure that has ended it, and its clock.
+
+mod phase;
+
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch::{Receiver, Sender};
+
+use crate::repair::state::damage::Finding;
+use crate::state::background::Threads;
+use crate::state::clock;
+pub use phase::{Impairment, Impairments, Phase, StopReason, Transition, WaitReason};
+
+/// Why a thread has ended that the member cannot do without.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Failure {
+    pub cause: Cause,
+    pub message: String,
+}
+
+/// The kinds of failures that the supervisor tells apart.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Cause {
+    /// The member cannot run with its data.
+    Data(Finding),
+    /// A write or a sync has found no space.
+    NoSpace,
+    Other,
+}
+
+/// One run of a member, from the opening of its files to its stop.
+pub struct Lifecycle {
+    pub(crate) started: Instant,
+    phase: Sender<Phase>,
+    failure: OnceLock<Failure>,
+    /// Threads for single jobs. A stop waits for them.
+    pub(crate) threads: Threads,
+}
+
+impl Lifecycle {
+    pub(crate) fn begin() -> Self {
+        Self {
+            started: clock::now(),
+            phase: Sender::new(Phase::Starting.next(Transition::Opened)),
+            failure: OnceLock::new(),
+            threads: Threads::default(),
+        }
+    }
+
+    /// Time since the start. This is the clock of the lessor.
+    pub(crate) fn now(&self) -> Duration {
+        clock::since(self.started)
+    }
+
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    pub fn is_published(&self) -> bool {
+        self.phase().is_published()
+    }
+
+    /// Makes a transition. Returns whether the phase has changed.
+    pub fn advance(&self, transition: Transition) -> bool {
+        self.phase.send_if_modified(|phase| {
+            let next = phase.next(transition);
+            std::mem::replace(phase, next) != next
+        })
+    }
+
+    /// The phase and its changes, for a receiver that may outlive the member.
+    pub fn subscribe(&self) -> Receiver<Phase> {
+        self.phase.subscribe()
+    }
+
+    /// Waits for a phase that `matches`.
+    pub async fn wait_for(&self, matches: impl Fn(Phase) -> bool) -> Phase {
+        let mut phase = self.subscribe();
+        *phase.wait_for(|phase| matches(*phase)).await.expect("self has the sender")
+    }
+
+    pub async fn published(&self) {
+        self.wait_for(Phase::is_published).await;
+    }
+
+    /// Stops the member. Later failures follow from the first one, so only that is kept.
+    pub(crate) fn fail(&self, failure: Failure) {
+        self.failure.get_or_init(|| failure);
+        self.advance(Transition::Stop(StopReason::Failed));
+    }
+
+    pub fn failure(&self) -> Option<&Failure> {
+        self.failure.get()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn unpublish(&self) {
+        self.phase.send_replace(Phase::CatchingUp);
+    }
+}

@@ -1,0 +1,276 @@
+//! What a member is doing, and why. Its ports for clients, its probes and its metric of the state follow from this value.
+//!
+//! ```text
+//! Starting <──> Waiting <──> Repairing
+//!    └──> CatchingUp ──> Serving <──> Impaired
+//!             └─────────────┴────────────┴──> Stopping
+//! ```
+//! Each run of a member begins with `Starting`. The supervisor decides whether another one follows `Stopping`.
+
+use std::fmt;
+
+use etched_exposition::Family;
+
+use crate::repair::state::damage::Kind;
+
+/// The state of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// It checks and opens its files.
+    Starting,
+    /// It does not run, and changes no file.
+    Waiting(WaitReason),
+    /// It does not run, and gets a store or an id from another member.
+    Repairing(Kind),
+    /// Raft runs, but the cluster has not committed this member's name and URLs yet. Clients are not accepted.
+    CatchingUp,
+    Serving,
+    /// It accepts clients, but cannot serve all their calls. The set is never empty.
+    Impaired(Impairments),
+    Stopping {
+        reason: StopReason,
+        is_published: bool,
+    },
+}
+
+/// What a member in standby waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitReason {
+    /// It has no usable data, and the others cannot help yet.
+    NeedsPeers,
+    FullDisk,
+    OlderCopy,
+    OtherHistory,
+    Outvoted,
+}
+
+/// Why a running member cannot serve all calls, the most serious reason first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Impairment {
+    /// It has had no quorum since its start.
+    Unpublished,
+    /// It has had no leader for several election timeouts.
+    NoLeader,
+    /// Entries of its log wait, and none was applied for a request timeout.
+    Stalled,
+    /// Only with the gate `StopGRPCServiceOnDefrag`.
+    Defragmenting,
+}
+
+/// A set of impairments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Impairments(u8);
+
+/// Why a run ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StopReason {
+    Requested,
+    /// The cluster has removed the member for good.
+    Removed,
+    /// Raft has installed a snapshot of the leader, on which the member restarts.
+    Snapshot,
+    Failed,
+}
+
+/// What changes the phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transition {
+    Wait(WaitReason),
+    Repair(Kind),
+    /// The store and the log are open.
+    Opened,
+    Published,
+    /// An impairment holds, or no longer holds.
+    Set(Impairment, bool),
+    Stop(StopReason),
+}
+
+impl Phase {
+    /// The phase after a transition. One that does not fit this phase changes nothing.
+    #[must_use]
+    pub fn next(self, transition: Transition) -> Self {
+        use Impairment::Unpublished;
+        use Transition::{Opened, Published, Repair, Set, Stop, Wait};
+        let is_standby = matches!(self, Self::Starting | Self::Waiting(_) | Self::Repairing(_));
+        match (self, transition) {
+            (_, Wait(reason)) if is_standby => Self::Waiting(reason),
+            (_, Repair(kind)) if is_standby => Self::Repairing(kind),
+            (_, Opened) if is_standby => Self::CatchingUp,
+            (Self::CatchingUp | Self::Impaired(_), Published) => self.with(Unpublished, false),
+            (Self::CatchingUp, Set(Unpublished, true)) => self.with(Unpublished, true),
+            (Self::Serving | Self::Impaired(_), Set(impairment, holds))
+                if impairment != Unpublished =>
+            {
+                self.with(impairment, holds)
+            }
+            // The other reasons make a stop shorter, so they replace a request.
+            (_, Stop(reason))
+                if matches!(self.stop_reason(), None | Some(StopReason::Requested)) =>
+            {
+                Self::Stopping { reason, is_published: self.is_published() }
+            }
+            _ => self,
+        }
+    }
+
+    fn with(self, impairment: Impairment, holds: bool) -> Self {
+        let others = self.impairments().0 & !(1 << impairment as u8);
+        match others | (u8::from(holds) << impairment as u8) {
+            0 => Self::Serving,
+            bits => Self::Impaired(Impairments(bits)),
+        }
+    }
+
+    fn impairments(self) -> Impairments {
+        if let Self::Impaired(impairments) = self { impairments } else { Impairments(0) }
+    }
+
+    pub fn has(self, impairment: Impairment) -> bool {
+        self.impairments().0 & (1 << impairment as u8) != 0
+    }
+
+    /// Whether the cluster has committed this member's name and URLs in this run.
+    pub fn is_published(self) -> bool {
+        match self {
+            Self::Stopping { is_published, .. } => is_published,
+            _ => self.accepts_clients() && !self.has(Impairment::Unpublished),
+        }
+    }
+
+    pub fn accepts_clients(self) -> bool {
+        matches!(self, Self::Serving | Self::Impaired(_))
+    }
+
+    /// Whether other members can end this phase, so that it needs no person.
+    pub fn expects_help(self) -> bool {
+        matches!(self, Self::Repairing(_) | Self::Waiting(WaitReason::NeedsPeers))
+    }
+
+    pub fn stop_reason(self) -> Option<StopReason> {
+        if let Self::Stopping { reason, .. } = self { Some(reason) } else { None }
+    }
+
+    /// Appends the metric of the state, in the text format of Prometheus.
+    pub fn render(self, text: &mut String) {
+        let (state, reason, _) = self.describe();
+        Family::new(text, "etched_member_state", "gauge", "What this member is doing, and why.")
+            .sample(&format!("reason=\"{reason}\",state=\"{state}\""), 1);
+    }
+
+    /// The labels of the state and of its reason, and what follows "this member" in a sentence.
+    fn describe(self) -> (&'static str, &'static str, &'static str) {
+        let (state, (reason, sentence)) = match self {
+            Self::Starting => ("starting", ("", "is starting")),
+            Self::Waiting(reason) => ("waiting", reason.describe()),
+            Self::Repairing(kind) => ("repairing", (kind.name(), "repairs itself")),
+            Self::CatchingUp => ("catching_up", ("", "catches up with its cluster")),
+            Self::Serving => ("serving", ("", "serves")),
+            Self::Impaired(Impairments(bits)) => {
+                ("impaired", Impairment::ALL[bits.trailing_zeros() as usize].describe())
+            }
+            Self::Stopping { reason, .. } => ("stopping", reason.describe()),
+        };
+        (state, reason, sentence)
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "this member {}", self.describe().2)
+    }
+}
+
+impl WaitReason {
+    const fn describe(self) -> (&'static str, &'static str) {
+        match self {
+            Self::NeedsPeers => ("needs_peers", "waits for a repair or for its cluster"),
+            Self::FullDisk => ("full_disk", "waits for space on its disk"),
+            Self::OlderCopy => ("older_copy", "waits for an operator: its data are an older copy"),
+            Self::OtherHistory => {
+                ("other_history", "waits for an operator: it has another history")
+            }
+            Self::Outvoted => ("outvoted", "waits for an operator: a quorum has other data"),
+        }
+    }
+}
+
+impl Impairment {
+    const ALL: [Self; 4] = [Self::Unpublished, Self::NoLeader, Self::Stalled, Self::Defragmenting];
+
+    const fn describe(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Unpublished => ("unpublished", "has had no quorum since its start"),
+            Self::NoLeader => ("no_leader", "has no leader"),
+            Self::Stalled => ("stalled", "applies no writes; check the disks of all members"),
+            Self::Defragmenting => ("defragmenting", "defragments its store"),
+        }
+    }
+}
+
+impl StopReason {
+    const fn describe(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Requested => ("requested", "is stopping"),
+            Self::Removed => ("removed", "was removed from its cluster"),
+            Self::Snapshot => ("snapshot", "restarts on a snapshot"),
+            Self::Failed => ("failed", "has failed"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Impairment::{NoLeader, Stalled, Unpublished};
+    use super::StopReason::{Failed, Removed, Requested};
+    use super::Transition::{Opened, Published, Repair, Set, Stop, Wait};
+    use super::*;
+
+    fn after(transitions: &[Transition]) -> Phase {
+        transitions.iter().copied().fold(Phase::Starting, Phase::next)
+    }
+
+    #[test]
+    fn each_phase_has_a_successor_for_each_transition() {
+        let columns = [
+            Wait(WaitReason::FullDisk),
+            Repair(Kind::Store),
+            Opened,
+            Published,
+            Set(Unpublished, true),
+            Set(Unpublished, false),
+            Set(NoLeader, true),
+            Set(NoLeader, false),
+            Stop(Removed),
+        ];
+        let standby = "full_disk store catching_up - - - - - removed";
+        let rows: [(&[Transition], &str); 10] = [
+            (&[], standby),
+            (&[Wait(WaitReason::NeedsPeers)], standby),
+            (&[Repair(Kind::Member)], standby),
+            (&[Opened], "- - - serving unpublished - - - removed"),
+            (&[Opened, Published], "- - - - - - no_leader - removed"),
+            (&[Opened, Set(Unpublished, true)], "- - - serving - - unpublished - removed"),
+            (&[Opened, Published, Set(NoLeader, true)], "- - - - - - - serving removed"),
+            (
+                &[Opened, Published, Set(NoLeader, true), Set(Stalled, true)],
+                "- - - - - - - stalled removed",
+            ),
+            (&[Stop(Requested)], "- - - - - - - - removed"),
+            (&[Stop(Failed)], "- - - - - - - - -"),
+        ];
+        for (path, expected) in rows {
+            let phase = after(path);
+            let cells = columns.map(|transition| match phase.next(transition).describe() {
+                _ if phase.next(transition) == phase => "-",
+                (name, "", _) | (_, name, _) => name,
+            });
+            assert_eq!(cells.join(" "), expected, "{phase:?}");
+        }
+    }
+
+    #[test]
+    fn a_stop_keeps_whether_the_member_was_published() {
+        assert!(after(&[Opened, Published, Set(NoLeader, true), Stop(Removed)]).is_published());
+        assert!(!after(&[Opened, Set(Unpublished, true), Stop(Removed)]).is_published());
+    }
+}

@@ -1,0 +1,171 @@
+//! Passes proposals from a network thread to the raft thread, and answers back, many at a time.
+//!
+//! ```text
+//! tasks of the thread ──propose──> Mailbox ──once all that were ready have run──> Inbox ──> raft thread
+//! tasks of the thread <──complete── Mailbox <──one message for each batch── apply
+//! ```
+//! So a batch wakes each thread once, and not once for each request. And if many requests arrive together, the first
+//! one does not get a batch of its own.
+
+pub mod deadlines;
+pub mod enter;
+pub mod wakes;
+
+use std::cell::Cell;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use etched_apply::answer::Outcome;
+use etched_apply::error::Error;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::raft::state::event::Event;
+use crate::raft::state::inbox::Inbox;
+use crate::spans;
+
+thread_local! {
+    pub(super) static NUMBER: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The number of this network thread.
+pub fn current() -> usize {
+    NUMBER.get()
+}
+
+/// The events and outcomes of one network thread that are on their way.
+#[derive(Debug, Default)]
+pub struct Mailbox {
+    outgoing: Mutex<Outgoing>,
+    has_outgoing: Notify,
+    outcomes: Mutex<Vec<(oneshot::Sender<Outcome>, Outcome)>>,
+    has_outcomes: Notify,
+}
+
+/// Events that wait for the other tasks of the thread to run.
+#[derive(Debug, Default)]
+struct Outgoing {
+    events: Vec<Event>,
+    /// Belongs to the read in `events`.
+    shared_read: Option<Arc<SharedRead>>,
+}
+
+/// The answer that all linearizable reads of one turn of the thread wait for.
+#[derive(Debug, Default)]
+struct SharedRead {
+    answer: OnceLock<Result<(), Error>>,
+    done: Notify,
+}
+
+impl Mailbox {
+    /// Sends an event to the raft thread.
+    pub fn send(&self, event: Event) {
+        self.add(&mut self.outgoing.lock(), event);
+    }
+
+    fn add(&self, outgoing: &mut Outgoing, event: Event) {
+        if outgoing.events.is_empty() {
+            // The task that sends the events runs after all tasks that are ready now.
+            self.has_outgoing.notify_one();
+        }
+        outgoing.events.push(event);
+    }
+
+    /// Waits until this member has applied all writes that were acknowledged before the call.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] after `wait`, [`Error::Stopped`].
+    pub(crate) async fn read_index(&self, wait: Duration) -> Result<(), Error> {
+        let shared_read = self.shared_read(wait);
+        spans::read_index();
+        loop {
+            let done = shared_read.done.notified();
+            if let Some(answer) = shared_read.answer.get() {
+                spans::read_index_done();
+                return *answer;
+            }
+            done.await;
+        }
+    }
+
+    fn shared_read(&self, wait: Duration) -> Arc<SharedRead> {
+        let mut outgoing = self.outgoing.lock();
+        if let Some(shared_read) = &outgoing.shared_read {
+            return Arc::clone(shared_read);
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.add(&mut outgoing, Event::Read(sender));
+        let shared_read = Arc::clone(outgoing.shared_read.insert(Arc::default()));
+        let read = Arc::clone(&shared_read);
+        tokio::task::spawn_local(async move {
+            let answer = tokio::time::timeout(wait, receiver).await;
+            let answer =
+                answer.map_or(Err(Error::Timeout), |sent| sent.map_err(|_| Error::Stopped));
+            read.answer.get_or_init(|| answer);
+            read.done.notify_waiters();
+        });
+        shared_read
+    }
+
+    /// Passes a batch of outcomes to the thread, and empties it.
+    pub(crate) fn deliver(&self, batch: &mut Vec<(oneshot::Sender<Outcome>, Outcome)>) {
+        self.outcomes.lock().append(batch);
+        self.has_outcomes.notify_one();
+    }
+
+    /// Completes the requests of this thread, and never returns.
+    pub(crate) async fn complete_requests(self: Arc<Self>) {
+        let mut batch = Vec::new();
+        loop {
+            self.has_outcomes.notified().await;
+            std::mem::swap(&mut batch, &mut *self.outcomes.lock());
+            for (waiter, answer) in batch.drain(..) {
+                // The client may be gone.
+                let _ = waiter.send(answer);
+            }
+        }
+    }
+
+    /// Sends the events of this thread to the raft thread, and never returns. A batch has what the ready tasks of one
+    /// turn of the thread sent.
+    pub(super) async fn send_events(&self, inbox: &Inbox<Event>) {
+        loop {
+            self.has_outgoing.notified().await;
+            let mut outgoing = self.outgoing.lock();
+            // Later reads need another read index: the one for these reads may be older than a write that later reads
+            // have to see.
+            outgoing.shared_read = None;
+            inbox.append(&mut outgoing.events);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use tokio::task::LocalSet;
+
+    use super::*;
+
+    #[test]
+    fn proposals_of_tasks_that_were_ready_together_are_one_batch() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let local = LocalSet::new();
+        let (inbox, mailbox) = (Rc::new(Inbox::new()), Rc::new(Mailbox::default()));
+        let (to, from) = (Rc::clone(&inbox), Rc::clone(&mailbox));
+        local.spawn_local(async move { from.send_events(&to).await });
+        for _ in 0..3 {
+            let mailbox = Rc::clone(&mailbox);
+            local.spawn_local(async move { mailbox.send(Event::Wake) });
+        }
+        local.block_on(&runtime, async {
+            let mut batch = Vec::new();
+            while batch.is_empty() {
+                tokio::task::yield_now().await;
+                inbox.take(&mut batch);
+            }
+            assert_eq!(batch.len(), 3);
+        });
+    }
+}

@@ -1,0 +1,294 @@
+//! Connects the transport with the raft thread.
+//!
+//! ```text
+//! Transport ── process, report_* ──> Inbox ──> raft thread ── messages ──> Transport
+//! ```
+//! The transport only puts events into the inbox. The raft thread handles them.
+
+pub mod local_address;
+pub mod receive_snapshot;
+pub mod send_snapshot;
+pub mod state;
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use etched_cluster::member::Member;
+use etched_datadir::error::StartError;
+use etched_proto::raftpb::Message;
+use etched_storage::View;
+use etched_transport::{
+    Config as TransportConfig, Dialer, MessageRefused, Raft, SnapshotBody, SnapshotRefused,
+    Transport,
+};
+use etched_wal::disk::RealDisk;
+use tokio::runtime::Handle;
+
+use crate::peers::state::network::Network;
+use crate::raft::state::event::Event;
+use crate::repair::state::protocol::Caller;
+use crate::state::config::Config;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+/// Why messages are refused at the end.
+const STOPPING: &str = "the server is stopping";
+/// Why a snapshot message without data is refused.
+const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
+
+/// Puts a message of another member into the inbox.
+///
+/// # Errors
+/// [`MessageRefused::Full`].
+pub fn receive(shared: &MemberState, message: Message) -> Result<(), MessageRefused> {
+    if !shared.peers.incoming.try_add(&message) {
+        return Err(MessageRefused::Full);
+    }
+    shared.raft.inbox.push(Event::Message(Box::new(message)));
+    Ok(())
+}
+
+/// Whether this member talks to the member `from`, which has sent this history and these peer URLs.
+pub fn accepts_history(shared: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
+    let (is_member, is_removed) = {
+        let cluster = shared.cluster();
+        (cluster.members.contains_key(&from), cluster.removed.contains(&from))
+    };
+    // A removed member must hear that, also after `--force-new-cluster`.
+    if is_removed || !shared.config.has(Gate::SelfRepair) {
+        return true;
+    }
+    let other = serde_json::from_str(header).unwrap_or_default();
+    let is_apart = shared.history().contradicts(&other);
+    if is_apart && !is_member {
+        shared.repair.callers.add(peer_urls);
+    } else if !is_apart && is_member {
+        shared.repair.forks.connected(from, other, &shared.repair.history.lock());
+        if !header.is_empty() {
+            shared.repair.met.notify_one();
+        }
+    }
+    !is_apart
+}
+
+/// The transport, as the member sees it.
+struct TransportHandle {
+    transport: Transport,
+    runtime: Handle,
+    /// Weak, because this state owns this handle.
+    shared: Weak<MemberState>,
+}
+
+impl Network for TransportHandle {
+    fn send(&self, messages: Vec<Message>) {
+        self.transport.send(messages);
+    }
+
+    fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool {
+        let Some(shared) = self.shared.upgrade() else { return false };
+        let sender = Arc::clone(&shared);
+        shared
+            .lifecycle
+            .threads
+            .spawn("snapshot", move || send_snapshot::send(&sender, message, &view))
+            .is_ok()
+    }
+
+    fn probe_large(&self, id: u64) {
+        let events = TransportEvents { shared: Weak::clone(&self.shared) };
+        self.transport.probe_large(id, move |took| events.tell(Event::Probed(id, took)));
+    }
+
+    fn active_since(&self, id: u64) -> Option<Instant> {
+        Some(self.transport.active_since(id)?.into_std())
+    }
+
+    fn transport(&self) -> Option<&Transport> {
+        Some(&self.transport)
+    }
+
+    fn runtime(&self) -> Option<&Handle> {
+        Some(&self.runtime)
+    }
+}
+
+/// The raft thread, as the transport sees it.
+struct TransportEvents {
+    /// Weak, because this state owns the transport, and the transport owns this.
+    shared: Weak<MemberState>,
+}
+
+impl TransportEvents {
+    /// Puts a message into the inbox, if there is space.
+    fn enter(&self, message: Message) -> Result<(), MessageRefused> {
+        let gone = || MessageRefused::Because(STOPPING.to_owned());
+        let shared = self.shared.upgrade().ok_or_else(gone)?;
+        receive(&shared, message)
+    }
+
+    fn tell(&self, event: Event) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.raft.inbox.push(event);
+        }
+    }
+}
+
+impl Raft for TransportEvents {
+    fn process(&self, message: Message) -> Result<(), MessageRefused> {
+        if send_snapshot::is_snapshot(&message) {
+            // The log would get a snapshot mark without a store for it, and each later start would fail.
+            return Err(MessageRefused::Because(WITHOUT_DATABASE.to_owned()));
+        }
+        self.enter(message)
+    }
+
+    fn is_id_removed(&self, id: u64) -> bool {
+        self.shared.upgrade().is_some_and(|shared| shared.cluster.read().removed.contains(&id))
+    }
+
+    fn history(&self) -> Option<String> {
+        self.shared.upgrade()?.history_header()
+    }
+
+    fn accepts_history(&self, from: u64, history: &str, peer_urls: &str) -> bool {
+        self.shared
+            .upgrade()
+            .is_none_or(|shared| accepts_history(&shared, from, history, peer_urls))
+    }
+
+    fn report_unreachable(&self, id: u64) {
+        self.tell(Event::Unreachable(id));
+    }
+
+    fn report_down(&self, id: u64) {
+        self.tell(Event::Down(id));
+    }
+
+    fn report_connected(&self, id: u64) {
+        self.tell(Event::Connected(id));
+    }
+
+    fn report_snapshot(&self, id: u64, sent: bool) {
+        self.tell(Event::SnapshotSent(id, sent));
+    }
+
+    /// A learner may know of the removal before any voter does. The voters would then still need this member's vote.
+    fn removed(&self, by: u64) {
+        if let Some(shared) = self.shared.upgrade()
+            && shared.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
+        {
+            shared.leave();
+            self.tell(Event::Wake);
+        }
+    }
+
+    fn receive_snapshot(
+        &self,
+        message: Message,
+        database: SnapshotBody,
+    ) -> Pin<Box<dyn Future<Output = Result<(), SnapshotRefused>> + Send + '_>> {
+        Box::pin(async move {
+            let shared = self.shared.upgrade();
+            let shared = shared.ok_or_else(|| SnapshotRefused::Save(STOPPING.to_owned()))?;
+            let mark = send_snapshot::announced_mark(&message).unwrap_or_default();
+            let index = mark.index;
+            let v2_store = message.snapshot.as_ref().and_then(|snapshot| snapshot.data.clone());
+            receive_snapshot::receive(&shared, mark, v2_store.unwrap_or_default(), database)
+                .await
+                .map_err(|error| SnapshotRefused::Save(error.to_string()))?;
+            tracing::info!("snapshot-index" = index, "received and saved database snapshot");
+            self.enter(message).map_err(|refused| {
+                receive_snapshot::discard(&shared, RealDisk, index);
+                SnapshotRefused::Process(refused.to_string())
+            })
+        })
+    }
+}
+
+/// How a member reaches the others.
+pub enum Links {
+    /// Through sockets, whose connections run on this runtime.
+    Sockets(Dialer, Handle),
+    /// Through the network of a test.
+    Other(Box<dyn Network>),
+}
+
+impl Links {
+    /// Makes the network of the member `own`. It dials nobody before [`connect`].
+    pub(crate) fn open(
+        self,
+        config: &Config,
+        own: Caller,
+        shared: &Weak<MemberState>,
+    ) -> Result<Box<dyn Network>, StartError> {
+        let (dialer, runtime) = match self {
+            Self::Sockets(dialer, runtime) => (dialer, runtime),
+            Self::Other(network) => return Ok(network),
+        };
+        let transport = TransportConfig {
+            id: own.member_id,
+            cluster_id: own.cluster_id,
+            urls: config.advertise_peer_urls.clone(),
+            version: etched_cluster::version::ETCD_VERSION,
+            dialer,
+            read_timeout: config.raft_read_timeout,
+            write_timeout: config.raft_write_timeout,
+            runtime: runtime.clone(),
+        };
+        let events = Arc::new(TransportEvents { shared: Weak::clone(shared) });
+        let transport = Transport::new(transport, events)
+            .map_err(|error| StartError::Bootstrap(error.to_string()))?;
+        Ok(Box::new(TransportHandle { transport, runtime, shared: Weak::clone(shared) }))
+    }
+}
+
+/// Connects to the other members. `remotes` are the members of a cluster that this one is about to join.
+///
+/// # Errors
+/// [`StartError::Bootstrap`]: a peer URL is not valid.
+pub fn connect(shared: &MemberState, remotes: &[Member]) -> Result<(), StartError> {
+    let Some(transport) = shared.transport() else { return Ok(()) };
+    let bad = |error: etched_transport::Error| StartError::Bootstrap(error.to_string());
+    for remote in remotes {
+        transport.add_remote(remote.id, &remote.peer_urls).map_err(bad)?;
+    }
+    let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
+    for member in members.iter().filter(|member| member.id != shared.member_id) {
+        transport.add_peer(member.id, &member.peer_urls).map_err(bad)?;
+    }
+    Ok(())
+}
+
+/// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than
+/// `wait`.
+pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) -> bool {
+    let (from, began) = (shared.leader(), tokio::time::Instant::now());
+    tracing::info!(
+        "local-member-id" = %format!("{:x}", shared.member_id),
+        "current-leader-member-id" = %format!("{from:x}"),
+        "transferee-member-id" = %format!("{to:x}"),
+        "leadership transfer starting"
+    );
+    shared.raft.inbox.push(Event::Transfer(to));
+    if !shared.raft.wait_for_leader(began + wait, |leader| leader == to).await {
+        return false;
+    }
+    tracing::info!(
+        "local-member-id" = %format!("{:x}", shared.member_id),
+        "old-leader-member-id" = %format!("{from:x}"),
+        "new-leader-member-id" = %format!("{to:x}"),
+        took = ?began.elapsed(),
+        "leadership transfer finished"
+    );
+    true
+}
+
+/// The voter that has been connected for longest.
+pub fn longest_connected(shared: &MemberState) -> Option<u64> {
+    let cluster = shared.cluster.read();
+    let voters = cluster.members.values().filter(|member| !member.is_learner);
+    let connected = voters.filter_map(|member| Some((shared.active_since(member.id)?, member.id)));
+    connected.min().map(|(_, id)| id)
+}

@@ -1,0 +1,345 @@
+//! Receives a leader's snapshot, makes a new store of it, and installs this store at the next start.
+//!
+//! ```text
+//! Transport ── rows, or etcd's database ──> thread ──> new store: snap/<index>.snap.db ──> raft ──> mark in the log ──> restart
+//! start: the log's newest mark is above the store, and its file is there ── rename ──> store
+//! ```
+//! A member that needs a snapshot is far behind, so its data is out of date. It restarts on the new store within the
+//! same process, because it would be harder to replace all data under its readers
+//! (`docs/decisions/0034-restart-after-a-received-snapshot.md`). After a crash at any step, the next start uses the old
+//! store or does the next step.
+//!
+//! Invariant: the store is at the same index as the message that raft gets. raft sends the entries after this index
+//! next. If the store already had one of them, it would be applied twice.
+
+use std::cell::Cell;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use etched_bolt::{Database, Source};
+use etched_cluster::state::Cluster;
+use etched_datadir::error::StartError;
+use etched_datadir::import::{self, Import, ImportError, Members};
+use etched_datadir::load::OpenStore;
+use etched_datadir::paths::Paths;
+use etched_datadir::prepared::PreparedIndex;
+use etched_datadir::rows;
+use etched_datadir::takeover::error::TakeOverError;
+use etched_datadir::takeover::examine::cluster_rows;
+use etched_datadir::takeover::rows::check_rows;
+use etched_datadir::takeover::{DiskSource, members};
+use etched_failpoints::{Failpoint, hit};
+use etched_metrics::received;
+use etched_mvcc::IndexLoader;
+use etched_storage::{Applied, BlockChecksums, Durability, Options, Storage};
+use etched_transport::SnapshotBody;
+use etched_wal::SnapshotMark;
+use etched_wal::disk::{Disk, DiskFile, OpenMode, RealDisk};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::peers::state::received_snapshots::{ReceivedSnapshots, SUFFIX, file_of};
+use crate::state::config::Config;
+use crate::state::member::MemberState;
+
+/// The names of incomplete files begin with this.
+const UNFINISHED: &str = "tmp";
+/// Pieces of a snapshot that may wait for the disk.
+const PIECES: usize = 8;
+
+/// The folder of received snapshots.
+fn folder_of(config: &Config) -> PathBuf {
+    let paths = config.paths();
+    paths.store.parent().unwrap_or(&paths.member).to_owned()
+}
+
+/// Called when raft has no use for the snapshot at `index`. Removes its file on another thread.
+pub fn discard(shared: &Arc<MemberState>, disk: impl Disk, index: u64) {
+    let of = Arc::clone(shared);
+    let work = move || of.peers.received.discard(&disk, index, &folder_of(&of.config));
+    if let Err(error) = shared.lifecycle.threads.spawn("received", work) {
+        tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays");
+    }
+}
+
+/// Receives a snapshot, and makes a complete and synced store of it at `mark`. The work is done on another thread.
+/// After that, the caller passes the snapshot message to raft, or calls [`discard`].
+///
+/// # Errors
+/// Why there is no new store.
+pub async fn receive(
+    shared: &Arc<MemberState>,
+    mark: SnapshotMark,
+    v2_store: Bytes,
+    mut database: SnapshotBody,
+) -> io::Result<()> {
+    let (pieces, taken) = mpsc::channel(PIECES);
+    let (done, kept) = oneshot::channel();
+    let (of, are_rows) = (Arc::clone(shared), database.are_rows());
+    let work = move || {
+        // A leader that closes the connection sends the snapshot again. Without this check, two threads would then make
+        // the same store.
+        let goes_on = || !done.is_closed() && !of.store.flush.is_stopping();
+        let builder = StoreBuilder { disk: &RealDisk, open: &Storage::open, goes_on: &goes_on };
+        let incoming = IncomingSnapshot { are_rows, pieces: taken };
+        let began = Instant::now();
+        let (announced, folder) = (&of.peers.received, folder_of(&of.config));
+        let written = builder.build_with_v2_store(announced, &folder, &mark, &v2_store, incoming);
+        let is_there = written.is_ok();
+        if is_there {
+            received::saved(began.elapsed());
+        }
+        if done.send(written).is_err() && is_there {
+            // The leader has closed the connection, so raft gets no message for this store.
+            of.peers.received.discard(&RealDisk, mark.index, &folder_of(&of.config));
+        }
+    };
+    shared.lifecycle.threads.spawn("received", work)?;
+    let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
+    while let Some(piece) = database.chunk().await? {
+        if pieces.send(Some(piece)).await.is_err() {
+            break;
+        }
+    }
+    // Without this end, the thread takes the snapshot for incomplete.
+    let _ = pieces.send(None).await;
+    kept.await.map_err(|_| gone())?
+}
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A snapshot that is being received: rows, or a database of etcd.
+pub struct IncomingSnapshot {
+    pub are_rows: bool,
+    /// The pieces, and None after the last one.
+    pub pieces: mpsc::Receiver<Option<Bytes>>,
+}
+
+impl IncomingSnapshot {
+    /// The next piece, if there is one.
+    fn next(&mut self) -> io::Result<Option<Bytes>> {
+        self.pieces.blocking_recv().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+}
+
+/// Makes a store of a received snapshot.
+pub struct StoreBuilder<'t, D> {
+    pub disk: &'t D,
+    pub open: &'t OpenStore<'t>,
+    /// False when nobody waits for the store any more.
+    pub goes_on: &'t dyn Fn() -> bool,
+}
+
+impl<D: Disk> StoreBuilder<'_, D> {
+    /// Makes the store in `folder`. `mark` comes from the snapshot message.
+    ///
+    /// # Errors
+    /// Why there is no store.
+    pub fn build(
+        &self,
+        announced: &ReceivedSnapshots,
+        folder: &Path,
+        mark: &SnapshotMark,
+        incoming: IncomingSnapshot,
+    ) -> io::Result<()> {
+        self.build_with_v2_store(announced, folder, mark, &[], incoming)
+    }
+
+    /// As [`Self::build`], with the data of the snapshot message. etcd 3.5 has its members there.
+    fn build_with_v2_store(
+        &self,
+        announced: &ReceivedSnapshots,
+        folder: &Path,
+        mark: &SnapshotMark,
+        v2_store: &[u8],
+        incoming: IncomingSnapshot,
+    ) -> io::Result<()> {
+        // Two snapshots can arrive at the same time: a leader that sends one again has given up the first one, but this
+        // member may not know that yet.
+        static RECEIPTS: AtomicU64 = AtomicU64::new(0);
+        let receipt = RECEIPTS.fetch_add(1, Ordering::Relaxed);
+        let database = folder.join(format!("{UNFINISHED}{:016x}.{receipt}", mark.index));
+        let store = database.with_added_extension("store");
+        // The store is complete before raft gets the message. Once the log has a mark for it, no start would succeed
+        // without it.
+        let made = self
+            .fill(incoming, &database, &store, mark, v2_store)
+            .map_err(io::Error::other)
+            .and_then(|known| announced.add(self.disk, mark.index, &store, folder, known));
+        let _ = self.disk.remove(&database);
+        if made.is_err() {
+            // A new store has another name until its tables exist.
+            for path in [&store, &store.with_added_extension("new")] {
+                let _ = self.disk.remove(path);
+            }
+            return made;
+        }
+        let synced = self.disk.sync_dir(folder);
+        if synced.is_err() {
+            announced.discard(self.disk, mark.index, folder);
+        }
+        synced
+    }
+
+    /// Makes the store of the received pieces. A database of etcd is written to the file `database` first.
+    fn fill(
+        &self,
+        mut incoming: IncomingSnapshot,
+        database: &Path,
+        store: &Path,
+        mark: &SnapshotMark,
+        v2_store: &[u8],
+    ) -> Result<Option<PreparedIndex>, BoxError> {
+        if incoming.are_rows {
+            return self.make(store, mark, None, |import| {
+                let mut next = || match (self.goes_on)() {
+                    true => incoming.next(),
+                    false => Err(stopping()),
+                };
+                rows::read(&mut next, import)
+            });
+        }
+        write_whole(self.disk, database, incoming)?;
+        let file = DiskSource(self.disk.open(database, OpenMode::Read)?);
+        let database = Database::open(CancellableSource { file, goes_on: self.goes_on })?;
+        // `make` reports rows that cannot be read.
+        let cluster = cluster_rows(&database)
+            .ok()
+            .and_then(|rows| members::from_v2_store(&rows, v2_store, mark.conf_state.as_ref()));
+        self.make(store, mark, cluster.as_ref(), |import| import.take(&database))
+    }
+
+    /// Makes the store of the rows that `fill` gives, checks it and syncs it. `members` replace those in the rows.
+    fn make(
+        &self,
+        store: &Path,
+        mark: &SnapshotMark,
+        members: Option<&Cluster>,
+        fill: impl FnOnce(&mut Import<'_, '_>) -> Result<(), ImportError>,
+    ) -> Result<Option<PreparedIndex>, BoxError> {
+        let began = Instant::now();
+        let last = Cell::new(began);
+        let (mut indexing, sums) = (Some(IndexLoader::default()), BlockChecksums::default());
+        let options = Options { sums: Some(sums.clone()), ..import::options() };
+        let (storage, _) = (self.open)(store, options).map_err(ImportError::from)?;
+        let kept = if members.is_some() { Members::Others } else { Members::Kept };
+        import::fill(Some(&storage), kept, &mut indexing, &mut |_| (), |import| {
+            fill(import)?;
+            import.commit.rows.extend(members.into_iter().flat_map(Cluster::member_rows));
+            import.commit.applied = Applied { index: mark.index, term: mark.term };
+            check_position(import.said, import.commit.applied)?;
+            import.commit.conf_state.clone_from(&mark.conf_state);
+            last.set(Instant::now());
+            import.commit(Durability::Checkpoint)
+        })?;
+        received::synced(last.get().elapsed());
+        check_rows(|table| storage.rows(table)).map_err(|reason| match reason {
+            // The full text would name the store that is in use.
+            TakeOverError::Rows(what) => what,
+            reason => reason.to_string(),
+        })?;
+        tracing::info!(took = ?began.elapsed(), "made the store of a received snapshot");
+        Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: mark.index }))
+    }
+}
+
+/// Refuses a database that is not at the index of its message. After a kill, etcd may lead again before it has applied
+/// all of its log. Its snapshot message then has the index that it has reached, but its database has everything from
+/// before the kill. When that member has caught up, its next snapshot is right.
+fn check_position(database: Applied, message: Applied) -> Result<(), ImportError> {
+    if database == message {
+        return Ok(());
+    }
+    let what = format!(
+        "the database stands at index {} of term {}, and its message at index {} of term {}: waiting for another \
+         snapshot of the leader's",
+        database.index, database.term, message.index, message.term
+    );
+    Err(etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, what)).into())
+}
+
+/// A database whose reads fail as soon as nobody waits for the store.
+struct CancellableSource<'s, F> {
+    file: DiskSource<F>,
+    goes_on: &'s dyn Fn() -> bool,
+}
+
+impl<F: DiskFile> Source for CancellableSource<'_, F> {
+    fn length(&self) -> io::Result<u64> {
+        self.file.length()
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        if !(self.goes_on)() {
+            return Err(stopping());
+        }
+        self.file.read_at(buffer, offset)
+    }
+}
+
+fn stopping() -> io::Error {
+    io::Error::other("the server is stopping")
+}
+
+fn write_whole<D: Disk>(disk: &D, path: &Path, mut incoming: IncomingSnapshot) -> io::Result<()> {
+    let file = disk.open(path, OpenMode::Create)?;
+    let mut offset = 0;
+    while let Some(piece) = incoming.next()? {
+        file.write_at(offset, &piece)?;
+        offset += piece.len() as u64;
+    }
+    Ok(())
+}
+
+/// At a start: if the newest snapshot mark of the log belongs to a received snapshot, puts its store in place of the
+/// older one, and returns its index. Removes all other received files.
+///
+/// # Errors
+/// [`StartError`]: nothing is lost, and the next start tries again.
+pub(crate) fn install<D: Disk>(
+    disk: &D,
+    paths: &Paths,
+    applied: Applied,
+) -> Result<Option<u64>, StartError> {
+    let folder = paths.store.parent().unwrap_or(&paths.member);
+    let failed = |action: &'static str| {
+        let action = format!("{action} {}", folder.display());
+        move |source| StartError::Io { action, source }
+    };
+    let names = disk.list(folder).map_err(failed("list"))?;
+    let found: Vec<&String> = names.iter().filter(|name| is_received(name)).collect();
+    if found.is_empty() || !etched_wal::exists(disk, &paths.wal)? {
+        return Ok(None);
+    }
+    let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;
+    let newest = marks.into_iter().max_by_key(|mark| mark.index);
+    let wanted = newest.filter(|mark| {
+        let name = format!("{:016x}{SUFFIX}", mark.index);
+        mark.index > applied.index && found.iter().any(|found| **found == name)
+    });
+    if let Some(mark) = &wanted {
+        // The mark must be on disk before the store is replaced. Otherwise a power failure could keep the new store and
+        // lose its mark.
+        etched_wal::make_durable(disk, &paths.wal)?;
+        hit(Failpoint::ApplyBeforeOpenSnapshot);
+        disk.rename(&file_of(folder, mark.index), &paths.store).map_err(failed("rename in"))?;
+        hit(Failpoint::RaftAfterApplySnap);
+        disk.sync_dir(folder).map_err(failed("sync"))?;
+    }
+    for name in found {
+        // A file that cannot be removed is removed by the next start.
+        let _ = disk.remove(&folder.join(name));
+    }
+    if wanted.is_some() {
+        hit(Failpoint::RaftAfterWalRelease);
+    }
+    Ok(wanted.map(|mark| mark.index))
+}
+
+/// Whether a file belongs to a received snapshot, complete or not.
+fn is_received(name: &str) -> bool {
+    name.ends_with(SUFFIX) || name.starts_with(UNFINISHED)
+}

@@ -1,0 +1,122 @@
+//! Sends snapshots to members that are too far behind for the log.
+//!
+//! ```text
+//! raft thread: view of the store's file ──> offer ──> MsgSnap ──> thread: rows, or a database for etcd ──> Transport
+//! ```
+//! The view stays at one index while the store changes. The snapshot is made while it is sent.
+//!
+//! The view is that of the last commit, so a snapshot does not wait for a flusher that is behind. A leader keeps the
+//! entries after that commit in its log.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etched_cluster::state::Cluster;
+use etched_cluster::v2store;
+use etched_consensus::Node;
+use etched_datadir::{rows, snapshot};
+use etched_proto::raftpb::{Message, MessageType};
+use etched_storage::View;
+use etched_transport::SnapshotSource;
+use etched_wal::SnapshotMark;
+use rustc_hash::FxHashMap;
+use tokio::sync::mpsc;
+
+use crate::raft::state::event::Event;
+use crate::state::clock;
+use crate::state::member::MemberState;
+use crate::store::state::Store;
+
+/// Parts of a snapshot that may wait for the connection.
+const PARTS: usize = 8;
+/// A view that was not sent after so much time is dropped, because the store's file cannot reuse its pages.
+const OFFER_MAX: Duration = Duration::from_secs(30);
+
+/// The views that are offered to raft for other members, each with the time of the offer.
+#[derive(Default)]
+pub(crate) struct SnapshotSender {
+    offered: FxHashMap<u64, (Arc<View>, Instant)>,
+}
+
+impl SnapshotSender {
+    /// Offers raft a snapshot for `peer`. If the store's file is too old for that, asks the flusher for a commit. raft
+    /// wants the snapshot again after the next heartbeat.
+    pub(crate) fn offer(&mut self, store: &Store, node: &mut Node, peer: u64) {
+        let view = store.storage.view();
+        // A member ignores a snapshot from before it was added.
+        let has_peer = view.conf_state().is_some_and(|members| {
+            members.voters.contains(&peer) || members.learners.contains(&peer)
+        });
+        if has_peer && node.offer_snapshot(peer, &mark(&view)) {
+            self.offered.insert(peer, (view, clock::now()));
+        } else {
+            self.cancel(peer);
+            store.flush.commit_soon();
+        }
+    }
+
+    /// Takes out the view for a MsgSnap. None if there is none for it any more.
+    pub(crate) fn take(&mut self, message: &Message) -> Option<Arc<View>> {
+        let (view, _) = self.offered.remove(&message.to())?;
+        (announced_mark(message)?.index == view.applied().index).then_some(view)
+    }
+
+    /// Drops the view for a member.
+    pub(crate) fn cancel(&mut self, peer: u64) {
+        self.offered.remove(&peer);
+    }
+
+    /// Drops views that were not sent in time.
+    pub(crate) fn drop_unsent(&mut self, now: Instant) {
+        self.offered.retain(|_, (_, since)| now.duration_since(*since) < OFFER_MAX);
+    }
+}
+
+/// The position of a view.
+pub fn mark(view: &View) -> SnapshotMark {
+    let (at, conf_state) = (view.applied(), view.conf_state().cloned());
+    SnapshotMark { index: at.index, term: at.term, conf_state }
+}
+
+/// Whether a message announces a snapshot.
+pub(crate) fn is_snapshot(message: &Message) -> bool {
+    message.r#type() == MessageType::MsgSnap
+}
+
+/// The position of the snapshot that a message announces.
+pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
+    let at = message.snapshot.as_ref()?.metadata.as_ref()?;
+    let (index, term) = (at.index.unwrap_or_default(), at.term.unwrap_or_default());
+    Some(SnapshotMark { index, term, conf_state: at.conf_state.clone() })
+}
+
+/// Makes the snapshot and passes it to the transport, on a thread of its own.
+pub(super) fn send(shared: &MemberState, mut message: Message, view: &View) {
+    crate::state::background::lower_priority();
+    let (to, Some(transport)) = (message.to(), shared.transport()) else { return };
+    let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;
+    let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
+    let goes_on = || !shared.store.flush.is_stopping();
+    let written = Cluster::restore(|table| Ok(view.rows(table)?)).and_then(|cluster| {
+        message.snapshot.get_or_insert_default().data = Some(v2store::of(&cluster));
+        let begin = |size| {
+            let (sender, chunks) = mpsc::channel(PARTS);
+            parts = Some(sender.clone());
+            transport.send_snapshot(message, SnapshotSource { size, chunks });
+            move |part: Vec<u8>| sender.blocking_send(Ok(part.into())).map_err(|_| gone())
+        };
+        match transport.takes_rows(to) {
+            true => rows::write(view, &goes_on, begin(None)),
+            false => snapshot::database(view, &goes_on, |size| begin(Some(size))),
+        }
+    });
+    let Err(error) = written else { return };
+    tracing::warn!("remote-peer-id" = %format!("{to:x}"), error = %error, "failed to make a snapshot");
+    match parts {
+        // The receiver must not take this part for the whole snapshot.
+        Some(sender) => drop(sender.blocking_send(Err(io::Error::other(error.to_string())))),
+        None => shared.raft.inbox.push(Event::SnapshotSent(to, false)),
+    }
+}

@@ -1,0 +1,51 @@
+//! The way of raft's messages to the other members. A server uses the transport, and the simulation has a network of its own.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use etched_proto::raftpb::Message;
+use etched_storage::View;
+use etched_transport::Transport;
+use tokio::runtime::Handle;
+
+/// Sends to other members. No call blocks.
+pub trait Network: Send + Sync {
+    /// Sends raft messages. They may get lost.
+    fn send(&self, messages: Vec<Message>);
+
+    /// Begins to send a snapshot of `view` with its message. Returns false if it cannot. Otherwise the raft thread gets
+    /// [`Event::SnapshotSent`](crate::raft::state::event::Event::SnapshotSent) later.
+    fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool;
+
+    /// Sends a member a probe that is larger than any packet. Unless it gets lost, the raft thread gets
+    /// [`Event::Probed`](crate::raft::state::event::Event::Probed) later.
+    fn probe_large(&self, _id: u64) {}
+
+    /// The time since which a member is connected without a break.
+    fn active_since(&self, id: u64) -> Option<Instant>;
+
+    /// The connections to other members, if this network has sockets.
+    fn transport(&self) -> Option<&Transport> {
+        None
+    }
+
+    /// The runtime of these connections.
+    fn runtime(&self) -> Option<&Handle> {
+        None
+    }
+}
+
+/// A network that reaches nobody.
+pub struct NoNetwork;
+
+impl Network for NoNetwork {
+    fn send(&self, _: Vec<Message>) {}
+
+    fn send_snapshot(&self, _: Message, _: Arc<View>) -> bool {
+        false
+    }
+
+    fn active_since(&self, _: u64) -> Option<Instant> {
+        None
+    }
+}

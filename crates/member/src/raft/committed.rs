@@ -1,0 +1,123 @@
+//! Passes committed entries to apply, and tells raft how far apply and the store's file are.
+//!
+//! A membership change concerns raft too. So the raft thread applies it itself, as soon as all earlier entries are
+//! applied. That reads no disk. The entries after it wait until then.
+
+use std::sync::atomic::Ordering;
+
+use etched_cluster::conf_change;
+use etched_consensus::{Entry, EntryKind};
+use etched_wal::disk::Disk;
+
+use super::{Fatal, RaftThread};
+use crate::apply::thread::Job;
+use crate::cluster::report;
+use crate::state::clock;
+
+/// A leader keeps entries for an absent member up to twice the bytes of its store, or up to so many. Beyond that, a
+/// snapshot costs that member less time and space.
+const LACKED_BYTES_MIN: usize = 16 << 20;
+
+impl<D: Disk> RaftThread<D> {
+    /// Passes `entries` to apply, after those that wait. Returns whether there were any that could go.
+    pub(super) fn hand_to_apply(&mut self, entries: Vec<Entry>) -> Result<bool, Fatal> {
+        if let Some(last) = entries.last() {
+            assert_eq!(entries[0].index, self.last_committed + 1, "committed entries have a gap");
+            self.last_committed = last.index;
+            let bytes = entries.iter().map(|entry| entry.data.len()).sum();
+            self.shared.raft.status.unapplied_bytes.fetch_add(bytes, Ordering::AcqRel);
+            // A client that has its answer and asks for the status must find the index of its entry there.
+            self.update_status();
+            crate::store::state::removals::append(&mut self.committed, entries);
+        }
+        let waited = self.committed.len();
+        // A snapshot has newer members than any waiting change.
+        while !self.committed.is_empty() && !self.node.is_installing() {
+            let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal;
+            match self.committed.iter().take_while(is_request).count() {
+                0 if self.committed[0].index > self.applied + 1 => break,
+                0 => {
+                    let entry = self.committed.remove(0);
+                    self.apply_conf_change(&entry)?;
+                }
+                count => {
+                    let later = self.committed.split_off(count);
+                    let requests = std::mem::replace(&mut self.committed, later);
+                    self.apply_requests(requests)?;
+                }
+            }
+            self.follow_apply();
+        }
+        Ok(self.committed.len() < waited)
+    }
+
+    fn apply_requests(&self, entries: Vec<Entry>) -> Result<(), Fatal> {
+        if self.starting || self.node.syncs_inline() {
+            return self.apply.drain()?.apply.apply(&entries, false, || false);
+        }
+        self.apply.push(Job::Entries(entries));
+        Ok(())
+    }
+
+    fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), Fatal> {
+        let (change, node) = (conf_change::decode(entry)?, &mut self.node);
+        let in_raft = || node.apply_conf_change(&change);
+        let result = self.apply.lock().apply.apply_conf_change(entry, &change, in_raft)?;
+        // Before a new member can acknowledge a write, reads must know that this member is not alone.
+        self.update_status();
+        // If this member was alone, the apply thread does not know of a compaction that is in progress.
+        self.apply.push(Job::Sweep);
+        match &result {
+            Ok((done, _)) if entry.index <= self.shared.raft.replayed => {
+                report::without_logging(|| self.update_connections(done));
+            }
+            Ok((done, _)) => self.update_connections(done),
+            Err(_) => {}
+        }
+        if self.is_own_removal(&change) && result.is_ok() {
+            // The client gets its answer in `finish_own_removal`.
+            self.own_removal.applied = Some(clock::now());
+        } else if let Some(waiter) = self.waiters.take(change.id) {
+            self.answer(waiter, result.map(|(_, answer)| answer));
+        }
+        Ok(())
+    }
+
+    /// Tells raft the indexes of apply and of the store's file.
+    pub(super) fn follow_apply(&mut self) {
+        let status = &self.shared.raft.status;
+        let stored = status.stored.load(Ordering::Acquire);
+        let applied = status.applied.load(Ordering::Acquire);
+        if (stored, applied) == (self.stored, self.applied) {
+            return;
+        }
+        assert!(stored <= applied, "the file has entry {stored}, which is not applied");
+        assert!(
+            (self.applied..=self.last_committed).contains(&applied),
+            "entry {applied} is applied after {}, with {} committed",
+            self.applied,
+            self.last_committed
+        );
+        if applied > self.applied {
+            self.clear_stall();
+        }
+        let is_stored = stored != self.stored;
+        self.wants_commit &= !is_stored;
+        (self.stored, self.applied) = (stored, applied);
+        self.node.set_stored(stored);
+        if is_stored {
+            let worth = usize::try_from(2 * self.shared.store.live_bytes())
+                .unwrap_or(usize::MAX)
+                .max(LACKED_BYTES_MIN);
+            self.node.keep_lacked_entries(self.shared.config.lacked_bytes_max().min(worth));
+        }
+        self.node.applied(applied);
+        // A leader keeps all entries that the file lacks. It should not keep more than it was configured to.
+        let keeps_more = applied - stored > self.shared.config.snapshot_catch_up_entries as u64;
+        if keeps_more && self.node.is_leader() && !self.node.is_sole_leader() && !self.wants_commit
+        {
+            self.wants_commit = true;
+            self.shared.store.flush.commit_soon();
+        }
+    }
+}

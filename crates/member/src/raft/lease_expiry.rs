@@ -1,0 +1,286 @@
+//! The leader's work on leases: it revokes expired ones, and stores the remaining time of long ones.
+//!
+//! Both are proposed in the leader's own term. A deposed leader has them only in its own log, where the next leader
+//! overwrites them. A leader that takes no proposals proposes none of them, because they would be forwarded to the
+//! next leader.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etched_apply::expiry;
+use etched_apply::raft_request::{self, Decoded, Field, Request};
+use etched_auth_store::Action;
+use etched_lease::{EXPIRY_PASS_INTERVAL, FULL_PASS_INTERVAL, Lessor};
+use etched_proto::etcdserverpb as pb;
+use etched_wal::disk::Disk;
+use prost::Message as _;
+
+use super::RaftThread;
+use crate::store::flush::deletions::{FEW_TOMBSTONES_BYTES, lease_reserve, tombstone_bytes};
+
+/// Each pass over expired leases reads all entries that are not applied. For each so many of them, the pause before the
+/// next pass grows by its usual time.
+const UNAPPLIED_PER_PAUSE: u64 = 2000;
+
+/// The longest wait for the lessor. Apply holds it for longer while it revokes a lease with very many keys.
+const LESSOR_WAIT: Duration = Duration::from_millis(1);
+
+/// The state of the leader's passes over its leases.
+#[derive(Debug)]
+pub(super) struct LeaseExpiry {
+    pub(super) next_pass: Instant,
+    /// By how much leases expire later, and since when, see [`RaftThread::delay_lease_expiry`].
+    delay: (Duration, Instant),
+    /// Bytes of the tombstones of proposed revocations, and an index from which the store's file has all of them.
+    unstored: (u64, u64),
+}
+
+impl LeaseExpiry {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self { next_pass: now, delay: (Duration::ZERO, now), unstored: (0, 0) }
+    }
+}
+
+impl<D: Disk> RaftThread<D> {
+    /// Proposes revocations and checkpoints that are due. Returns the time until the next call.
+    pub(super) fn propose_due_leases(&mut self, now: Instant) -> Duration {
+        // A leader that is being replaced proposes none, because its entries would go to the new leader.
+        let leads = self.node.is_leader() && self.leadership_check.is_none();
+        if !leads || self.node.is_handing_over() || self.is_behind() {
+            return EXPIRY_PASS_INTERVAL;
+        }
+        if !self.forwarded.is_empty() {
+            // These proposals get into the log first. The next pass sees them there.
+            return EXPIRY_PASS_INTERVAL;
+        }
+        self.delay_lease_expiry(now);
+        let has_more = [self.revoke_expired(), self.checkpoint_leases()].contains(&true);
+        if !has_more {
+            return EXPIRY_PASS_INTERVAL;
+        }
+        let unapplied = self.node.last_index().saturating_sub(self.applied);
+        let pauses = u32::try_from(1 + unapplied / UNAPPLIED_PER_PAUSE).unwrap_or(u32::MAX);
+        (FULL_PASS_INTERVAL * pauses).min(EXPIRY_PASS_INTERVAL)
+    }
+
+    /// No lease may expire because its renewal waits for this leader: for its disk, or for a round that confirms it. So
+    /// leases expire later by the time of this wait. After that, this delay shrinks by half a second per second, so that
+    /// the waiting renewals are answered first.
+    ///
+    /// A new leader begins without a delay, because it gives all leases their full time again.
+    pub(super) fn delay_lease_expiry(&mut self, now: Instant) {
+        let (before, since) = self.expiry.delay;
+        let left = before.saturating_sub(now.saturating_duration_since(since) / 2);
+        let waits = self.node.disk_waits().max(self.reads.renewals_wait(now));
+        let delay = if self.node.is_leader() { left.max(waits) } else { Duration::ZERO };
+        if delay != before {
+            let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_WAIT) else {
+                return;
+            };
+            lessor.set_expiry_delay(delay);
+        }
+        self.expiry.delay = (delay, now);
+    }
+
+    /// Proposes to revoke expired leases. Returns whether there may be more.
+    fn revoke_expired(&mut self) -> bool {
+        if self.shared.cluster.read().has_alarm(pb::AlarmType::Corrupt) {
+            // Apply would refuse each of these entries, and the next pass would propose them again.
+            return false;
+        }
+        if self.shared.admit_tombstones().is_err() {
+            // These leases are revoked when the disk has space for the tombstones of their keys.
+            return false;
+        }
+        let shared = Arc::clone(&self.shared);
+        let Some(mut lessor) = shared.leases.lessor.try_lock_for(LESSOR_WAIT) else { return true };
+        let mut expired = lessor.expired(shared.now(), etched_lease::EXPIRED_PER_PASS);
+        if expired.is_empty() {
+            return false;
+        }
+        let has_more = lessor.has_more_expired();
+        self.retain_those_that_fit(&mut expired, &lessor);
+        drop(lessor);
+        let replaced = expiry::replaced(self.unapplied().filter(|data| !self.is_forbidden(data)));
+        for id in expired.into_iter().filter(|id| !replaced.contains(id)) {
+            shared.metrics.lease_expired.inc();
+            let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
+            let (id, caller) = (shared.raft.ids.next(), shared.auth.own_caller());
+            let data = raft_request::encode_for(id, &caller, Field::LeaseRevoke, &revoke);
+            shared.audit.as_ref().inspect(|audit| audit.expires(id));
+            self.next_batch.push((id, data));
+        }
+        has_more
+    }
+
+    /// Leaves out leases whose tombstones would not fit into the store's file. They would block every later change, even
+    /// a compaction. The lessor offers these leases again.
+    fn retain_those_that_fit(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
+        let space = self.shared.raft.status.deletion_space.load(Ordering::Acquire);
+        // Records can need twice their bytes in the file.
+        let space = space.saturating_sub(2 * self.unstored_bytes() as u64);
+        if space >= lease_reserve(lessor) {
+            return;
+        }
+        let (before, index) = self.expiry.unstored;
+        let before = if index > self.stored { before } else { 0 };
+        let (space, count, mut taken) = (space.max(FEW_TOMBSTONES_BYTES), expired.len(), before);
+        expired.retain(|id| {
+            let bytes: u64 = lessor.keys_of(*id).map(|key| tombstone_bytes(key.len())).sum();
+            let fits = taken + bytes <= space;
+            taken += if fits { bytes } else { 0 };
+            fits
+        });
+        if taken > before {
+            let proposed = (self.next_batch.len() + expired.len()) as u64;
+            self.expiry.unstored = (taken, self.node.last_index() + proposed);
+        }
+        if expired.len() < count {
+            tracing::warn!(
+                leases = count - expired.len(),
+                "what-to-do" =
+                    "make room on the disk of the data directory, or delete keys and compact",
+                "expired leases are not revoked yet: the disk has no room for the deletion of their keys"
+            );
+        }
+    }
+
+    /// The leases that an entry grants or revokes which is not applied yet. Empty if all entries up to `index` are
+    /// applied.
+    pub(super) fn changing_leases(&self, index: u64) -> Vec<i64> {
+        if index <= self.applied { Vec::new() } else { expiry::changed(self.node.unapplied()) }
+    }
+
+    /// The entries that will be applied before the next proposal.
+    fn unapplied(&self) -> impl Iterator<Item = Bytes> {
+        self.node.unapplied().chain(self.next_batch.iter().map(|(_, data)| data.clone()))
+    }
+
+    /// Whether an entry is a revocation that its user may not make. With these, any user could keep an expired lease.
+    fn is_forbidden(&self, data: &Bytes) -> bool {
+        if !raft_request::revokes(data) || !self.shared.auth.is_enabled() {
+            return false;
+        }
+        let Ok(Decoded { caller, request: Some(Request::LeaseRevoke(revoke)), .. }) =
+            raft_request::decode(data.clone())
+        else {
+            return false;
+        };
+        self.shared.auth.authorize(&caller, Action::WriteLease(revoke.id), &*self.shared).is_err()
+    }
+
+    /// Proposes to store the remaining time of leases. Returns whether there may be more than one proposal holds.
+    fn checkpoint_leases(&mut self) -> bool {
+        let now = self.shared.now();
+        let Some(mut lessor) = self.shared.leases.lessor.try_lock_for(LESSOR_WAIT) else {
+            return true;
+        };
+        let mut due = lessor.due_checkpoints(now, etched_lease::CHECKPOINTS_PER_PROPOSAL);
+        if due.is_empty() {
+            return false;
+        }
+        let has_more = due.len() == etched_lease::CHECKPOINTS_PER_PROPOSAL;
+        // Forbidden revocations count here too: a missing checkpoint can only make a lease longer.
+        let replaced = expiry::replaced(self.unapplied());
+        for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
+            lessor.skip_checkpoint(skipped.id, now);
+        }
+        drop(lessor);
+        if due.is_empty() {
+            return has_more;
+        }
+        let checkpoints = due
+            .into_iter()
+            .map(|due| pb::LeaseCheckpoint { id: due.id, remaining_ttl: due.remaining_ttl });
+        let request = pb::LeaseCheckpointRequest { checkpoints: checkpoints.collect() };
+        self.propose_own(Field::LeaseCheckpoint, &request);
+        has_more
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_authentication::NoCredentials;
+    use etched_sim::SimDisk;
+
+    use super::*;
+    use crate::leases::here::renew_one;
+    use crate::state::config::{Config, Feature};
+    use crate::state::member::MemberState;
+    use crate::testing;
+
+    async fn propose(shared: &MemberState, field: Field, request: impl prost::Message) {
+        let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await;
+        outcome.expect("a working disk").result.expect("applied");
+    }
+
+    async fn grant(shared: &MemberState, id: i64, ttl: i64) {
+        propose(shared, Field::LeaseGrant, pb::LeaseGrantRequest { id, ttl }).await;
+    }
+
+    async fn checkpoint(shared: &MemberState, id: i64, remaining_ttl: i64) {
+        let checkpoints = vec![pb::LeaseCheckpoint { id, remaining_ttl }];
+        propose(shared, Field::LeaseCheckpoint, pb::LeaseCheckpointRequest { checkpoints }).await;
+    }
+
+    /// The remaining seconds of a lease on the leader.
+    fn left(shared: &MemberState, id: i64) -> i64 {
+        let lease = shared.leases.lessor.lock().time_to_live(id, shared.now(), false);
+        lease.expect("a lease").remaining.expect("a leader")
+    }
+
+    #[test]
+    fn what_another_leader_recorded_is_kept_over_a_restart_without_the_gate_and_a_renewal_clears_it()
+     {
+        let disk = SimDisk::new();
+        let member = || testing::start_as(&disk, testing::config()).expect("a member");
+        testing::with_member(member(), async |shared, _| {
+            grant(&shared, 7, 600).await;
+            checkpoint(&shared, 7, 100).await;
+            checkpoint(&shared, 8, 100).await;
+            assert!(left(&shared, 7) > 500, "it counts from the next promotion on");
+        });
+        testing::with_member(member(), async |shared, _| {
+            assert!((1..=101).contains(&left(&shared, 7)), "{}", left(&shared, 7));
+            assert_eq!(renew_one(&shared, 7).await, Ok(600));
+        });
+        testing::with_member(member(), async |shared, _| {
+            assert!(left(&shared, 7) > 500, "what a client was told holds: {}", left(&shared, 7));
+        });
+    }
+
+    #[test]
+    fn with_the_gate_a_leader_records_what_long_leases_have_to_go() {
+        let gate = Feature { name: "LeaseCheckpoint", beta: false, enabled: true };
+        let config = Config {
+            // A lease has no checkpoint with less than its whole time before a second has passed.
+            lease_checkpoint_interval: Duration::from_millis(1100),
+            features: vec![gate],
+            ..testing::config()
+        };
+        let disk = SimDisk::new();
+        let member = || testing::start_as(&disk, config.clone()).expect("a member");
+        testing::with_member(member(), async |shared, _| {
+            grant(&shared, 7, 600).await;
+            let applied = || shared.raft.status.applied.load(Ordering::Acquire);
+            let (before, mut puts) = (applied(), 0);
+            let began = Instant::now();
+            while applied() <= before + puts {
+                assert!(began.elapsed() < Duration::from_secs(60), "nothing is recorded");
+                puts += 1;
+                propose(
+                    &shared,
+                    Field::Put,
+                    pb::PutRequest { key: "k".into(), ..Default::default() },
+                )
+                .await;
+            }
+            let mut lessor = shared.leases.lessor.lock();
+            lessor.promote(shared.now(), Duration::ZERO);
+            drop(lessor);
+            assert!(left(&shared, 7) < 599, "{}", left(&shared, 7));
+        });
+    }
+}

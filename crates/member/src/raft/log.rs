@@ -1,0 +1,430 @@
+//! Writes the log of the raft thread: on the same thread for a single server, on its own thread in a cluster.
+//!
+//! ```text
+//! alone:  raft thread ── write, sync ── the same thread goes on
+//! others: raft thread ── Job ──> log thread ── write, sync ── Event::Persisted ──> Inbox ──> raft thread
+//! ```
+//! In a cluster the raft thread never waits for the disk. While the disk works, heartbeats, votes and entries for the
+//! other members go on, and the next appends collect for one write and one sync
+//! (`docs/decisions/0036-the-log-has-a-thread-in-a-cluster.md`).
+//!
+//! The flusher uses the log on its own thread for a checkpoint ([`CheckpointLog`]). It only names entries that are
+//! applied, and so are on disk already. So it need not wait for appends that came later.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use etched_consensus::{Append, Error, Node, Output, Writer};
+use etched_metrics::Metrics;
+use etched_wal::disk::Disk;
+use etched_wal::{IoTimes, SnapshotMark};
+use parking_lot::Mutex;
+
+use crate::raft::state::event::Event;
+use crate::raft::state::inbox::Inbox;
+use crate::state::background::spawn_permanent;
+use crate::state::clock;
+use crate::state::member::MemberState;
+use crate::store::state::checkpoint_log::CheckpointLog;
+
+/// A sync of the log that takes longer is logged, as in etcd.
+const SLOW_SYNC: Duration = Duration::from_secs(1);
+/// Pause before the next try to reserve space for the log.
+const FULL_LOG_PAUSE: Duration = Duration::from_secs(1);
+/// Above this many waiting bytes, a leader takes no further proposals into its log, so that a blocked disk does not
+/// fill the memory. A follower needs no such limit, because its leader limits the entries that are on their way.
+const WAITING_BYTES_MAX: usize = 64 << 20;
+/// Above this many waiting bytes, the leader also holds back proposals that other members forward.
+const FORWARDED_BYTES_MAX: usize = 256 << 20;
+/// Most bytes that the log needs for a request in addition to its own bytes.
+const REQUEST_HEAD_BYTES: u64 = 64 << 10;
+/// Most bytes that the log thread writes at once. The log always has space for so many, because entries of other members
+/// cannot wait.
+const BATCH_BYTES_MAX: u64 = 20 << 20;
+/// Bytes of memory that an entry takes in addition to its data.
+const ENTRY_BYTES: usize = 128;
+
+/// A job of the log thread.
+enum Job {
+    Append(Append),
+    End,
+}
+
+/// The log, as the raft thread sees it. If it is dropped without [`Self::close`], the log thread still writes what
+/// waits, but nobody waits for the thread.
+pub(crate) struct Log<D: Disk> {
+    shared_log: Arc<SharedLog<D>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// The state of the log that the raft thread and the log thread share.
+struct SharedLog<D: Disk> {
+    shared: Arc<MemberState>,
+    jobs: Inbox<Job>,
+    /// Bytes of appends in `jobs`, or being written.
+    waiting_bytes: AtomicUsize,
+    /// See [`Log::batch_bytes_max`].
+    batch_bytes_max: AtomicUsize,
+    /// The raft thread takes this lock only while the member is alone.
+    writer: Mutex<LockedWriter<D>>,
+}
+
+/// The writer of the log, behind a lock. Only the thread that holds the lock writes.
+struct LockedWriter<D: Disk> {
+    /// None when it is closed.
+    writer: Option<Writer<D>>,
+    /// Times of the last write. Kept to use its memory again.
+    times: IoTimes,
+    next_reserve: Instant,
+    /// Bytes of the largest write.
+    largest: u64,
+}
+
+impl<D: Disk> Log<D> {
+    /// The log and the member's state refer to each other. So `make_state` gets the log, which it cannot use yet.
+    pub(crate) fn new(
+        writer: Writer<D>,
+        make_state: impl FnOnce(Weak<dyn CheckpointLog>) -> Arc<MemberState>,
+    ) -> Self {
+        let shared_log = Arc::new_cyclic(|log: &Weak<SharedLog<D>>| {
+            let shared = make_state(Weak::<SharedLog<D>>::clone(log));
+            shared.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
+            let writer = LockedWriter {
+                writer: Some(writer),
+                times: IoTimes::default(),
+                next_reserve: clock::now(),
+                largest: shared.config.max_request_bytes as u64 + REQUEST_HEAD_BYTES,
+            };
+            SharedLog {
+                shared,
+                jobs: Inbox::new(),
+                waiting_bytes: AtomicUsize::new(0),
+                batch_bytes_max: AtomicUsize::new(usize::MAX),
+                writer: writer.into(),
+            }
+        });
+        Self { shared_log, thread: None }
+    }
+
+    pub(crate) fn state(&self) -> Arc<MemberState> {
+        Arc::clone(&self.shared_log.shared)
+    }
+
+    /// Calls [`Node::advance_inline`], which writes on this thread.
+    pub(super) fn advance_inline(&self, node: &mut Node) -> Result<Output, Error> {
+        let mut locked = self.shared_log.writer.lock();
+        let output =
+            node.advance_inline(locked.writer()).map_err(|error| self.shared_log.noted(error))?;
+        locked.observe(&self.shared_log.shared);
+        Ok(output)
+    }
+
+    /// Reserves space for the log's next file, for a single member.
+    pub(super) fn reserve(&self, now: Instant) {
+        self.shared_log.reserve(now);
+    }
+
+    /// Most bytes of proposals that the log has space for now. There is a limit only on a full disk.
+    pub(super) fn batch_bytes_max(&self) -> usize {
+        let most = self.shared_log.batch_bytes_max.load(Ordering::Relaxed);
+        most.saturating_sub(self.shared_log.waiting_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Whether there is space for another proposal. If no other one waits, there is always space for the largest.
+    pub(super) fn has_space(&self) -> bool {
+        self.batch_bytes_max() > 0 || self.shared_log.waiting_bytes.load(Ordering::Relaxed) == 0
+    }
+
+    /// Sets the bytes that there is space for, and the bytes that wait.
+    #[cfg(test)]
+    pub(super) fn set_space(&self, batch_bytes_max: usize, waiting_bytes: usize) {
+        self.shared_log.batch_bytes_max.store(batch_bytes_max, Ordering::Relaxed);
+        self.shared_log.waiting_bytes.store(waiting_bytes, Ordering::Relaxed);
+    }
+
+    /// Writes and syncs `append` after all earlier ones. After that, the inbox gets [`Event::Persisted`], or
+    /// [`Event::Failed`].
+    pub(super) fn append(&self, append: Append) {
+        self.shared_log.waiting_bytes.fetch_add(bytes(&append), Ordering::Relaxed);
+        self.shared_log.jobs.push(Job::Append(append));
+    }
+
+    /// Whether so much waits for the disk that a leader takes no further proposals.
+    pub(super) fn has_too_many_waiting_bytes(&self) -> bool {
+        self.shared_log.waiting_bytes.load(Ordering::Relaxed) >= WAITING_BYTES_MAX
+    }
+
+    /// Whether so much waits for the disk that a leader takes no proposals of other members.
+    pub(super) fn holds_forwarded_proposals(&self) -> bool {
+        self.shared_log.waiting_bytes.load(Ordering::Relaxed) >= FORWARDED_BYTES_MAX
+    }
+
+    /// Starts the log thread, unless it runs.
+    pub(super) fn start_thread(&mut self) {
+        self.thread.get_or_insert_with(|| {
+            let shared_log = Arc::clone(&self.shared_log);
+            let shared = Arc::clone(&shared_log.shared);
+            spawn_permanent(
+                "log",
+                move || Ok(shared_log.serve()?),
+                move |error| shared.raft.fail(error),
+            )
+        });
+    }
+
+    /// Whether the log thread has something to do.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn has_work(&self) -> bool {
+        let retries = || self.shared_log.writer.lock().next_reserve <= clock::now();
+        !self.shared_log.jobs.is_empty()
+            || self.shared_log.shared.store.disk.log_is_full() && retries()
+    }
+
+    /// Does one turn of the log thread on this thread.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn turn(&self) -> Result<(), Error> {
+        self.shared_log.write_waiting(&mut Vec::new())?;
+        self.shared_log.reserve(clock::now());
+        Ok(())
+    }
+
+    /// Writes all waiting appends, and closes the log.
+    pub(super) fn close(mut self) -> Result<(), Error> {
+        self.shared_log.jobs.push(Job::End);
+        if let Some(thread) = self.thread.take() {
+            thread.join().expect("the thread catches its panics");
+        }
+        // There are appends left if the thread has never run.
+        self.shared_log.write_waiting(&mut Vec::new())?;
+        let writer = self.shared_log.writer.lock().writer.take();
+        writer.map_or(Ok(()), Writer::close)
+    }
+}
+
+impl<D: Disk> Drop for Log<D> {
+    fn drop(&mut self) {
+        // This does not wait for the thread, because the disk may not answer.
+        self.shared_log.jobs.push(Job::End);
+    }
+}
+
+impl<D: Disk> SharedLog<D> {
+    /// Runs the log thread.
+    fn serve(&self) -> Result<(), Error> {
+        let (mut jobs, mut retry_at) = (Vec::new(), None);
+        loop {
+            self.jobs.wait(retry_at);
+            if !self.write_waiting(&mut jobs).inspect_err(|_| self.jobs.close())? {
+                return Ok(());
+            }
+            let now = clock::now();
+            retry_at = Some(self.reserve(now)).filter(|at| *at > now);
+        }
+    }
+
+    /// Reserves space for the log's next file, as soon as the current one has space for the largest write only. Returns
+    /// when to try again.
+    fn reserve(&self, now: Instant) -> Instant {
+        let mut locked = self.writer.lock();
+        locked.reserve(&self.shared, now);
+        self.limit_batches(&mut locked);
+        locked.next_reserve
+    }
+
+    fn limit_batches(&self, locked: &mut LockedWriter<D>) {
+        // The other half is for deletions and compactions, which do not wait for space.
+        let half = |left| usize::try_from(left / 2).unwrap_or(usize::MAX);
+        let most = locked.writer().last_bytes().map_or(usize::MAX, half);
+        self.batch_bytes_max.store(most, Ordering::Relaxed);
+    }
+
+    /// Writes all waiting appends with one sync. `jobs` is an empty list for them. Returns false after the last job.
+    fn write_waiting(&self, jobs: &mut Vec<Job>) -> Result<bool, Error> {
+        self.jobs.take(jobs);
+        let goes_on = !jobs.iter().any(|job| matches!(job, Job::End));
+        jobs.retain(|job| matches!(job, Job::Append(_)));
+        if jobs.is_empty() {
+            return Ok(goes_on);
+        }
+        let mut written = 0;
+        let appends = jobs.drain(..).filter_map(|job| match job {
+            Job::Append(append) => Some(append),
+            Job::End => None,
+        });
+        let mut locked = self.writer.lock();
+        locked.largest = BATCH_BYTES_MAX;
+        let number = locked
+            .writer()
+            .write_all(appends.inspect(|append| written += bytes(append)))
+            .map_err(|error| self.noted(error))?;
+        locked.observe(&self.shared);
+        // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more space for a moment.
+        self.limit_batches(&mut locked);
+        drop(locked);
+        self.waiting_bytes.fetch_sub(written, Ordering::Relaxed);
+        if let Some(number) = number {
+            self.shared.raft.inbox.push(Event::Persisted(number));
+        }
+        Ok(goes_on)
+    }
+
+    /// Remembers if the log has failed for lack of space. Other threads see only that it has failed before.
+    fn noted(&self, error: Error) -> Error {
+        if matches!(&error, Error::Wal(error) if error.is_disk_full()) {
+            self.shared.store.disk.log_lacked_space.store(true, Ordering::Release);
+        }
+        error
+    }
+
+    /// Runs `work` for the flusher. Returns false if the log is closed or has failed.
+    fn for_flusher(&self, work: impl FnOnce(&mut LockedWriter<D>) -> Result<(), Error>) -> bool {
+        let mut locked = self.writer.lock();
+        let fail = |error: Error| self.shared.raft.fail(self.noted(error).into());
+        locked.writer.is_some() && work(&mut locked).map_err(fail).is_ok()
+    }
+}
+
+impl<D: Disk> CheckpointLog for SharedLog<D> {
+    fn sync_commit(&self, applied: u64) -> bool {
+        self.for_flusher(|locked| locked.writer().sync_commit(applied))
+    }
+
+    fn checkpointed(&self, mark: &SnapshotMark) {
+        let alone = self.shared.cluster.read().members.len() < 2;
+        let kept = self.shared.config.kept_entries(alone);
+        self.for_flusher(|locked| locked.writer().checkpointed(mark, kept));
+    }
+
+    fn free_space(&self) {
+        self.for_flusher(|locked| {
+            locked.writer().release_kept()?;
+            locked.writer().finish_removal()?;
+            locked.next_reserve = clock::now();
+            locked.reserve(&self.shared, locked.next_reserve);
+            self.limit_batches(locked);
+            Ok(())
+        });
+        // Proposals may have waited for this space.
+        self.shared.raft.inbox.push(Event::Wake);
+    }
+}
+
+impl<D: Disk> LockedWriter<D> {
+    fn writer(&mut self) -> &mut Writer<D> {
+        self.writer.as_mut().expect("the log is closed last")
+    }
+
+    fn observe(&mut self, shared: &MemberState) {
+        let writer = self.writer.as_mut().expect("the log is closed last");
+        writer.take_times(&mut self.times);
+        shared.timings.logged(writer.last_index(), &self.times);
+        shared.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
+        observe(&self.times, &shared.metrics);
+    }
+
+    /// Creates the log's next file while there is space for it. Without it the log ends with the current file.
+    fn reserve(&mut self, shared: &MemberState, now: Instant) {
+        if now < self.next_reserve {
+            return;
+        }
+        let largest = self.largest;
+        let failed = self.writer().reserve(largest).err();
+        let is_full = matches!(&failed, Some(Error::Wal(error)) if error.is_disk_full());
+        let became_full = shared.store.disk.log_measured(is_full);
+        if let Some(error) = failed {
+            self.next_reserve = now + FULL_LOG_PAUSE;
+            if !is_full {
+                tracing::error!(error = %error, "cannot reserve the log's next file; trying again");
+                return;
+            }
+            if became_full {
+                tracing::warn!(
+                    error = %error,
+                    "what-to-do" = "make room on the disk of the log",
+                    "no room for the log; raising alarm NOSPACE, unless the other members can go on"
+                );
+            }
+            shared.report_full_disk();
+        }
+    }
+}
+
+fn bytes(append: &Append) -> usize {
+    append.entries.iter().map(|entry| entry.data.len() + ENTRY_BYTES).sum()
+}
+
+/// Counts each write and each sync of the log, and warns of slow syncs.
+fn observe(times: &IoTimes, metrics: &Metrics) {
+    for took in &times.writes {
+        metrics.wal_write.observe(took.as_secs_f64());
+    }
+    for took in &times.syncs {
+        metrics.wal_fsync.observe(took.as_secs_f64());
+        if *took > SLOW_SYNC {
+            tracing::warn!(?took, "expected-duration" = ?SLOW_SYNC, "slow fdatasync");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Debug;
+
+    use parking_lot::Mutex;
+    use tracing::field::{Field, Visit};
+    use tracing::span::{Attributes, Id, Record};
+    use tracing::{Event, Metadata, Subscriber};
+
+    use super::*;
+
+    /// The fields of each event, in one line.
+    #[derive(Default)]
+    struct Lines(Arc<Mutex<Vec<String>>>);
+
+    struct Line(String);
+
+    impl Visit for Line {
+        fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+            self.0 += &format!("{field}={value:?} ");
+        }
+    }
+
+    impl Subscriber for Lines {
+        fn enabled(&self, _: &Metadata<'_>) -> bool {
+            true
+        }
+        fn new_span(&self, _: &Attributes<'_>) -> Id {
+            Id::from_u64(1)
+        }
+        fn record(&self, _: &Id, _: &Record<'_>) {}
+        fn record_follows_from(&self, _: &Id, _: &Id) {}
+        fn event(&self, event: &Event<'_>) {
+            let mut line = Line(format!("{} ", event.metadata().level()));
+            event.record(&mut line);
+            self.0.lock().push(line.0);
+        }
+        fn enter(&self, _: &Id) {}
+        fn exit(&self, _: &Id) {}
+    }
+
+    #[test]
+    fn each_sync_of_the_log_is_counted_and_a_slow_one_is_logged() {
+        let metrics = Metrics::new(7);
+        let millis = Duration::from_millis;
+        let times = IoTimes {
+            writes: vec![millis(1)],
+            syncs: vec![millis(900), millis(900), millis(1500)],
+        };
+        let lines = Arc::<Mutex<Vec<String>>>::default();
+        tracing::subscriber::with_default(Lines(Arc::clone(&lines)), || observe(&times, &metrics));
+        assert_eq!(metrics.wal_write.get_sample_count(), 1);
+        assert_eq!(metrics.wal_fsync.get_sample_count(), 3);
+        assert_eq!(
+            *lines.lock(),
+            ["WARN message=slow fdatasync took=1.5s expected-duration=1s "],
+            "two that add up to a slow one are none"
+        );
+    }
+}

@@ -1,0 +1,451 @@
+//! The raft thread: takes all waiting events, replicates the proposals as one batch, and passes committed entries to
+//! apply.
+//!
+//! ```text
+//! Inbox ──take all──> propose ──> Node (one write, one sync) ──> apply ──> answers by network thread
+//!   ^                              └──> messages ──> Network
+//!   └── messages of other members, by Transport
+//! ```
+//! A single member writes the log and applies entries on this thread. In a cluster both have a thread of their own, and
+//! the raft thread uses no disk. Its work then runs on the thread of the transport (`run.rs`).
+//!
+//! [`RaftThread`] has the state of this thread. Its inputs are events and [`clock`]. So tests can run it without the
+//! thread (`stepped.rs`).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use bytes::Bytes;
+use etched_apply::answer::{Answer, Outcome};
+use etched_apply::applier::Applier;
+use etched_apply::error::Error;
+use etched_apply::fatal::Fatal;
+use etched_apply::raft_request::{self, Field};
+use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState};
+use etched_storage::Applied;
+use etched_wal::disk::Disk;
+
+use crate::apply::Apply;
+use crate::apply::thread::{ApplyThread, Job};
+use crate::auth::root_user;
+use crate::cluster::report;
+use crate::lifecycle::Transition;
+use crate::peers::send_snapshot::SnapshotSender;
+use crate::raft::state::event::{Event, Waiter};
+use crate::state::clock;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+mod committed;
+mod dropped;
+mod held_proposals;
+mod lease_expiry;
+pub(crate) mod log;
+mod lost_proposals;
+mod own_removal;
+mod peers;
+mod proposals;
+mod read_index;
+mod run;
+pub mod state;
+#[cfg(any(test, feature = "testing"))]
+pub mod stepped;
+mod store_stall;
+#[cfg(test)]
+mod tests;
+pub(crate) mod waiters;
+
+use dropped::Dropped;
+use held_proposals::HeldProposals;
+use lease_expiry::LeaseExpiry;
+use log::Log;
+use own_removal::OwnRemoval;
+use peers::LeadershipCheck;
+use read_index::{PendingReads, Reader};
+use store_stall::StoreStall;
+use waiters::{Answers, Waiters};
+
+/// The state of the raft thread: the raft node, and what waits for it.
+pub struct RaftThread<D: Disk> {
+    node: Node,
+    disk: D,
+    log: Log<D>,
+    apply: ApplyThread,
+    shared: Arc<MemberState>,
+    waiters: Arc<Waiters>,
+    answers: Answers,
+    /// Proposals for the next batch, with their ids. Empty between batches, and kept to use its memory again.
+    next_batch: Vec<(u64, Bytes)>,
+    /// Changes of the members for the next batch.
+    changes: Vec<ConfChange>,
+    /// Proposals with new data, and their ids. They wait for the next batch that has memory for them.
+    waiting: Vec<(u64, Bytes)>,
+    /// Committed entries that apply does not have yet. The first one is a membership change.
+    committed: Vec<Entry>,
+    /// Index of the last committed entry that raft has returned.
+    last_committed: u64,
+    /// The applied index, as raft knows it. Apply may be further.
+    applied: u64,
+    /// The term of the applied entry, when lost proposals were last looked for.
+    applied_term: u64,
+    /// The index of the store's file, as raft knows it.
+    stored: u64,
+    /// Whether the flusher was asked for a commit since `stored` has changed.
+    wants_commit: bool,
+    next_tick: Instant,
+    next_purge: Instant,
+    expiry: LeaseExpiry,
+    reads: PendingReads,
+
+    /// Proposals that other members forwarded while this member could not take them.
+    forwarded: HeldProposals,
+    /// Membership changes that other members proposed while one was under way.
+    forwarded_changes: HeldProposals,
+    dropped: Dropped,
+    /// Set while a leader that was paused does not know whether it still leads.
+    leadership_check: Option<LeadershipCheck>,
+    store_stall: StoreStall,
+    snapshots: SnapshotSender,
+    own_removal: OwnRemoval,
+    /// Whether the first election timeout may still be shortened.
+    shortens_election: bool,
+    /// Set during the start. Entries are then applied on this thread, also in a cluster.
+    starting: bool,
+    stopping: bool,
+}
+
+impl<D: Disk> RaftThread<D> {
+    /// Makes the state of a raft thread whose store is at `applied`.
+    pub(crate) fn new(
+        mut node: Node,
+        disk: D,
+        log: Log<D>,
+        applier: Applier,
+        applied: Applied,
+    ) -> Self {
+        let shared = log.state();
+        let budgets = *shared.budgets();
+        node.limit_memory(budgets.log, budgets.log_for_snapshot);
+        if shared.config.has(Gate::ReplaceUselessLeader) {
+            node.replace_useless_leaders(shared.config.heartbeat_interval);
+        }
+        let (now, waiters) = (clock::now(), Arc::<Waiters>::default());
+        let apply = Apply::new(applier, Arc::clone(&shared), Arc::clone(&waiters), applied);
+        Self {
+            node,
+            disk,
+            log,
+            apply: ApplyThread::new(apply),
+            waiters,
+            answers: Answers::new(&shared.raft.mailboxes),
+            next_batch: Vec::new(),
+            changes: Vec::new(),
+            waiting: Vec::new(),
+            committed: Vec::new(),
+            last_committed: applied.index,
+            applied: applied.index,
+            applied_term: applied.term,
+            stored: 0,
+            wants_commit: false,
+            next_tick: now,
+            next_purge: now,
+            expiry: LeaseExpiry::new(now),
+            reads: PendingReads::new(shared.config.election_timeout / 2),
+            forwarded: HeldProposals::default(),
+            forwarded_changes: HeldProposals::default(),
+            dropped: Dropped::default(),
+            leadership_check: None,
+            store_stall: StoreStall::new(now),
+            snapshots: SnapshotSender::default(),
+            own_removal: OwnRemoval::default(),
+            shortens_election: shared.config.initial_election_tick_advance,
+            starting: false,
+            stopping: false,
+            shared,
+        }
+    }
+
+    /// Applies the entries that the store does not have yet. A single member becomes the leader and publishes itself. A
+    /// member of a larger cluster is published when there is a leader.
+    ///
+    /// # Errors
+    /// [`Fatal`]: the member cannot start.
+    pub fn start(&mut self) -> Result<(), Fatal> {
+        self.starting = true;
+        self.advance(clock::now())?;
+        if self.shared.raft.replayed > 0 {
+            report::state(&self.shared);
+        }
+        // The replay may have taken long, so the ticks begin now.
+        self.next_tick = clock::now();
+        if self.node.syncs_inline() {
+            self.lead_alone()?;
+        }
+        // Only now the log of a single member is applied, because its own election commits the last entries.
+        self.shared.auth.forget_tokens();
+        // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
+        // for that. `publish` also creates the user root.
+        if self.node.syncs_inline() && !root_user::is_missing(&self.shared) {
+            self.shared.lifecycle.advance(Transition::Published);
+        }
+        self.starting = false;
+        Ok(())
+    }
+
+    fn lead_alone(&mut self) -> Result<(), Fatal> {
+        self.node.campaign()?;
+        self.advance(self.next_tick)?;
+        let attributes = crate::cluster::publish::attributes(&self.shared);
+        self.propose_own(Field::ClusterMemberAttrSet, &attributes);
+        if let Some(request) = crate::cluster::own_version::initial_version(&self.shared) {
+            self.propose_own(Field::ClusterVersionSet, &request);
+        }
+        self.advance(clock::now())
+    }
+
+    /// Handles `events` and everything that follows from them, and empties the list.
+    ///
+    /// # Errors
+    /// [`Fatal`]: the process must stop.
+    pub fn handle_events(&mut self, events: &mut Vec<Event>) -> Result<(), Fatal> {
+        self.check_leadership_after_pause();
+        self.follow_apply();
+        for event in events.drain(..) {
+            self.on_event(event)?;
+        }
+        self.advance(clock::now())?;
+        if self.node.syncs_inline() {
+            self.apply.drain()?.apply.sweep_if_due()?;
+        }
+        Ok(())
+    }
+
+    fn on_event(&mut self, event: Event) -> Result<(), Fatal> {
+        match event {
+            Event::Propose { id, data, waiter } => {
+                if let Some(waiter) = waiter {
+                    self.waiters.add(id, waiter);
+                }
+                if raft_request::adds_data(&data) || !self.has_leader() {
+                    self.waiting.push((id, data));
+                } else {
+                    self.next_batch.push((id, data));
+                }
+            }
+            Event::Reconfigure { change, waiter } => {
+                if self.is_own_removal(&change) {
+                    self.own_removal.calls.push(change.id);
+                }
+                self.waiters.add(change.id, waiter);
+                self.changes.push(change);
+            }
+            Event::Read(waiter) => self.reads.add(Reader::Read(waiter)),
+            Event::Renew(waiter) => self.reads.add(Reader::Renewal(waiter, clock::now())),
+            Event::Message(message) => self.step(*message)?,
+            Event::Matched(sender) => {
+                let peers = self.node.peers().into_iter();
+                let matched = peers.map(|peer| (peer.id, peer.matched)).collect();
+                // The receiver may be gone.
+                let _ = sender.send(self.node.is_leader().then_some(matched));
+            }
+            Event::Unreachable(id) => self.node.report_unreachable(id),
+            Event::Down(id) => {
+                self.node.set_time(self.shared.now());
+                self.node.report_down(id);
+            }
+            Event::Connected(id) => self.on_connected(id),
+            Event::Probed(id, took) => self.node.report_probe(id, took),
+            Event::Resign(to) => self.resign(to),
+            Event::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
+            Event::Transfer(to) => self.node.transfer_leader(to),
+            Event::Flushed(upto) => self.apply.push(Job::Flushed(upto)),
+            Event::HashDone => self.apply.push(Job::Sweep),
+            Event::Persisted(number) => self.node.persisted(number),
+            Event::Failed(error) => return Err(*error),
+            Event::RecordsRemoved(waiters) => {
+                let answered = waiters.len();
+                for waiter in waiters {
+                    self.answer(waiter, Ok(Answer::Done));
+                }
+                let awaited = &self.shared.raft.status.removals_awaited;
+                awaited.fetch_sub(answered, Ordering::Relaxed);
+            }
+            Event::Wake => {}
+            Event::Stop => self.stopping = true,
+        }
+        Ok(())
+    }
+
+    /// Proposes what waits, writes the log, and passes committed entries to apply.
+    fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
+        if self.node.syncs_inline() {
+            // Records that are in the file make memory free for new proposals.
+            drop(self.apply.drain()?);
+        }
+        self.follow_apply();
+        self.on_time(now);
+        self.repeat_lost_proposals();
+        self.propose()?;
+        self.begin_reads(now);
+        if self.node.syncs_inline() {
+            let output = self.log.advance_inline(&mut self.node)?;
+            self.handle_output(output)?;
+            self.log.reserve(now);
+        } else {
+            self.advance_with_others()?;
+        }
+        self.update_status();
+        self.waiters.count(&self.shared.raft.status);
+        self.answers.deliver();
+        Ok(())
+    }
+
+    /// Handles the parts of an output that have to wait until its append is on disk. Returns whether raft may have more
+    /// output.
+    fn handle_output(&mut self, output: Output) -> Result<bool, Fatal> {
+        self.send(output.messages);
+        if let Some(soft_state) = output.soft_state {
+            self.on_soft_state(soft_state);
+        }
+        let goes_on = self.hand_to_apply(output.committed)?;
+        for state in output.read_states {
+            // Later rounds have higher ids.
+            self.leadership_check.take_if(|check| state.id >= check.round);
+            let readers = self.reads.confirm(state.id);
+            self.answer_reads(state.index, readers);
+        }
+        Ok(goes_on)
+    }
+
+    /// Answers reads and renewals whose round was confirmed at `index`.
+    fn answer_reads(&self, index: u64, readers: Vec<Reader>) {
+        let mut changing = None;
+        for reader in readers {
+            match reader {
+                Reader::Read(read) => self.waiters.add_read(index, read, &self.shared.raft.status),
+                Reader::Renewal(renewal, _) => {
+                    let changing = changing.get_or_insert_with(|| self.changing_leases(index));
+                    // The receiver may be gone.
+                    let _ = renewal.send(changing.clone());
+                }
+            }
+        }
+    }
+
+    fn begin_reads(&mut self, now: Instant) {
+        if self.shared.raft.status.is_sole_leader.load(Ordering::Relaxed) {
+            // This member has applied all acknowledged writes.
+            let readers = self.reads.take_all();
+            self.answer_reads(0, readers);
+        } else {
+            let node = &mut self.node;
+            self.reads.begin(now, || node.read_index());
+        }
+    }
+
+    /// Answers a client at the end of this turn.
+    fn answer(&mut self, waiter: Waiter, result: Result<Answer, Error>) {
+        let revision = self.shared.reader.current_revision();
+        self.answers.add(waiter, Outcome { result, revision });
+    }
+
+    fn on_soft_state(&mut self, soft_state: SoftState) {
+        let status = &self.shared.raft.status;
+        let before = self.shared.leader();
+        if soft_state.leader == 0 && before != 0 {
+            status.leaderless_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
+        }
+        status.leader.store(soft_state.leader, Ordering::Release);
+        if soft_state.leader != 0 && soft_state.leader != before {
+            self.reads.leader_changed(clock::now());
+            self.store_stall = StoreStall::new(clock::now());
+            status.led_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
+            self.shared.metrics.leader_changes.inc();
+        }
+        self.report_leader(before, soft_state.leader);
+        // A new leader begins to expire leases later, when it has applied the first entry of its term.
+        let term = if soft_state.role == Role::Leader { self.node.term() } else { 0 };
+        status.after_failover.store(self.node.was_failover(), Ordering::Release);
+        let led_in = status.leading_term.swap(term, Ordering::AcqRel);
+        if term == 0 && led_in != 0 {
+            self.leadership_check = None;
+            self.shared.leases.lessor.lock().demote();
+            // Clients that wait for the end of a lease ask the new leader now.
+            self.shared.leases.revoked.notify_waiters();
+        }
+        self.shared.raft.leader_changed.notify_waiters();
+    }
+
+    fn report_leader(&self, before: u64, now: u64) {
+        let (own, term) = (self.shared.member_id, self.node.term());
+        match (before, now) {
+            _ if before == now => {}
+            (0, _) => {
+                tracing::info!(target: "raft", "raft.node: {own:x} elected leader {now:x} at term {term}");
+            }
+            (_, 0) => {
+                tracing::info!(target: "raft", "raft.node: {own:x} lost leader {before:x} at term {term}");
+            }
+            _ => tracing::info!(
+                target: "raft",
+                "raft.node: {own:x} changed leader from {before:x} to {now:x} at term {term}"
+            ),
+        }
+    }
+
+    fn update_status(&self) {
+        let status = &self.shared.raft.status;
+        status.term.store(self.node.term(), Ordering::Release);
+        status.commit.store(self.node.commit(), Ordering::Release);
+        // A member that has just become alone must first apply what the others may have acknowledged.
+        let is_complete =
+            status.is_sole_leader.load(Ordering::Relaxed) || self.applied == self.node.commit();
+        status.is_sole_leader.store(self.node.is_sole_leader() && is_complete, Ordering::Release);
+    }
+
+    fn on_time(&mut self, now: Instant) {
+        self.node.set_time(now.duration_since(self.shared.lifecycle.started));
+        if self.node.is_sole_leader() {
+            self.next_tick = now;
+        } else if now >= self.next_tick {
+            self.tick(now);
+        } else if !self.own_removal.calls.is_empty() {
+            self.finish_own_removal();
+        }
+        if now >= self.expiry.next_pass {
+            self.expiry.next_pass = now + self.propose_due_leases(now);
+        }
+    }
+
+    /// The time at which something is due even without an event. None if nothing is.
+    fn next_deadline(&self) -> Option<Instant> {
+        let is_alone = self.node.syncs_inline();
+        let waits_for_apply =
+            !self.committed.is_empty() || self.has_proposals() || self.awaits_later_term();
+        if waits_for_apply && !is_alone {
+            self.apply.report_progress();
+        }
+        let applied = self.shared.raft.status.applied.load(Ordering::Acquire);
+        let has_lost =
+            self.awaits_later_term() && self.node.term_of(applied) > Some(self.applied_term);
+        if waits_for_apply && applied != self.applied || has_lost || self.can_propose() {
+            return Some(clock::now());
+        }
+        let tick = (!self.node.is_sole_leader()).then_some(self.next_tick);
+        let (expiry, sweep) = if is_alone {
+            let due = self
+                .shared
+                .leases
+                .lessor
+                .lock()
+                .next_due()
+                .map(|at| self.shared.lifecycle.started + at);
+            (due.map(|due| due.max(self.expiry.next_pass)), self.apply.lock().apply.next_sweep())
+        } else {
+            // The apply thread may grant a lease at any time.
+            (self.node.is_leader().then_some(self.expiry.next_pass), None)
+        };
+        [tick, expiry, sweep, self.reads.next_attempt()].into_iter().flatten().min()
+    }
+}

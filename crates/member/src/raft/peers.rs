@@ -1,0 +1,266 @@
+//! The part of the raft thread that concerns other members.
+
+use std::time::{Duration, Instant};
+
+use etched_cluster::conf_change::Change;
+use etched_consensus::InvalidMessage;
+use etched_failpoints::{Failpoint, hit};
+use etched_proto::raftpb::{self, MessageType};
+use etched_wal::disk::Disk;
+
+use super::dropped::Reason;
+use super::{Fatal, RaftThread};
+use crate::lifecycle::{StopReason, Transition};
+use crate::peers::{receive_snapshot, send_snapshot};
+use crate::raft::state::lost_entries;
+use crate::repair::state::damage::Finding;
+use crate::repair::state::survey::Survey;
+use crate::state::clock;
+
+/// The first election timeout is shortened only within so much time after the start, as in etcd.
+const SHORTEN_ELECTION_WITHIN: Duration = Duration::from_secs(5);
+
+/// How often waiters of lost proposals are removed.
+const PURGE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A check whether a leader still leads after a pause of its process.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LeadershipCheck {
+    /// The leader still leads if this round of ReadIndex or a later one is confirmed.
+    pub(super) round: u64,
+    /// When the pause began.
+    pub(super) since: Instant,
+}
+
+impl<D: Disk> RaftThread<D> {
+    /// Handles a message of another member.
+    pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
+        self.shared.peers.incoming.remove(&message);
+        match message.r#type() {
+            kind if kind != MessageType::MsgSnap
+                && self.shared.repair.forks.is_apart(message.from()) => {}
+            MessageType::MsgProp => self.on_forwarded(message),
+            MessageType::MsgApp if !self.takes_entries(&message) => {
+                // The leader sends them again.
+                self.dropped.count(Reason::StoreIsBehind);
+            }
+            MessageType::MsgSnap => {
+                let mark = send_snapshot::announced_mark(&message).unwrap_or_default();
+                let installs = self.node.is_installing();
+                self.step_node(message)?;
+                if installs || !self.node.is_installing() {
+                    receive_snapshot::discard(&self.shared, self.disk.clone(), mark.index);
+                }
+            }
+            _ => self.step_node(message)?,
+        }
+        Ok(())
+    }
+
+    /// Called before the start, with what the other members know this one to have applied.
+    ///
+    /// # Errors
+    /// The log ends before that, so it is an older copy.
+    pub fn check_log_reaches(&self, survey: &Survey) -> Result<(), Fatal> {
+        let history = self.shared.history();
+        let applied = survey.applied_by(self.shared.as_caller(), &history);
+        let last = self.node.last_index();
+        if applied <= last || history.restored.is_some() {
+            Ok(())
+        } else {
+            Err(self.lacks_entries(applied, last))
+        }
+    }
+
+    fn lacks_entries(&self, commit: u64, last: u64) -> Fatal {
+        let (shared, history) = (&self.shared, self.shared.history());
+        let finding = if history.restored.is_none() {
+            let dir = shared.config.paths().wal;
+            Finding::OlderCopy(lost_entries::record(
+                &self.disk,
+                &dir,
+                shared.member_id,
+                commit,
+                last,
+            ))
+        } else {
+            // This member has acknowledged nothing. The other one is not restored yet.
+            Finding::OtherHistory { history, others: Vec::new() }
+        };
+        Fatal::Unfit(shared.repair.finding.get_or_init(|| finding).to_string())
+    }
+
+    fn step_node(&mut self, message: raftpb::Message) -> Result<(), Fatal> {
+        match self.node.step(message) {
+            Ok(()) => {}
+            Err(InvalidMessage::CommitBeyondLog { commit, last }) => {
+                return Err(self.lacks_entries(commit, last));
+            }
+            // These are usual after a change of the leader or of the members, and the sender tries again.
+            Err(
+                refused @ (InvalidMessage::UnknownPeer(_)
+                | InvalidMessage::NotLeader
+                | InvalidMessage::Busy
+                | InvalidMessage::Unasked),
+            ) => tracing::debug!(reason = %refused, "ignored a message of another member"),
+            Err(refused) => _ = self.dropped.count(Reason::Invalid(refused)),
+        }
+        Ok(())
+    }
+
+    /// Transfers the leadership, because this member leaves.
+    pub(super) fn resign(&mut self, chosen: u64) {
+        let to = self.node.successor(chosen, |id| self.shared.active_since(id).is_some());
+        self.node.transfer_leader(to);
+    }
+
+    /// After a pause, this leader may have been replaced without knowing it, and would lose the proposals that it
+    /// takes. So it takes none until a quorum has confirmed it. The other members elect a new leader after an election
+    /// timeout. This checks after half of that time to be on the safe side, because a check costs little.
+    pub(super) fn check_leadership_after_pause(&mut self) {
+        if !self.node.is_leader() || self.node.is_sole_leader() {
+            return;
+        }
+        let (since, before) = (self.next_tick, self.leadership_check);
+        if clock::since(since) >= self.shared.config.election_timeout / 2 {
+            let since = before.map_or(since, |leadership_check| leadership_check.since);
+            self.leadership_check =
+                self.node.read_index().map(|round| LeadershipCheck { round, since });
+        }
+    }
+
+    /// Advances raft until nothing more follows. The log thread writes the appends. Everything that has to wait for an
+    /// append comes in the output after its `Event::Persisted`.
+    pub(super) fn advance_with_others(&mut self) -> Result<(), Fatal> {
+        loop {
+            if self.node.syncs_inline() {
+                // The last other member was removed.
+                let output = self.log.advance_inline(&mut self.node)?;
+                return self.handle_output(output).map(drop);
+            }
+            let mut output = self.node.advance();
+            self.send(std::mem::take(&mut output.messages));
+            if let Some(append) = output.append.take() {
+                self.log.append(append);
+            }
+            if output.snapshot.is_some() {
+                // The log has the snapshot's mark, and its store is complete. So the state in memory is out of date.
+                hit(Failpoint::RaftBeforeApplySnap);
+                self.stopping = true;
+                self.shared.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
+                return Ok(());
+            }
+            for peer in std::mem::take(&mut output.snapshots_wanted) {
+                self.snapshots.offer(&self.shared.store, &mut self.node, peer);
+            }
+            if !self.handle_output(output)? {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) fn send(&mut self, mut messages: Vec<raftpb::Message>) {
+        hit(match self.node.is_leader() {
+            true => Failpoint::RaftBeforeLeaderSend,
+            false => Failpoint::RaftBeforeFollowerSend,
+        });
+        if messages.is_empty() {
+            return;
+        }
+        let network = &self.shared.peers.network;
+        let snapshots: Vec<_> =
+            messages.extract_if(.., |message| send_snapshot::is_snapshot(message)).collect();
+        messages.retain(|message| !self.shared.repair.forks.is_apart(message.to()));
+        network.send(messages);
+        for message in snapshots {
+            let (to, view) = (message.to(), self.snapshots.take(&message));
+            if !view.is_some_and(|view| network.send_snapshot(message, view)) {
+                self.node.report_snapshot(to, false);
+            }
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Instant) {
+        // The process may have been paused since the events were handled.
+        self.check_leadership_after_pause();
+        let interval = self.shared.config.heartbeat_interval;
+        let late = now.saturating_duration_since(self.next_tick);
+        if late > interval && self.node.is_leader() {
+            self.shared.metrics.heartbeat_send_failures.inc();
+            tracing::warn!(
+                "heartbeat-interval" = ?interval,
+                "expected-duration" = ?(interval * 2),
+                "exceeded-duration" = ?(late - interval),
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
+            );
+        }
+        let since = self.shared.lifecycle.started;
+        self.node.tick(now.duration_since(since));
+        self.next_tick = now + interval;
+        for peer in self.node.probes_wanted() {
+            self.shared.peers.network.probe_large(peer);
+        }
+        if self.node.is_leader() {
+            self.hand_over_if_store_hangs(now);
+        }
+        self.report_stall();
+        self.delay_lease_expiry(now);
+        if self.leadership_check.is_some() {
+            // The messages of a round can be lost, so there is another one.
+            self.node.read_index();
+        }
+        self.finish_own_removal();
+        self.snapshots.drop_unsent(now);
+        if now >= self.next_purge {
+            self.drop_abandoned();
+            self.drop_abandoned_changes();
+            // A client may have left just now. Without its waiter, its proposal would go to the next leader.
+            if self.has_leader() || self.waiting.is_empty() {
+                self.waiters.purge();
+            }
+            self.reads.purge();
+            self.next_purge = now + PURGE_INTERVAL;
+        }
+        if self.shortens_election {
+            self.shorten_election(now);
+        }
+    }
+
+    /// Shortens the first election timeout: as soon as another member is connected, all ticks but the last ones pass at
+    /// once.
+    fn shorten_election(&mut self, now: Instant) {
+        let is_late = now.duration_since(self.shared.lifecycle.started) > SHORTEN_ELECTION_WITHIN;
+        if is_late || self.node.leader() != 0 {
+            self.shortens_election = false;
+        } else if self.shared.transport().is_some_and(|peers| peers.active_peers() > 0) {
+            self.shortens_election = false;
+            for _ in 2..self.shared.config.election_ticks() {
+                self.node.tick(now.duration_since(self.shared.lifecycle.started));
+            }
+        }
+    }
+
+    /// Updates the connections to other members after a change.
+    pub(super) fn update_connections(&mut self, change: &Change) {
+        let own = self.shared.member_id;
+        self.shared.update_is_learner();
+        if let Change::Remove(id) = change {
+            self.snapshots.cancel(*id);
+        }
+        let Some(transport) = self.shared.transport() else { return };
+        let connected = match change {
+            Change::Add(member) if member.id != own => {
+                transport.add_peer(member.id, &member.peer_urls)
+            }
+            Change::PeerUrls(id, urls) if *id != own => transport.update_peer(*id, urls),
+            Change::Remove(id) if *id != own => {
+                transport.remove_peer(*id);
+                Ok(())
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = connected {
+            tracing::error!(error = %error, "a member has peer URLs that are none");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Linearizable reads and renewals of leases in a cluster: many share one round of ReadIndex. A single member needs
+//! none.
+//!
+//! ```text
+//! add ──> new ──begin──> round (id) ──confirm(this id or a later one)──> answered
+//!                          └── no answer, or another leader: one more round begins
+//! ```
+//! A read that begins during a round waits for the next one. The present round may have begun before a write was
+//! acknowledged that the new read has to see. But any round that begins after a read is good for it. So a round is
+//! never given up: its answer counts however late it comes.
+
+use std::time::{Duration, Instant};
+
+use crate::raft::state::event::{ReadWaiter, RenewalWaiter};
+
+/// Who waits for a round.
+#[derive(Debug)]
+pub(super) enum Reader {
+    Read(ReadWaiter),
+    /// With the time since which it waits.
+    Renewal(RenewalWaiter, Instant),
+}
+
+impl Reader {
+    fn is_gone(&self) -> bool {
+        match self {
+            Self::Read(waiter) => waiter.is_closed(),
+            Self::Renewal(waiter, _) => waiter.is_closed(),
+        }
+    }
+}
+
+/// Readers that wait for a round.
+#[derive(Debug)]
+pub(super) struct PendingReads {
+    /// Readers that no round covers yet.
+    new: Vec<Reader>,
+    /// The others, oldest first, each with the id of the first round that began after it.
+    covered: Vec<(u64, Reader)>,
+    /// After this time without an answer, a round may be lost.
+    retry_after: Duration,
+    /// When the next round begins for `covered`.
+    retry_at: Option<Instant>,
+    /// Set if there was no leader at the last attempt. Then `new` waits for `retry_at` too.
+    is_leaderless: bool,
+}
+
+impl PendingReads {
+    pub(super) fn new(retry_after: Duration) -> Self {
+        let (new, covered) = (Vec::new(), Vec::new());
+        Self { new, covered, retry_after, retry_at: None, is_leaderless: false }
+    }
+
+    pub(super) fn add(&mut self, reader: Reader) {
+        self.new.push(reader);
+    }
+
+    /// Begins a round if one is due. `ask` returns the id of the round, or None without a leader.
+    pub(super) fn begin(&mut self, now: Instant, ask: impl FnOnce() -> Option<u64>) {
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.purge();
+            self.is_leaderless = false;
+        } else if self.new.is_empty() || self.is_leaderless {
+            return;
+        }
+        if self.new.is_empty() && self.covered.is_empty() {
+            return;
+        }
+        self.retry_at = Some(now + self.retry_after);
+        match ask() {
+            Some(id) => self.covered.extend(self.new.drain(..).map(|reader| (id, reader))),
+            None => self.is_leaderless = true,
+        }
+    }
+
+    /// Called when there is a new leader. The rounds of the last leader may be lost, so the next one begins at once.
+    pub(super) const fn leader_changed(&mut self, now: Instant) {
+        self.retry_at = Some(now);
+    }
+
+    /// Called when a quorum has confirmed round `id`. Returns the readers that it covers.
+    pub(super) fn confirm(&mut self, id: u64) -> Vec<Reader> {
+        let count = self.covered.partition_point(|(first, _)| *first <= id);
+        self.covered.drain(..count).map(|(_, reader)| reader).collect()
+    }
+
+    /// Takes out all readers.
+    pub(super) fn take_all(&mut self) -> Vec<Reader> {
+        let covered = self.covered.drain(..).map(|(_, reader)| reader);
+        covered.chain(self.new.drain(..)).collect()
+    }
+
+    /// Removes the readers whose clients have given up.
+    pub(super) fn purge(&mut self) {
+        self.new.retain(|reader| !reader.is_gone());
+        self.covered.retain(|(_, reader)| !reader.is_gone());
+    }
+
+    /// For how long the oldest renewal has waited.
+    pub(super) fn renewals_wait(&self, now: Instant) -> Duration {
+        let mut readers = self.covered.iter().map(|(_, reader)| reader).chain(&self.new);
+        let wait = readers.find_map(|reader| match reader {
+            Reader::Renewal(_, since) => Some(now.saturating_duration_since(*since)),
+            Reader::Read(_) => None,
+        });
+        wait.unwrap_or_default()
+    }
+
+    /// When to call [`Self::begin`] next.
+    pub(super) fn next_attempt(&self) -> Option<Instant> {
+        self.retry_at.filter(|_| !self.new.is_empty() || !self.covered.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    const RETRY: Duration = Duration::from_millis(500);
+
+    fn add(reads: &mut PendingReads) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        reads.add(Reader::Read(sender));
+        receiver
+    }
+
+    #[test]
+    fn a_round_covers_the_reads_before_it_and_no_later_one() {
+        let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
+        let _first = [add(&mut reads), add(&mut reads)];
+        reads.begin(now, || Some(1));
+        reads.begin(now, || panic!("nobody waits for a round"));
+        // This read began later, so the index of the first round may be too old for it.
+        let _second = add(&mut reads);
+        reads.begin(now, || Some(2));
+        let _third = add(&mut reads);
+        assert_eq!(reads.confirm(1).len(), 2);
+        assert_eq!(reads.confirm(1).len(), 0);
+        assert_eq!(reads.confirm(2).len(), 1);
+    }
+
+    #[test]
+    fn a_late_answer_counts_and_so_does_the_answer_to_a_repeated_round() {
+        for answered in [1, 2] {
+            let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
+            let _reader = add(&mut reads);
+            reads.begin(now, || Some(1));
+            assert_eq!(reads.next_attempt(), Some(now + RETRY));
+            reads.begin(now + RETRY, || Some(2));
+            assert_eq!(reads.next_attempt(), Some(now + 2 * RETRY));
+            assert_eq!(reads.confirm(answered).len(), 1);
+            assert_eq!(reads.next_attempt(), None);
+        }
+    }
+
+    #[test]
+    fn without_a_leader_reads_wait_until_they_give_up_or_one_comes() {
+        let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
+        let (gone, _waiting) = (add(&mut reads), add(&mut reads));
+        reads.begin(now, || None);
+        reads.begin(now, || panic!("too early"));
+        drop(gone);
+        reads.begin(now + RETRY, || None);
+        assert_eq!(reads.new.len(), 1);
+        reads.leader_changed(now + RETRY);
+        assert_eq!(reads.next_attempt(), Some(now + RETRY));
+        reads.begin(now + RETRY, || Some(1));
+        assert_eq!(reads.confirm(1).len(), 1);
+        assert_eq!(reads.next_attempt(), None);
+    }
+
+    #[test]
+    fn a_new_leader_is_asked_what_the_old_one_has_not_answered() {
+        let (mut reads, now) = (PendingReads::new(RETRY), Instant::now());
+        let _reader = add(&mut reads);
+        reads.begin(now, || Some(1));
+        reads.leader_changed(now);
+        let mut is_asked = false;
+        reads.begin(now, || {
+            is_asked = true;
+            Some(2)
+        });
+        assert!(is_asked);
+        assert_eq!(reads.confirm(2).len(), 1);
+    }
+}

@@ -1,0 +1,108 @@
+//! Stops a member whose log lacks entries that it has acknowledged, and keeps it from starting again.
+//!
+//! Such a member could vote for a candidate that lacks acknowledged writes. Only the other members notice the
+//! loss, and only until they restart. So a file in the folder of the log records it for later starts.
+
+use std::io;
+use std::path::Path;
+
+use etched_datadir::error::StartError;
+use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
+
+use crate::repair::state::history::History;
+
+/// The name of this file.
+pub(crate) const MARKER: &str = "lost-entries";
+/// The file begins with this text and the index.
+const KNOWN: &str = "another member knows that this member has acknowledged commit index ";
+/// The rest of a longer file is not read.
+const BYTES_MAX: usize = 64 << 10;
+
+/// What the file says.
+#[derive(Debug)]
+pub(crate) struct Loss {
+    /// The log lacks this entry. 0 if the file cannot be read; then only an operator removes it.
+    pub(crate) index: u64,
+    /// The history of a member that has the entry.
+    pub(crate) witness: Option<History>,
+}
+
+impl Loss {
+    pub(crate) fn read(disk: &impl Disk, dir: &Path) -> Option<Self> {
+        let (file, mut bytes) =
+            (disk.open(&dir.join(MARKER), OpenMode::Read).ok()?, vec![0; BYTES_MAX]);
+        let length = file.read_at(0, &mut bytes).unwrap_or(0);
+        let text = String::from_utf8_lossy(&bytes[..length]);
+        let index = text.strip_prefix(KNOWN).and_then(|rest| rest.split_once(',')?.0.parse().ok());
+        let witness = text.lines().nth(1).and_then(|line| serde_json::from_str(line).ok());
+        Some(Self { index: index.unwrap_or(0), witness })
+    }
+
+    pub(crate) fn write(&self, disk: &impl Disk, dir: &Path) -> io::Result<()> {
+        let witness = serde_json::to_string(&self.witness)?;
+        let file = disk.open(&dir.join(MARKER), OpenMode::Create)?;
+        file.write_at(
+            0,
+            format!("{KNOWN}{}, which its log lacks\n{witness}\n", self.index).as_bytes(),
+        )?;
+        file.sync_data()?;
+        disk.sync_dir(dir)
+    }
+}
+
+/// Records the loss in the log's folder `dir`, and returns the message with which the member stops.
+pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> String {
+    if let Err(error) = (Loss { index: commit, witness: None }).write(disk, dir) {
+        tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
+    }
+    let found = format!("{KNOWN}{commit}, but its raft log ends at {last}");
+    tracing::error!(error = found, "this member has an older copy of its data");
+    format!("{found}. {}", advice(member))
+}
+
+/// Whether the log in `dir` has lost entries.
+pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
+    disk.open(&dir.join(MARKER), OpenMode::Read).is_ok()
+}
+
+/// Refuses to start a member whose log in `dir` has lost entries. `is_forced` is for `--force-new-cluster`: the member
+/// is then alone, and has promised nothing to anybody.
+///
+/// # Errors
+/// [`StartError::Replay`] with the remedy.
+pub(crate) fn check(
+    disk: &impl Disk,
+    dir: &Path,
+    member: u64,
+    is_forced: bool,
+) -> Result<(), StartError> {
+    match is_recorded(disk, dir) {
+        true if is_forced => forget(disk, dir),
+        true => Err(StartError::Replay(format!("{}. {}", recorded_in(dir), advice(member)))),
+        false => Ok(()),
+    }
+}
+
+pub(crate) fn forget(disk: &impl Disk, dir: &Path) -> Result<(), StartError> {
+    let path = dir.join(MARKER);
+    let action = format!("remove {}", path.display());
+    disk.remove(&path)
+        .and_then(|()| disk.sync_dir(dir))
+        .map_err(|source| StartError::Io { action, source })
+}
+
+pub(crate) fn recorded_in(dir: &Path) -> String {
+    format!(
+        "the raft log lacks entries that this member has acknowledged, as {} records",
+        dir.join(MARKER).display()
+    )
+}
+
+pub(crate) fn advice(member: u64) -> String {
+    format!(
+        "The data directory is an older copy, or its disk has lost synced writes. The member must not vote again. Put \
+         the right directory back, or replace the member: etcdctl member remove {member:x}, delete its data directory, \
+         etcdctl member add, and start it with --initial-cluster-state existing. During a rollback, go on until all \
+         members have it. If one of them is gone for good or runs another release, delete the file {MARKER} then"
+    )
+}

@@ -1,0 +1,266 @@
+//! A member whose threads a test runs, one turn at a time. The same turns always change its disk in the same order, so
+//! a test can repeat a crash at the same place.
+//!
+//! ```text
+//! test ── turn(Thread) ──> RaftThread, log, Apply, Flusher, single jobs ──> disk of the test
+//! ```
+//! The code is that of the server. Only the loops that wait for work are missing. The log's files must not be created
+//! on other threads, see [`Config::log_beside`](crate::state::config::Config::log_beside).
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use etched_apply::raft_request::{self, Field};
+use etched_consensus::Node;
+use etched_proto::raftpb;
+use etched_wal::disk::Disk;
+use etched_watch::CatchUp;
+use prost::Message;
+
+use super::{Fatal, RaftThread};
+pub use crate::apply::Journal;
+use crate::raft::state::event::Event;
+use crate::start::bootstrap::MemberParts;
+use crate::state::clock;
+use crate::state::member::MemberState;
+use crate::store::flush::Flusher;
+use crate::store::upkeep::index;
+
+/// Why a step failed: the disk crashed, or something is wrong.
+pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// A thread of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Thread {
+    Raft,
+    Log,
+    Apply,
+    Flusher,
+    /// The threads for single jobs, such as the hash of a compaction.
+    Jobs,
+}
+
+/// The parts of a member, run by a test.
+pub struct SteppedMember<D: Disk> {
+    pub shared: Arc<MemberState>,
+    pub catch_up: CatchUp,
+    pub(super) raft_thread: RaftThread<D>,
+    flusher: Flusher,
+    /// The time of [`Self::settle`].
+    settles_at: Instant,
+    _jobs: DeferredJobs,
+}
+
+/// Drops the jobs that have not run. They own the state that owns them.
+struct DeferredJobs(Arc<MemberState>);
+
+impl Drop for DeferredJobs {
+    fn drop(&mut self) {
+        let jobs = self.0.lifecycle.threads.deferred.lock().take();
+        drop(jobs);
+    }
+}
+
+impl<D: Disk> SteppedMember<D> {
+    /// Starts a member that is opened, and records what it applies.
+    pub fn start(booted: MemberParts<D>) -> Result<Self, Error> {
+        let mut member = Self::of(booted);
+        member.raft_thread.apply.lock().apply.journal = Some(Journal::default());
+        member.raft_thread.start()?;
+        member.flusher.measure_deletion_space()?;
+        Ok(member)
+    }
+
+    /// Takes a member that has just started, and [settles](Self::settle) it.
+    pub fn new(booted: MemberParts<D>) -> Result<Self, Error> {
+        let mut member = Self::of(booted);
+        member.flusher.measure_deletion_space()?;
+        member.settle()?;
+        Ok(member)
+    }
+
+    fn of(booted: MemberParts<D>) -> Self {
+        let MemberParts { shared, raft_thread, flusher, catch_up } = booted;
+        shared.lifecycle.threads.join();
+        *shared.lifecycle.threads.deferred.lock() = Some(Vec::new());
+        let (flusher, _jobs) =
+            (flusher.expect("nobody took it"), DeferredJobs(Arc::clone(&shared)));
+        Self { shared, catch_up, settles_at: raft_thread.next_tick, raft_thread, flusher, _jobs }
+    }
+
+    /// Whether a thread would be awake now.
+    pub fn has_work(&mut self, thread: Thread) -> bool {
+        let raft_thread = &self.raft_thread;
+        match thread {
+            Thread::Raft => {
+                let is_due = |at| at <= clock::now();
+                !self.shared.raft.inbox.is_empty()
+                    || raft_thread.next_deadline().is_some_and(is_due)
+            }
+            Thread::Log => raft_thread.log.has_work(),
+            Thread::Apply => raft_thread.apply.has_work(),
+            Thread::Flusher => self.flusher.has_work(),
+            Thread::Jobs => {
+                self.shared.lifecycle.threads.deferred.lock().iter().any(|jobs| !jobs.is_empty())
+            }
+        }
+    }
+
+    /// Lets a thread do what it does between two waits.
+    pub fn turn(&mut self, thread: Thread) -> Result<(), Error> {
+        match thread {
+            Thread::Raft => {
+                let mut events = Vec::new();
+                self.shared.raft.inbox.take(&mut events);
+                self.raft_thread.handle_events(&mut events)?;
+            }
+            Thread::Log => self.raft_thread.log.turn()?,
+            Thread::Apply => self.raft_thread.apply.drain()?.apply.sweep_if_due()?,
+            Thread::Flusher => {
+                _ = self.flusher.write_next_step(Some(self.shared.lifecycle.started))?
+            }
+            Thread::Jobs => {
+                let jobs = self.shared.lifecycle.threads.deferred.lock().replace(Vec::new());
+                for job in jobs.into_iter().flatten() {
+                    // On a thread of its own, because a job may lower the priority of its thread.
+                    let ended = std::thread::spawn(job).join();
+                    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// What was applied since the last call. Only after [`Self::start`].
+    pub fn take_journal(&mut self) -> Journal {
+        let journal = self.raft_thread.apply.lock().apply.journal.replace(Journal::default());
+        journal.expect("the member records what it applies")
+    }
+
+    pub const fn node(&self) -> &Node {
+        &self.raft_thread.node
+    }
+
+    /// Receives a message of another member, and settles.
+    pub fn receive(&mut self, message: raftpb::Message) -> Result<(), Error> {
+        crate::peers::receive(&self.shared, message)?;
+        self.settle()
+    }
+
+    /// Proposes a request of a client if this member leads, and settles. Nobody gets the answer.
+    pub fn propose(&mut self, field: Field, request: &impl Message) -> Result<(), Error> {
+        let id = self.shared.raft.ids.next();
+        let data = raft_request::encode_message(id, field, request);
+        self.shared.raft.inbox.push(Event::Propose { id, data, waiter: None });
+        self.settle()
+    }
+
+    /// Index of the last entry that is applied.
+    pub fn applied(&self) -> u64 {
+        self.shared.raft.status.applied.load(std::sync::atomic::Ordering::Acquire)
+    }
+
+    /// Whether it has installed a snapshot, and has to restart on it.
+    pub const fn must_restart(&self) -> bool {
+        self.raft_thread.stopping
+    }
+
+    /// Whether a compaction is in progress.
+    pub fn is_sweeping(&self) -> bool {
+        self.raft_thread.apply.lock().apply.next_sweep().is_some()
+    }
+
+    /// Removes one slice of old history.
+    pub fn sweep(&mut self) -> Result<(), Error> {
+        if self.is_sweeping() {
+            self.raft_thread.apply.lock().apply.sweep()?;
+        }
+        Ok(())
+    }
+
+    pub const fn flusher(&mut self) -> &mut Flusher {
+        &mut self.flusher
+    }
+
+    /// Lets the flusher write the oldest waiting step, and settles.
+    pub fn flush(&mut self) -> Result<(), Error> {
+        self.turn(Thread::Flusher)?;
+        self.settle()
+    }
+
+    /// Copies the store's file, with a commit of the flusher in between.
+    pub fn copy_store(&mut self) -> Result<(), Error> {
+        /// Some of the records.
+        const STEP_BYTES: usize = 1000;
+        let shared = Arc::clone(&self.shared);
+        let mut copy = shared.store.storage.begin_defragment()?;
+        copy.step(STEP_BYTES)?;
+        self.turn(Thread::Flusher)?;
+        while copy.step(STEP_BYTES)? {}
+        let mut old =
+            copy.finish(|| shared.store.sync_commit(shared.store.storage.applied().index))?;
+        while !old.is_read() && old.shrink(u64::MAX) {}
+        Ok(())
+    }
+
+    /// [Copies the store's file](Self::copy_store), and settles.
+    pub fn defragment(&mut self) -> Result<(), Error> {
+        self.copy_store()?;
+        self.settle()
+    }
+
+    /// Saves the key index in small blocks. Between its commits, a compaction and the flusher go on.
+    pub fn save_index(&mut self) -> Result<(), Error> {
+        const BLOCK_BYTES: usize = 40;
+        let (shared, mut others) = (Arc::clone(&self.shared), Ok(()));
+        let saved =
+            index::work(&shared.store, &shared.reader, index::Job::Save, BLOCK_BYTES, &mut || {
+                if others.is_ok() {
+                    others = self.sweep().and_then(|()| self.flush());
+                }
+            });
+        others.and(saved.map(drop).map_err(Error::from))
+    }
+
+    /// Stops the member without a crash.
+    pub fn end(mut self) -> Result<(), Error> {
+        self.shared.store.flush.stop();
+        while !self.must_restart() && self.flusher.write_next_step(None)? {}
+        Ok(self.raft_thread.log.close()?)
+    }
+
+    /// Runs all threads but the flusher until they have nothing to do. For raft no time passes, so there is no election.
+    /// A compaction removes no old history.
+    pub fn settle(&mut self) -> Result<(), Error> {
+        self.settle_at(self.settles_at)
+    }
+
+    /// As [`Self::settle`], with this time for raft.
+    pub(super) fn settle_at(&mut self, now: Instant) -> Result<(), Error> {
+        loop {
+            self.raft_turn_at(now)?;
+            if self.must_restart() {
+                return Ok(());
+            }
+            if self.has_work(Thread::Log) {
+                self.turn(Thread::Log)?;
+            }
+            drop(self.raft_thread.apply.drain()?);
+            self.turn(Thread::Jobs)?;
+            if self.shared.raft.inbox.is_empty() && self.raft_thread.applied == self.applied() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// One turn of the raft thread at this time.
+    pub(super) fn raft_turn_at(&mut self, now: Instant) -> Result<(), Fatal> {
+        let mut events = Vec::new();
+        self.shared.raft.inbox.take(&mut events);
+        self.raft_thread.follow_apply();
+        for event in events {
+            self.raft_thread.on_event(event)?;
+        }
+        self.raft_thread.advance(now)
+    }
+}

@@ -1,0 +1,116 @@
+//! Reports a member that applies nothing, and transfers the leadership when the leader's store hangs.
+//!
+//! The log of such a leader still works, so nobody starts an election. But it holds writes back when its memory is
+//! nearly full, and answers none while apply waits. It goes on leading until another member takes over, because the
+//! stores of all members may hang.
+
+use std::time::{Duration, Instant};
+
+use etched_consensus::DISK_STALL_MAX;
+use etched_wal::disk::Disk;
+
+use super::RaftThread;
+use crate::leases::state::Leases;
+use crate::lifecycle::{Impairment, Lifecycle, Transition};
+
+/// When apply and the flusher of this leader were last seen to work.
+#[derive(Debug)]
+pub(super) struct StoreStall {
+    apply: Progress,
+    flusher: Progress,
+    /// Transfers that no member has accepted. Each one goes to the next member.
+    attempts: usize,
+    /// For how long entries have waited while none was applied. It grows with the ticks, so a pause of the process is not
+    /// counted.
+    waited: Duration,
+}
+
+/// An index, and the last time at which it had changed or had no reason to change.
+#[derive(Debug)]
+struct Progress(u64, Instant);
+
+impl Progress {
+    /// Returns for how long `index` has stayed below `goal` without a change.
+    fn stalled(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
+        if index != self.0 || index == goal {
+            *self = Self(index, now);
+        }
+        now.saturating_duration_since(self.1)
+    }
+}
+
+impl StoreStall {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self {
+            apply: Progress(0, now),
+            flusher: Progress(0, now),
+            attempts: 0,
+            waited: Duration::ZERO,
+        }
+    }
+}
+
+impl<D: Disk> RaftThread<D> {
+    /// Called at each tick. Reads go on while the disks of a quorum hang, so only the log shows that writes do not.
+    pub(super) fn report_stall(&mut self) {
+        if self.applied >= self.node.last_index() {
+            return self.clear_stall();
+        }
+        self.store_stall.waited += self.shared.config.heartbeat_interval;
+        if self.store_stall.waited >= self.shared.config.request_timeout()
+            && self.shared.lifecycle.advance(Transition::Set(Impairment::Stalled, true))
+        {
+            tracing::warn!(
+                "applied-index" = self.applied,
+                "commit-index" = self.node.commit(),
+                "last-index" = self.node.last_index(),
+                "own-sync-waits" = ?self.node.disk_waits(),
+                "{}", self.shared.lifecycle.phase()
+            );
+        }
+    }
+
+    /// Called when an entry has been applied.
+    pub(super) fn clear_stall(&mut self) {
+        if std::mem::take(&mut self.store_stall.waited) >= self.shared.config.request_timeout() {
+            self.shared.lifecycle.advance(Transition::Set(Impairment::Stalled, false));
+        }
+    }
+
+    /// Called at each tick of a leader.
+    pub(super) fn hand_over_if_store_hangs(&mut self, now: Instant) {
+        let apply = self.store_stall.apply.stalled(self.applied, self.last_committed, now);
+        let flusher = self.store_stall.flusher.stalled(self.stored, self.applied, now);
+        let network = longest_silence(&self.shared.leases, &self.shared.lifecycle);
+        // One entry may take seconds on every member. So apply gets as much time as a client waits.
+        let timeout = self.shared.config.request_timeout();
+        let what = if apply >= timeout {
+            "apply"
+        } else if network >= timeout {
+            // It waits for the store's file, and no lease expires until it runs again.
+            "a network thread"
+        } else if flusher >= DISK_STALL_MAX && self.shared.flusher_is_behind() {
+            "the store's disk"
+        } else {
+            return;
+        };
+        let attempts = self.store_stall.attempts;
+        if !self.node.is_handing_over() && self.node.hand_over(attempts) {
+            let waited = apply.max(flusher).max(network);
+            tracing::error!(
+                "{what} has made no progress for {waited:?}: another member is to lead"
+            );
+            self.store_stall = StoreStall {
+                attempts: attempts + 1,
+                waited: self.store_stall.waited,
+                ..StoreStall::new(now)
+            };
+        }
+    }
+}
+
+/// For how long a network thread has kept leases from expiring.
+fn longest_silence(leases: &Leases, lifecycle: &Lifecycle) -> Duration {
+    let limit = leases.expiry_limits.lock().iter().flatten().min().copied();
+    limit.map_or(Duration::ZERO, |limit| lifecycle.now().saturating_sub(limit))
+}

@@ -1,0 +1,163 @@
+//! The clients that wait for apply. The raft thread adds them, and apply answers them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use etched_apply::answer::Outcome;
+use etched_consensus::Binding;
+use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
+use tokio::sync::oneshot;
+
+use crate::network_thread::Mailbox;
+use crate::raft::state::event::{ReadWaiter, Waiter};
+use crate::raft::state::status::RaftStatus;
+
+/// Clients that wait for an entry to be applied.
+#[derive(Debug, Default)]
+pub(crate) struct Waiters {
+    /// By the id of the request.
+    pub(crate) proposals: Mutex<FxHashMap<u64, Proposal>>,
+    /// Linearizable reads, each with the index that must be applied before it.
+    reads: Mutex<Vec<(u64, ReadWaiter)>>,
+}
+
+/// A request whose client waits.
+#[derive(Debug)]
+pub(crate) struct Proposal {
+    waiter: Waiter,
+    /// Set while it is under way and could be proposed again.
+    bound: Option<(Binding, Bytes)>,
+}
+
+impl Waiters {
+    pub(crate) fn add(&self, id: u64, waiter: Waiter) {
+        self.proposals.lock().insert(id, Proposal { waiter, bound: None });
+    }
+
+    /// Notes where a batch went.
+    pub(crate) fn bind(&self, binding: Binding, batch: impl Iterator<Item = (u64, Bytes)>) {
+        let mut proposals = self.proposals.lock();
+        for (id, data) in batch {
+            if let Some(proposal) = proposals.get_mut(&id) {
+                proposal.bound = Some((binding, data));
+            }
+        }
+    }
+
+    /// The bound requests whose clients still wait, with their ids, in the order of their batches.
+    pub(crate) fn bound(&self) -> Vec<(Binding, u64, Bytes)> {
+        let proposals = self.proposals.lock();
+        let waiting = proposals.iter().filter(|(_, of)| !of.waiter.sender.is_closed());
+        let mut bound: Vec<_> = waiting
+            .filter_map(|(id, of)| of.bound.clone().map(|(binding, data)| (binding, *id, data)))
+            .collect();
+        bound.sort_unstable_by_key(|(binding, id, _)| (*binding, *id));
+        bound
+    }
+
+    /// Takes back the requests that are bound to a term before `term`, in the same order.
+    pub(crate) fn unbind_before(&self, term: u64) -> Vec<(u64, Bytes)> {
+        let mut bound = self.bound();
+        let mut proposals = self.proposals.lock();
+        bound.retain(|(binding, id, _)| {
+            binding.term < term && proposals.get_mut(id).and_then(|of| of.bound.take()).is_some()
+        });
+        bound.into_iter().map(|(_, id, data)| (id, data)).collect()
+    }
+
+    /// Takes out the client of a request.
+    pub(crate) fn take(&self, id: u64) -> Option<Waiter> {
+        self.proposals.lock().remove(&id).map(|proposal| proposal.waiter)
+    }
+
+    /// Forgets the client of a request if it has given up. Returns whether it had.
+    pub(crate) fn forget_if_gone(&self, id: u64) -> bool {
+        let mut proposals = self.proposals.lock();
+        let is_gone = proposals.get(&id).is_some_and(|of| of.waiter.sender.is_closed());
+        is_gone && proposals.remove(&id).is_some()
+    }
+
+    /// Whether a client waits for a request.
+    pub(crate) fn has(&self, id: u64) -> bool {
+        self.proposals.lock().contains_key(&id)
+    }
+
+    /// Forgets all clients that have given up. A lost proposal may never be answered.
+    pub(crate) fn purge(&self) {
+        self.proposals.lock().retain(|_, of| !of.waiter.sender.is_closed());
+        self.reads.lock().retain(|(_, reader)| !reader.is_closed());
+    }
+
+    /// Updates the number of waiting proposals in `status`.
+    pub(crate) fn count(&self, status: &RaftStatus) {
+        let proposals = self.proposals.lock();
+        status.pending.store(proposals.len() as u64, Ordering::Relaxed);
+    }
+
+    /// Lets a read go on as soon as `index` is applied.
+    pub(crate) fn add_read(&self, index: u64, reader: ReadWaiter, status: &RaftStatus) {
+        // Apply raises its index before it takes this lock, so no read is left behind.
+        let mut reads = self.reads.lock();
+        if index > status.applied.load(Ordering::Acquire) {
+            return reads.push((index, reader));
+        }
+        // The client may be gone.
+        let _ = reader.send(());
+    }
+
+    /// Lets the reads go on that waited for an index up to `applied`.
+    pub(crate) fn release_reads(&self, applied: u64) {
+        for (_, reader) in self.reads.lock().extract_if(.., |(index, _)| *index <= applied) {
+            let _ = reader.send(());
+        }
+    }
+}
+
+/// Collects outcomes, so that each network thread gets all of its own in one message.
+pub(crate) struct Answers {
+    threads: Vec<(Arc<Mailbox>, Vec<Delivery>)>,
+}
+
+/// An outcome, and the client that waits for it.
+type Delivery = (oneshot::Sender<Outcome>, Outcome);
+
+impl Answers {
+    pub(crate) fn new(mailboxes: &[Arc<Mailbox>]) -> Self {
+        Self {
+            threads: mailboxes.iter().map(|mailbox| (Arc::clone(mailbox), Vec::new())).collect(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, waiter: Waiter, outcome: Outcome) {
+        self.threads[waiter.thread].1.push((waiter.sender, outcome));
+    }
+
+    pub(crate) fn deliver(&mut self) {
+        for (mailbox, outcomes) in &mut self.threads {
+            if !outcomes.is_empty() {
+                mailbox.deliver(outcomes);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_goes_on_when_its_index_is_applied_and_not_before() {
+        let (waiters, status) = (Waiters::default(), RaftStatus::default());
+        status.applied.store(6, Ordering::Release);
+        let [mut old, mut next, mut later] = [6, 7, 8].map(|index| {
+            let (sender, receiver) = oneshot::channel();
+            waiters.add_read(index, sender, &status);
+            receiver
+        });
+        assert!(old.try_recv().is_ok() && next.try_recv().is_err());
+        waiters.release_reads(7);
+        assert!(next.try_recv().is_ok() && later.try_recv().is_err());
+    }
+}

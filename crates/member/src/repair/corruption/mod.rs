@@ -1,0 +1,341 @@
+//! Corruption checks: they compare the store's hash with those of the other members, at the start, periodically, and
+//! after compactions.
+//!
+//! ```text
+//! --corrupt-check-time ──> hash, the others' hashes, read index, hash again ─┐
+//! gate CompactHashCheck ──> the hashes kept of compactions, the others' ─────┴──> verdict ──> alarm CORRUPT
+//! gate InitialCorruptCheck ──> hash, the others' hashes ──> they differ ──> no start
+//! ```
+//! Only the leader checks, except after an entry that an older etcd may have applied differently.
+//! A single member compares its own hashes of two moments. A check reads every record, so it
+//! also finds damaged bytes on the disk, by their checksums. Then the member ends, as it does at a start. Hashes are
+//! computed on threads of their own. These have a low priority, unless another member waits for the hash. This module
+//! never changes the store: it raises an alarm by an entry of the log.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_datadir::error::StartError;
+use etched_mvcc::KvHash;
+use etched_proto::etcdserverpb::AlarmType;
+use tokio::sync::{oneshot, watch};
+
+use crate::raft::state::event::Event;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+mod peer_hashes;
+mod verdict;
+
+pub(crate) use peer_hashes::in_turn;
+pub use peer_hashes::{
+    HASH_KV, HashResponse, NoHash, OTHER_CLUSTER, PEER_HASHES_MAX, hash_for, hash_in_turn,
+};
+use verdict::{Comparison, LocalHashes};
+
+/// The pause before the second check of a disputed entry. It also limits how often clients can cause checks.
+const DISPUTE_PAUSE: Duration = Duration::from_mins(1);
+
+/// Why a check has no result.
+#[derive(Debug, PartialEq, Eq)]
+enum CheckError {
+    /// The member ends.
+    Stopping,
+    /// The next check may succeed.
+    Temporary(String),
+    /// A part of the store cannot be read.
+    Unreadable(String),
+}
+
+/// If the gate is on: compares the store with those of the other members before it is served.
+///
+/// # Errors
+/// [`StartError::NoHash`]: the store cannot be read; [`StartError::Inconsistent`].
+pub async fn initial_check(shared: &MemberState) -> Result<(), StartError> {
+    if !shared.config.has(Gate::InitialCorruptCheck) {
+        return Ok(());
+    }
+    let own = format!("{:x}", shared.member_id);
+    let timeout = shared.config.request_timeout();
+    tracing::info!("local-member-id" = own, ?timeout, "starting initial corruption check");
+    let (first, comparable) = hash_now(shared).map_err(|missed| StartError::NoHash {
+        member: own.clone(),
+        reason: match missed {
+            CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
+            CheckError::Stopping => "the member ends".to_owned(),
+        },
+    })?;
+    let results = peer_hashes::ask_all(shared, first.revision).await;
+    let hashes = LocalHashes { id: shared.member_id, first, second: first, comparable };
+    if verdict::is_inconsistent(&hashes, &results) {
+        return Err(StartError::Inconsistent { member: own });
+    }
+    tracing::info!("local-member-id" = own, "initial corruption checking passed; no corruption");
+    Ok(())
+}
+
+/// Checks every `--corrupt-check-time`, until the server ends.
+pub async fn watch_store(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    let interval = shared.config.corrupt_check_time;
+    if interval.is_zero() {
+        return;
+    }
+    let own = format!("{:x}", shared.member_id);
+    tracing::info!("local-member-id" = own, ?interval, "enabled corruption checking");
+    while crate::state::background::wait_unless_stopped(interval, &mut stop).await {
+        if !shared.is_leader() {
+            continue;
+        }
+        let checked = tokio::select! {
+            checked = check(&shared) => checked,
+            _ = stop.wait_for(|stop| *stop) => return,
+        };
+        match checked {
+            Ok(()) | Err(CheckError::Stopping) => {}
+            Err(CheckError::Temporary(reason)) => {
+                tracing::warn!(error = reason, "failed to check hash KV");
+            }
+            // The member ends, because further answers from this file could be wrong. That loses no acknowledged write:
+            // either the log has it, or the damage has destroyed it already.
+            Err(CheckError::Unreadable(reason)) => {
+                return shared.raft.inbox.push(Event::unreadable(reason));
+            }
+        }
+    }
+}
+
+/// Checks after apply has refused an entry that a member of an older etcd may have applied. Runs until the server stops.
+pub async fn watch_disputes(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    let checks = async {
+        loop {
+            shared.repair.disputed.notified().await;
+            shared.lifecycle.published().await;
+            // The second check is for members that had not applied the entry at the first one.
+            for pause in [shared.config.election_timeout, DISPUTE_PAUSE] {
+                tokio::time::sleep(pause).await;
+                if shared.members().len() == 1 || shared.cluster().has_alarm(AlarmType::Corrupt) {
+                    break;
+                }
+                tracing::info!(
+                    "comparing hashes, because an older etcd may have applied a refused entry"
+                );
+                match check(&shared).await {
+                    Ok(()) | Err(CheckError::Stopping) => {}
+                    Err(CheckError::Temporary(reason)) => {
+                        tracing::warn!(error = reason, "failed to check hash KV");
+                    }
+                    Err(CheckError::Unreadable(reason)) => {
+                        return shared.tell_raft(Event::unreadable(reason));
+                    }
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = checks, if shared.config.has(Gate::SelfRepair) => {}
+    }
+}
+
+/// Compares the hashes of compactions every `--compact-hash-check-time`, until the server ends.
+pub async fn watch_compactions(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    if !shared.config.has(Gate::CompactHashCheck) {
+        return;
+    }
+    let mut checked = 0;
+    while crate::state::background::wait_unless_stopped(
+        shared.config.compact_hash_check_time,
+        &mut stop,
+    )
+    .await
+    {
+        if !shared.is_leader() {
+            continue;
+        }
+        tokio::select! {
+            () = check_compactions(&shared, &mut checked) => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+    }
+}
+
+/// Compares the hashes of compactions, from the newest one down to one that all members know. `checked` is the newest
+/// revision on which all members agreed. Older ones are not compared again.
+async fn check_compactions(shared: &MemberState, checked: &mut i64) {
+    let mut hashes = shared.reader.compaction_hashes();
+    hashes.retain(|hash| hash.revision > *checked);
+    let Some(newest) = hashes.last().map(|hash| hash.revision) else { return };
+    let (own, timeout) = (format!("{:x}", shared.member_id), shared.config.request_timeout());
+    tracing::info!("local-member-id" = own, ?timeout, "starting compact hash check");
+    let (mut count, mut alone) = (hashes.len(), true);
+    for (number, hash) in hashes.iter().rev().enumerate() {
+        let results = peer_hashes::ask_all(shared, hash.revision).await;
+        if results.is_empty() {
+            continue;
+        }
+        alone = false;
+        match verdict::compare(shared.member_id, hash, &results) {
+            Comparison::Partial { checked: count, is_final } => {
+                if is_final {
+                    // Each further request would make these members read their whole stores again.
+                    *checked = hash.revision.max(*checked);
+                }
+                tracing::warn!(
+                    "number-of-peers-checked" = count,
+                    "number-of-peers" = results.len(),
+                    revision = hash.revision,
+                    "compactRevision" = hash.compact_revision,
+                    "skipped revision in compaction hash check; was not able to check all peers"
+                );
+                continue;
+            }
+            Comparison::Consistent => {
+                tracing::info!(
+                    "number-of-peers-checked" = results.len(),
+                    revision = hash.revision,
+                    "compactRevision" = hash.compact_revision,
+                    "successfully checked hash on whole cluster"
+                );
+                *checked = hash.revision.max(*checked);
+            }
+            Comparison::Corrupt(ids) => {
+                for id in ids {
+                    shared.raise_for(id, AlarmType::Corrupt);
+                }
+            }
+        }
+        count = number + 1;
+        break;
+    }
+    if alone {
+        *checked = newest;
+    }
+    tracing::info!("number-of-hashes-checked" = count, "finished compaction hash check");
+}
+
+async fn check(shared: &Arc<MemberState>) -> Result<(), CheckError> {
+    let (first, comparable) = hash_on_thread(shared).await?;
+    let results = peer_hashes::ask_all(shared, first.revision).await;
+    // This goes through the raft thread even if this member is the only voter. After it, this member has applied
+    // everything that a learner had applied when it answered.
+    let read = shared.mailbox().read_index(shared.config.request_timeout()).await;
+    read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
+    let (second, _) = hash_on_thread(shared).await?;
+    let own = LocalHashes { id: shared.member_id, first, second, comparable };
+    if let Some(accused) = verdict::accused(&own, &results) {
+        shared.raise_for(accused, AlarmType::Corrupt);
+    }
+    let checked = results.iter().filter(|results| results.answer.is_ok()).count();
+    tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
+    Ok(())
+}
+
+/// Computes the hash on a thread of its own with a low priority, because that can take long.
+async fn hash_on_thread(shared: &Arc<MemberState>) -> Result<(KvHash, bool), CheckError> {
+    let (done, hash) = oneshot::channel();
+    let member = Arc::clone(shared);
+    let work = move || {
+        crate::state::background::lower_priority();
+        // The receiver may be gone.
+        let _ = done.send(hash_now(&member));
+    };
+    let spawned = shared.lifecycle.threads.spawn("corrupt-check", work);
+    spawned.map_err(|error| CheckError::Temporary(error.to_string()))?;
+    hash.await.map_err(|error| CheckError::Temporary(error.to_string()))?
+}
+
+/// Returns the hash, and whether other members' hashes of the same revision can be compared with it.
+fn hash_now(shared: &MemberState) -> Result<(KvHash, bool), CheckError> {
+    let started = Instant::now();
+    let hash = shared.reader.hash_now(&|| !shared.store.flush.is_stopping());
+    let hash = hash.map_err(|error| CheckError::Unreadable(error.to_string()))?;
+    shared.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
+    hash.ok_or(CheckError::Stopping)
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_apply::error::Error;
+    use etched_apply::raft_request::Field;
+    use etched_authentication::NoCredentials;
+    use etched_proto::etcdserverpb as pb;
+    use etched_sim::SimDisk;
+    use prost::Message as _;
+
+    use super::*;
+    use crate::state::config::Config;
+    use crate::testing;
+
+    async fn put(shared: &MemberState, key: &str, value: &[u8]) -> Result<(), Error> {
+        let (key, value) = (key.to_owned().into(), value.to_vec().into());
+        let put = pb::PutRequest { key, value, ..Default::default() };
+        let outcome = shared.propose(NoCredentials, Field::Put, &put.encode_to_vec()).await;
+        outcome.and_then(|outcome| outcome.result).map(drop)
+    }
+
+    #[test]
+    fn hashes_that_contradict_each_other_raise_corrupt_and_then_nobody_writes() {
+        let disk = SimDisk::new();
+        let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
+        testing::with_member(booted, async |shared, _| {
+            put(&shared, "k", b"v").await.expect("no alarm");
+            check(&shared).await.expect("a sound store");
+            let (hash, comparable) = hash_now(&shared).expect("a sound store");
+            assert!(comparable, "there is a key");
+            put(&shared, "k", b"v").await.expect("no alarm");
+            let second = KvHash { hash: !hash.hash, ..hash };
+            let own = LocalHashes { id: shared.member_id, first: hash, second, comparable: true };
+            let accused = verdict::accused(&own, &[]);
+            shared.raise_for(accused.expect("a contradiction"), AlarmType::Corrupt);
+            // The alarm is in the log before this request.
+            let refused = put(&shared, "k", b"v").await;
+            assert!(matches!(refused, Err(Error::Corrupt)), "{refused:?}");
+            let alarm = (shared.member_id, AlarmType::Corrupt as i32);
+            assert!(shared.cluster.read().alarms.contains(&alarm));
+        });
+        let shared = testing::start_as(&disk, testing::config()).expect("a member").shared;
+        assert_eq!(shared.cluster.read().alarms.len(), 1, "it is there after a start");
+    }
+
+    #[test]
+    fn a_check_that_meets_damage_ends_the_member_at_once() {
+        const DB: &str = "/data/member/snap/db";
+        let disk = SimDisk::new();
+        let config = Config {
+            corrupt_check_time: Duration::from_millis(1),
+            // Else the file would be written to, which finds out as well.
+            commit_bytes: usize::MAX,
+            checkpoint_log_bytes: u64::MAX,
+            ..testing::config()
+        };
+        let member = || testing::start_as(&disk, config.clone()).expect("a member");
+        testing::with_member(member(), async |shared, _| {
+            for key in 0..40_u64 {
+                let value = etched_sim::Rng::new(key).bytes(100_000);
+                put(&shared, &key.to_string(), &value).await.expect("no alarm");
+            }
+        });
+        let booted = member();
+        // Else the flusher would count the pages, which finds out too.
+        booted.shared.store.count_pages().expect("a sound file");
+        let mut bytes = disk.read(DB.as_ref()).expect("the store's file");
+        for key in 0..40_u64 {
+            // More than the cache holds, so that some of them are read again.
+            let value = etched_sim::Rng::new(key).bytes(100);
+            let at = bytes.windows(value.len()).position(|window| window == value);
+            bytes[at.expect("its value") + 50] ^= 1;
+        }
+        disk.put(DB.as_ref(), &bytes).expect("a working disk");
+        testing::with_member(booted, async |shared, mut end| {
+            let (_stop, stopped) = watch::channel(false);
+            watch_store(Arc::clone(&shared), stopped).await;
+            end.wait_for(|ended| *ended).await.expect("the raft thread says so");
+            let missed = hash_now(&shared);
+            assert!(
+                matches!(&missed, Err(CheckError::Unreadable(line)) if line.contains(DB)),
+                "{missed:?}"
+            );
+        });
+    }
+}

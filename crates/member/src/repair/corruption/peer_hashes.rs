@@ -1,0 +1,387 @@
+//! Exchanges hashes with other members at their peer URLs.
+//!
+//! ```text
+//! GET /members/hashkv {"revision":5} ──> {"header":{"revision":9},"hash":1,"compact_revision":3,"hash_revision":5}
+//! ```
+//! One member is asked after the other, at each of its URLs in turn. Each request has the usual timeout. An answer
+//! about another revision counts as a failure.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use etched_cluster::member::Member;
+use etched_mvcc::{Error, KvHash};
+use http::StatusCode;
+use http::header::HeaderValue;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::lifecycle::Lifecycle;
+use crate::peers::state::ask::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
+use crate::raft::state::event::Event;
+use crate::state::member::MemberState;
+
+/// Path that returns a hash.
+pub const HASH_KV: &str = "/members/hashkv";
+/// Most hashes that are computed for other members at the same time. Further requests wait. A leader asks for one hash
+/// at a time, and a former leader may still wait for its own.
+pub const PEER_HASHES_MAX: usize = 2;
+
+/// What etcd answers for a revision that it has compacted.
+pub(super) const COMPACTED: &str = "mvcc: required revision has been compacted";
+/// What etcd answers for a future revision.
+pub(super) const FUTURE: &str = "mvcc: required revision is a future revision";
+/// What etcd answers to a member of another cluster.
+pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
+
+/// Why another member gets no hash. The text is that of the answer.
+#[derive(Debug, thiserror::Error)]
+pub enum NoHash {
+    #[error("the member ends")]
+    Stopping,
+    #[error("{COMPACTED}")]
+    Compacted,
+    #[error("{FUTURE}")]
+    Future,
+    #[error(transparent)]
+    Unreadable(Error),
+}
+
+/// The answer with a hash. Fields that are 0 are left out.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HashResponse {
+    header: HashHeader,
+    #[serde(skip_serializing_if = "is_zero")]
+    hash: i64,
+    #[serde(skip_serializing_if = "is_zero")]
+    compact_revision: i64,
+    #[serde(skip_serializing_if = "is_zero")]
+    hash_revision: i64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct HashHeader {
+    #[serde(skip_serializing_if = "is_zero")]
+    revision: i64,
+}
+
+fn is_zero(number: &i64) -> bool {
+    *number == 0
+}
+
+impl HashResponse {
+    /// An answer with this hash. `current` is the current revision of the store.
+    pub fn of(hash: &KvHash, current: i64) -> Self {
+        Self {
+            header: HashHeader { revision: current },
+            hash: i64::from(hash.hash),
+            compact_revision: hash.compact_revision,
+            hash_revision: hash.revision,
+        }
+    }
+}
+
+/// The hash of another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PeerHash {
+    pub(super) hash: u32,
+    pub(super) compact_revision: i64,
+    /// The current revision of its store.
+    pub(super) current: i64,
+}
+
+/// Why a member gave no hash.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum PeerHashError {
+    #[error("etcdserver: {FUTURE}")]
+    Future,
+    #[error("etcdserver: {COMPACTED}")]
+    Compacted,
+    #[error("{OTHER_CLUSTER}")]
+    OtherCluster,
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The result of asking one member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PeerResult {
+    pub(super) id: u64,
+    pub(super) urls: Vec<String>,
+    pub(super) answer: Result<PeerHash, PeerHashError>,
+}
+
+/// Asks each other member for its hash at `revision`, in the order of their ids.
+pub(super) async fn ask_all(shared: &MemberState, revision: i64) -> Vec<PeerResult> {
+    let members: Vec<Member> = shared.cluster.read().members.values().cloned().collect();
+    let mut results = Vec::new();
+    for Member { id, peer_urls: urls, .. } in members {
+        if id == shared.member_id || urls.is_empty() {
+            continue;
+        }
+        let client = match shared.lifecycle.is_published() {
+            true => shared.client_for(id),
+            false => {
+                shared.peers.client.before_streams(shared.cluster_id, id, shared.history_header())
+            }
+        };
+        let answer = ask_member(shared, &client, &urls, revision).await;
+        results.push(PeerResult { id, urls, answer });
+    }
+    results
+}
+
+async fn ask_member(
+    shared: &MemberState,
+    client: &PeerClient,
+    urls: &[String],
+    revision: i64,
+) -> Result<PeerHash, PeerHashError> {
+    let mut last = Err(PeerHashError::Failed(String::new()));
+    for url in urls {
+        last = ask(shared, client, url, revision).await;
+        let Err(error) = &last else { break };
+        tracing::warn!(
+            "local-member-id" = %format!("{:x}", shared.member_id),
+            "requested-revision" = revision,
+            "remote-peer-endpoint" = url,
+            error = %error,
+            "failed hash kv request"
+        );
+    }
+    last
+}
+
+async fn ask(
+    shared: &MemberState,
+    client: &PeerClient,
+    url: &str,
+    revision: i64,
+) -> Result<PeerHash, PeerHashError> {
+    let body = format!(r#"{{"revision":{revision}}}"#);
+    let mut question = PeerRequest::get(HASH_KV);
+    question.body = Bytes::from(body);
+    question.content_type = Some("application/json");
+    let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
+    question.headers.insert(CLUSTER_ID, id);
+    match client.ask(url, question, shared.config.request_timeout()).await {
+        Ok(response) => read(&response, revision),
+        Err(etched_transport::Error::ClusterIdMismatch) => Err(PeerHashError::OtherCluster),
+        Err(error) => Err(PeerHashError::Failed(error.to_string())),
+    }
+}
+
+/// Reads the hash of `revision` from a response.
+fn read(response: &PeerResponse, revision: i64) -> Result<PeerHash, PeerHashError> {
+    let text = String::from_utf8_lossy(&response.body);
+    match response.status {
+        StatusCode::OK => {}
+        StatusCode::BAD_REQUEST if text.contains(COMPACTED) => {
+            return Err(PeerHashError::Compacted);
+        }
+        StatusCode::BAD_REQUEST if text.contains(FUTURE) => return Err(PeerHashError::Future),
+        StatusCode::PRECONDITION_FAILED if text.contains(OTHER_CLUSTER) => {
+            return Err(PeerHashError::OtherCluster);
+        }
+        _ => return Err(PeerHashError::Failed(format!("unknown error: {text}"))),
+    }
+    let failed = |reason: String| PeerHashError::Failed(reason);
+    let answer: HashResponse =
+        serde_json::from_slice(&response.body).map_err(|error| failed(error.to_string()))?;
+    // Members before etcd 3.6 do not send the revision of the hash.
+    if answer.hash_revision != 0 && answer.hash_revision != revision {
+        return Err(failed(format!("a hash of revision {}", answer.hash_revision)));
+    }
+    let hash = u32::try_from(answer.hash).map_err(|error| failed(error.to_string()))?;
+    let HashResponse { compact_revision, header: HashHeader { revision: current }, .. } = answer;
+    Ok(PeerHash { hash, compact_revision, current })
+}
+
+/// Computes the hash at `revision` for another member. The work ends when that member stops waiting. The error is the
+/// text of the answer.
+///
+/// The thread has the normal priority. The other member waits only for the usual timeout, and its next request starts
+/// the work from the beginning. So with a low priority it might never get an answer on a busy machine. A stored hash is
+/// returned at once.
+pub async fn hash_for(shared: &Arc<MemberState>, revision: i64) -> Result<(KvHash, i64), NoHash> {
+    match hash_in_turn(shared, &shared.peers.hash_turns, revision).await {
+        Some(Ok(hashed)) => Ok(hashed),
+        None => Err(NoHash::Stopping),
+        Some(Err(Error::Compacted)) => Err(NoHash::Compacted),
+        Some(Err(Error::FutureRevision)) => Err(NoHash::Future),
+        Some(Err(error)) => {
+            // As in a check of this member, further answers from this file could be wrong.
+            shared.raft.inbox.push(Event::unreadable(error.to_string()));
+            Err(NoHash::Unreadable(error))
+        }
+    }
+}
+
+/// Returns the hash at `revision` (0: the newest), and the current revision of the store. The work ends when nobody
+/// waits for it any more. None if the member ends.
+pub async fn hash_in_turn(
+    shared: &Arc<MemberState>,
+    turns: &Arc<Semaphore>,
+    revision: i64,
+) -> Option<Result<(KvHash, i64), Error>> {
+    if let Some(kept) = shared.reader.kept_hash(revision) {
+        return Some(Ok(kept));
+    }
+    let member = Arc::clone(shared);
+    let work = move |waits: &dyn Fn() -> bool| {
+        let started = Instant::now();
+        let goes_on = || waits() && !member.store.flush.is_stopping();
+        let hashed = member.reader.hash_kv_while(revision, &goes_on);
+        member.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
+        hashed
+    };
+    match in_turn(&shared.lifecycle, turns, work).await {
+        Ok(hashed) => hashed?.transpose(),
+        Err(error) => {
+            tracing::error!(%error, "cannot make a hash");
+            None
+        }
+    }
+}
+
+/// Runs `work` on a thread of its own as soon as there is a turn. `work` gets a function that returns whether the
+/// caller still waits. The turn is free again when the thread is done, even if the caller has stopped waiting before.
+/// None if the thread panicked.
+pub(crate) async fn in_turn<T: Send + 'static>(
+    lifecycle: &Lifecycle,
+    turns: &Arc<Semaphore>,
+    work: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+) -> std::io::Result<Option<T>> {
+    let turn = Arc::clone(turns).acquire_owned().await;
+    let turn = turn.map_err(std::io::Error::other)?;
+    let (done, worked) = oneshot::channel();
+    let work = move || {
+        let made = work(&|| !done.is_closed());
+        // Who has stopped waiting needs no answer.
+        let _ = done.send(made);
+        drop(turn);
+    };
+    lifecycle.threads.spawn("peer-hash", work)?;
+    Ok(worked.await.ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use etched_apply::raft_request::Field;
+    use etched_authentication::NoCredentials;
+    use etched_proto::etcdserverpb as pb;
+    use etched_sim::SimDisk;
+    use http::HeaderMap;
+
+    use super::*;
+    use crate::testing;
+
+    async fn propose(shared: &MemberState, field: Field, request: impl prost::Message) {
+        let outcome = shared.propose(NoCredentials, field, &request.encode_to_vec()).await;
+        outcome.expect("a working disk").result.expect("applied");
+    }
+
+    #[test]
+    fn a_hash_that_is_kept_is_told_while_all_turns_are_taken() {
+        let disk = SimDisk::new();
+        let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
+        testing::with_member(booted, async |shared, _| {
+            let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+            propose(&shared, Field::Put, put.clone()).await;
+            let compact = pb::CompactionRequest { revision: 2, physical: false };
+            propose(&shared, Field::Compaction, compact).await;
+            let began = Instant::now();
+            while shared.reader.compaction_hashes().is_empty() {
+                assert!(began.elapsed() < Duration::from_secs(60), "no hash is kept");
+                propose(&shared, Field::Put, put.clone()).await;
+            }
+            let turns = u32::try_from(PEER_HASHES_MAX).expect("few");
+            let _turns = shared.peers.hash_turns.acquire_many(turns).await.expect("open");
+            let response =
+                tokio::time::timeout(Duration::from_secs(60), hash_for(&shared, 2)).await;
+            let (hash, current) = response.expect("no turn is needed").expect("kept");
+            assert_eq!((hash.revision, current), (2, shared.reader.current_revision()));
+        });
+    }
+
+    #[test]
+    fn who_asks_and_hangs_up_leaves_its_turn_to_the_thread_that_still_works() {
+        let disk = SimDisk::new();
+        let booted = testing::start_as(&disk, testing::config()).expect("a fresh member");
+        testing::with_member(booted, async |shared, _| {
+            let (begins, begun) = mpsc::channel();
+            let (end, ends) = mpsc::channel();
+            let work = move |waits: &dyn Fn() -> bool| {
+                begins.send(()).expect("the test is there");
+                ends.recv().expect("the test is there");
+                assert!(!waits(), "nobody is there any more");
+                begins.send(()).expect("the test is there");
+            };
+            let asks = tokio::time::timeout(
+                Duration::from_millis(1),
+                in_turn(&shared.lifecycle, &shared.peers.hash_turns, work),
+            );
+            assert!(asks.await.is_err(), "it hangs");
+            begun.recv().expect("a thread");
+            assert_eq!(shared.peers.hash_turns.available_permits(), PEER_HASHES_MAX - 1);
+            end.send(()).expect("the thread is there");
+            begun.recv().expect("it saw that");
+            let all = shared.peers.hash_turns.acquire_many(PEER_HASHES_MAX as u32).await;
+            assert!(all.is_ok());
+        });
+    }
+
+    fn response(status: u16, body: &'static str) -> PeerResponse {
+        let status = StatusCode::from_u16(status).expect("a status");
+        PeerResponse {
+            status,
+            headers: HeaderMap::new(),
+            body: Bytes::from_static(body.as_bytes()),
+        }
+    }
+
+    #[test]
+    fn an_answer_in_etcds_json_is_read() {
+        let body = r#"{"header":{"revision":9},"hash":4294967295,"compact_revision":-1,"hash_revision":5}"#;
+        let hashed = PeerHash { hash: u32::MAX, compact_revision: -1, current: 9 };
+        assert_eq!(read(&response(200, body), 5), Ok(hashed));
+        let none = PeerHash { hash: 0, compact_revision: 0, current: 0 };
+        assert_eq!(
+            read(&response(200, r#"{"header":{},"new":[1]}"#), 5),
+            Ok(none),
+            "zeros are left out"
+        );
+    }
+
+    #[test]
+    fn an_answer_that_says_nothing_of_the_revision_is_none() {
+        let other = r#"{"header":{"revision":9},"hash":1,"hash_revision":6}"#;
+        let large = r#"{"header":{"revision":9},"hash":4294967296,"hash_revision":5}"#;
+        for response in [
+            response(200, other),
+            response(200, large),
+            response(200, "{"),
+            response(404, "no"),
+            response(500, COMPACTED),
+        ] {
+            let answer = read(&response, 5);
+            assert!(matches!(answer, Err(PeerHashError::Failed(_))), "{response:?} {answer:?}");
+        }
+        assert_eq!(
+            read(&response(400, "mvcc: required revision has been compacted\n"), 5),
+            Err(PeerHashError::Compacted)
+        );
+        let future = response(400, "mvcc: required revision is a future revision\n");
+        assert_eq!(read(&future, 5), Err(PeerHashError::Future));
+        assert_eq!(
+            read(&response(412, "cluster ID mismatch\n"), 5),
+            Err(PeerHashError::OtherCluster)
+        );
+    }
+}

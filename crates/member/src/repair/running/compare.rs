@@ -1,0 +1,302 @@
+//! Compares this member's data with those of the other members of etched. This module has both sides.
+//!
+//! ```text
+//! twice a second: the rolling hash of the new entries ─┬─> verdict
+//! once for each member that it meets: HashKV ──────────┘
+//! ```
+//! Each member judges only itself. So one with wrong data cannot stop a sound one.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_apply::error::Error;
+use etched_mvcc::KvHash;
+use etched_proto::etcdserverpb::AlarmType;
+use futures_util::future::join_all;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+
+use super::verdict::{Verdict, Vote, judge};
+use crate::apply::hasher::EMPTY_STATE;
+use crate::repair::corruption::in_turn;
+use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::repair::state::protocol::{
+    self, CallError, Hashed, ROLLING_HASH, RollingHash, RollingRequest, STORE_HASH, StoreHash,
+    StoreHashRequest,
+};
+use crate::repair::state::refusal::Refusal;
+use crate::repair::state::repair_state::RepairState;
+use crate::repair::stray_leases::{StrayLeases, agree};
+use crate::state::clock;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+/// The pause before a comparison is tried again.
+const INTERVAL: Duration = Duration::from_millis(400);
+/// A member that is behind waits for so long before it answers, in steps of a tenth.
+const BEHIND_WAIT: Duration = Duration::from_millis(200);
+/// A comparison without a result is made so often. If members still differ then, the alarm is raised.
+const ATTEMPTS: u32 = 8;
+/// A member that does not know these requests is asked again after this time, because it may have been upgraded.
+const UNSUPPORTED_FOR: Duration = Duration::from_secs(30);
+/// The hash of a large store takes minutes on a busy machine.
+const STORE_HASH_WAIT: Duration = Duration::from_mins(30);
+
+/// Answers a member that compares its new entries.
+pub(super) async fn rolling_hash(repair: &RepairState, from: u64, to: u64) -> Hashed<RollingHash> {
+    for _ in 0..10 {
+        if repair.hashes.lock().last() >= to {
+            break;
+        }
+        tokio::time::sleep(BEHIND_WAIT / 10).await;
+    }
+    Hashed { hash: repair.hashes.lock().get(from, to), nonce: Some(repair.nonce) }
+}
+
+/// Answers a member that compares its whole store.
+///
+/// # Errors
+/// Why there is no hash of that revision.
+pub(super) async fn store_hash(
+    shared: &Arc<MemberState>,
+    revision: i64,
+) -> Result<Hashed<StoreHash>, Refusal> {
+    let hashed =
+        hash_slowly(shared, move |member, goes_on| member.reader.hash_kv_while(revision, goes_on));
+    let (KvHash { hash, compact_revision, .. }, _) = hashed.await?;
+    Ok(Hashed { hash: StoreHash { hash, compact_revision }, nonce: Some(shared.repair.nonce) })
+}
+
+/// Runs `hash` on a thread with a low priority.
+async fn hash_slowly<T: Send + 'static>(
+    shared: &Arc<MemberState>,
+    hash: impl FnOnce(&MemberState, &dyn Fn() -> bool) -> Result<Option<T>, etched_mvcc::Error>
+    + Send
+    + 'static,
+) -> Result<T, Refusal> {
+    let member = Arc::clone(shared);
+    let work = move |waits: &dyn Fn() -> bool| {
+        crate::state::background::lower_priority();
+        hash(&member, &|| waits() && !member.store.flush.is_stopping())
+    };
+    let hashed = in_turn(&shared.lifecycle, &shared.repair.hashing, work)
+        .await
+        .map_err(|error| Refusal::Failed(error.to_string()))?
+        .transpose();
+    hashed
+        .map_err(|error| Refusal::Failed(error.to_string()))?
+        .flatten()
+        .ok_or(Error::Stopped.into())
+}
+
+/// Compares until the member stops.
+pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    if !shared.config.has(Gate::SelfRepair) {
+        return;
+    }
+    let has_joined = shared.raft.replayed == 0 && shared.history().origin.is_none();
+    let comparison = Comparison {
+        shared,
+        has_joined,
+        met: watch::Sender::default(),
+        agreed: RefCell::default(),
+        stray_leases: RefCell::default(),
+    };
+    tokio::select! {
+        _ = async { tokio::join!(comparison.of_entries(), comparison.of_stores()) } => {}
+        _ = stop.wait_for(|stop| *stop) => {}
+    }
+}
+
+/// What both kinds of comparison know of the other members.
+struct Comparison {
+    shared: Arc<MemberState>,
+    /// Whether this process has joined without data. Then it has nothing that the others lack.
+    has_joined: bool,
+    /// The members that have answered since this start.
+    met: watch::Sender<BTreeSet<u64>>,
+    /// Those that have had the same whole store, with the nonce of their process that has last agreed.
+    agreed: RefCell<BTreeMap<u64, u64>>,
+    stray_leases: RefCell<StrayLeases>,
+}
+
+impl Comparison {
+    async fn of_entries(&self) {
+        let shared = &self.shared;
+        let (mut from, mut unsupported) = (shared.repair.hashes.lock().last(), BTreeMap::new());
+        loop {
+            let to = shared.repair.hashes.lock().last();
+            unsupported.retain(|_, since| clock::since(*since) < UNSUPPORTED_FOR);
+            let is_known = |id: &u64| {
+                *id == shared.member_id
+                    || self.met.borrow().contains(id)
+                    || unsupported.contains_key(id)
+            };
+            let (is_due, mut attempt) =
+                (to > from || !shared.cluster().members.keys().all(is_known), 1);
+            // The range stays the same until the others have reached it.
+            while is_due && !self.of_range((from, to), attempt, &mut unsupported).await {
+                attempt += 1;
+                tokio::time::sleep(INTERVAL).await;
+            }
+            from = to;
+            tokio::time::sleep_until(shared.rounds().next()).await;
+        }
+    }
+
+    /// Returns whether the comparison of this range is over.
+    async fn of_range(
+        &self,
+        (from, to): (u64, u64),
+        attempt: u32,
+        unsupported: &mut BTreeMap<u64, Instant>,
+    ) -> bool {
+        let shared = &self.shared;
+        // Before that, a member of another history may not look like one yet.
+        let is_published = shared.lifecycle.is_published();
+        let own = shared.repair.hashes.lock().get(from, to);
+        let request = RollingRequest {
+            caller: shared.as_caller(),
+            history: Some(shared.history()),
+            from,
+            to,
+        };
+        let path = (ROLLING_HASH, shared.config.election_timeout + BEHIND_WAIT);
+        let mut hashes = vec![(shared.member_id, Hashed { hash: own, nonce: None })];
+        for (id, answer) in
+            self.ask::<RollingHash>(|id| !unsupported.contains_key(&id), path, &request).await
+        {
+            match answer {
+                Ok(hashed) => {
+                    self.met.send_if_modified(|met| met.insert(id));
+                    if is_published && hashed.hash.state.is_some() {
+                        shared.repair.applied.lock().insert(id, to);
+                    }
+                    // Stores that were never written are equal. A member that has restarted must agree once more.
+                    let was_equal =
+                        own.state == Some(EMPTY_STATE) || self.agreed.borrow().contains_key(&id);
+                    if was_equal && own.state.is_some() && agree(&own, &hashed.hash) {
+                        self.agreed.borrow_mut().extend(hashed.nonce.map(|nonce| (id, nonce)));
+                    }
+                    hashes.push((id, hashed));
+                }
+                Err(CallError::Unsupported) => _ = unsupported.insert(id, clock::now()),
+                Err(CallError::Failed(_)) => {}
+            }
+        }
+        self.stray_leases.borrow_mut().exclude(&mut hashes);
+        let parts: [fn(&RollingHash) -> Option<u32>; 2] = [|hash| hash.state, |hash| hash.changes];
+        let votes = parts.into_iter().filter(|part| part(&own).is_some()).map(|part| {
+            hashes
+                .iter()
+                .filter_map(|(id, of)| Some(self.vote(*id, of.nonce, part(&of.hash)?)))
+                .collect()
+        });
+        hashes.len() == 1
+            || self.conclude(&votes.collect::<Vec<_>>(), attempt, &format!("at index {to}"))
+    }
+
+    /// Compares the whole store whenever this member has met another one.
+    async fn of_stores(&self) {
+        let mut meetings = self.met.subscribe();
+        self.shared.lifecycle.published().await;
+        while meetings.changed().await.is_ok() {
+            for attempt in 1..=ATTEMPTS {
+                let met = meetings.borrow_and_update().clone();
+                if self.of_store(&met, attempt).await {
+                    break;
+                }
+                tokio::time::sleep(INTERVAL * attempt).await;
+            }
+        }
+    }
+
+    /// Returns whether the comparison is over.
+    async fn of_store(&self, met: &BTreeSet<u64>, attempt: u32) -> bool {
+        let shared = &self.shared;
+        let own = hash_slowly(shared, |member, goes_on| member.reader.hash_now(goes_on)).await;
+        // Without a key, sound members can have different hashes.
+        let Ok((own, true)) = own else { return true };
+        let (caller, history) = (shared.as_caller(), Some(shared.history()));
+        let request = StoreHashRequest { caller, history, revision: own.revision };
+        let mut votes = vec![self.vote(shared.member_id, None, own.hash)];
+        for (id, answer) in self
+            .ask::<StoreHash>(|id| met.contains(&id), (STORE_HASH, STORE_HASH_WAIT), &request)
+            .await
+        {
+            if let Ok(Hashed { hash, nonce }) = answer
+                && hash.compact_revision == own.compact_revision
+            {
+                votes.push(self.vote(id, nonce, hash.hash));
+                self.agreed
+                    .borrow_mut()
+                    .extend(nonce.filter(|_| hash.hash == own.hash).map(|nonce| (id, nonce)));
+            }
+        }
+        let is_complete = votes.len() > met.len() && votes.iter().all(|vote| vote.hash == own.hash);
+        is_complete || self.conclude(&[votes], attempt, &format!("at revision {}", own.revision))
+    }
+
+    fn vote(&self, member_id: u64, nonce: Option<u64>, hash: u32) -> Vote {
+        let has_agreed =
+            self.agreed.borrow().get(&member_id).is_some_and(|known| Some(*known) == nonce);
+        Vote { member_id, hash, has_agreed: has_agreed || self.has_joined }
+    }
+
+    /// Judges this member, and acts on the verdict. Returns whether the comparison is over.
+    fn conclude(&self, all: &[Vec<Vote>], attempt: u32, what: &str) -> bool {
+        let shared = &self.shared;
+        let voters = shared.members().into_iter().filter(|member| !member.is_learner);
+        let voters = voters.map(|member| member.id).collect();
+        let verdict =
+            all.iter().map(|votes| judge(votes, &voters)).max().unwrap_or(Verdict::Agreed);
+        let differing =
+            all.iter().flat_map(|votes| votes.iter().filter(|vote| vote.hash != votes[0].hash));
+        let differing: BTreeSet<String> =
+            differing.map(|vote| format!("{:x}", vote.member_id)).collect();
+        let reason = || format!("its data differ from those of a quorum of the members {what}");
+        match verdict {
+            Verdict::Agreed if !differing.is_empty() => {
+                tracing::warn!("peer-ids" = ?differing, "other members have different data {what}; a quorum agrees with this one");
+            }
+            Verdict::Outvoted => shared.stop_for(Finding::Outvoted(reason())),
+            Verdict::Departed => shared
+                .stop_for(Finding::Damage(Damage { kind: Kind::Divergence, reason: reason() })),
+            Verdict::Split if attempt >= ATTEMPTS => {
+                tracing::error!("peer-ids" = ?differing, "members have different data {what}, and no quorum agrees");
+                shared.raise_for(0, AlarmType::Corrupt);
+            }
+            Verdict::Split | Verdict::Unknown => return attempt >= ATTEMPTS,
+            Verdict::Agreed => {}
+        }
+        true
+    }
+
+    /// Sends a request to those other members that `is_asked` chooses, all at the same time.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        is_asked: impl Fn(u64) -> bool,
+        (path, wait): (&str, Duration),
+        request: &impl Serialize,
+    ) -> Vec<(u64, Result<Hashed<T>, CallError>)> {
+        let (shared, mut members) = (&self.shared, self.shared.members());
+        members.retain(|member| member.id != shared.member_id && is_asked(member.id));
+        let asking = members.iter().map(|member| async {
+            (
+                member.id,
+                protocol::call(
+                    &shared.client_for(member.id),
+                    &member.peer_urls,
+                    path,
+                    request,
+                    wait,
+                )
+                .await,
+            )
+        });
+        join_all(asking).await
+    }
+}

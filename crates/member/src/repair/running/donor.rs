@@ -1,0 +1,101 @@
+//! Sends the store to another member whose own one is damaged.
+//!
+//! That needs no quorum: each applied state is committed, and the receiver checks that its log continues this state.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_audit::{Origin, Outcome};
+use etched_datadir::rows;
+use etched_proto::etcdserverpb::AlarmType;
+use tokio::sync::mpsc;
+
+use super::sender;
+use crate::peers::send_snapshot;
+use crate::repair::state::protocol::{self, StoreRequest};
+use crate::repair::state::refusal::Refusal;
+use crate::state::member::MemberState;
+
+/// Parts of the store that may wait for the connection.
+const PARTS: usize = 8;
+
+/// The store on its way.
+pub struct Rows {
+    /// The value of the header [`MARK`](crate::repair::state::protocol::MARK).
+    pub mark: String,
+    pub parts: mpsc::Receiver<io::Result<Bytes>>,
+}
+
+/// Begins to send the store, if the request comes from the process at a member's peer URL.
+pub(super) async fn send(
+    shared: &Arc<MemberState>,
+    request: StoreRequest,
+    from: Option<SocketAddr>,
+) -> Result<Rows, Refusal> {
+    let id = request.caller.member_id;
+    let audit = |user: String, outcome| {
+        let origin = Origin { user, address: from };
+        shared.audit().inspect(|audit| audit.end(&origin, "etched/StoreTransfer", None, outcome));
+    };
+    let (refusal, nothing) = (check_sender(shared, &request, from).await.err(), Bytes::new());
+    let text = refusal.as_ref().map(Refusal::to_string).unwrap_or_default();
+    if let Some(refusal) = refusal {
+        audit(String::new(), Outcome::Refused(&text));
+        return Err(refusal);
+    }
+    let turn = Arc::clone(&shared.repair.sending).try_acquire_owned().map_err(|_| Refusal::Busy)?;
+    if request.ticket.is_none() {
+        // The previous release has no history, and needs a store that is not behind its log.
+        shared.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
+    }
+    check_not_accused(shared)?;
+    shared.commit_now().await?;
+    let view = shared.store_view();
+    let mark = send_snapshot::mark(&view);
+    tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
+    audit(format!("member {id:x}"), Outcome::Done(&nothing));
+    let ((sender, parts), member) = (mpsc::channel(PARTS), Arc::clone(shared));
+    let work = move || {
+        crate::state::background::lower_priority();
+        let send = |part: Vec<u8>| {
+            member.repair.note_repair_of(id);
+            sender.blocking_send(Ok(part.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        };
+        if let Err(error) = rows::write(&view, &|| !member.store.flush.is_stopping(), send) {
+            // The receiver may be gone.
+            let _ = sender.blocking_send(Err(io::Error::other(error.to_string())));
+        }
+        drop(turn);
+    };
+    shared
+        .lifecycle
+        .threads
+        .spawn("snapshot", work)
+        .map_err(|error| Refusal::Failed(error.to_string()))?;
+    Ok(Rows { mark: protocol::write_mark(mark), parts })
+}
+
+async fn check_sender(
+    shared: &MemberState,
+    request: &StoreRequest,
+    from: Option<SocketAddr>,
+) -> Result<(), Refusal> {
+    let id = request.caller.member_id;
+    let urls = shared.cluster().members.get(&id).map(|member| member.peer_urls.clone());
+    let urls = urls.filter(|_| id != shared.member_id).ok_or(Refusal::NoMember(id))?;
+    if sender::check_ticket(shared, &urls, request.ticket).await?.damage.is_none() {
+        return Err(Refusal::OtherProcess(urls.join(",")));
+    }
+    match request.ticket {
+        Some(_) => Ok(()),
+        None => sender::check_address(&urls, from.map(|from| from.ip())).await,
+    }
+}
+
+/// A copy of this member would be a second vote for its data. So it gives none while the alarm names it, or all members.
+pub(super) fn check_not_accused(shared: &MemberState) -> Result<(), Refusal> {
+    let is_accused = |id| shared.cluster().alarms.contains(&(id, AlarmType::Corrupt as i32));
+    if is_accused(0) || is_accused(shared.member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
+}

@@ -1,0 +1,75 @@
+//! Keeps the full disk of one member from stopping the writes of its cluster.
+//!
+//! ```text
+//! the disk is full ──> are the others a quorum with space? ─┬─ no ──> alarm NOSPACE; ask again later
+//!                                                           └─ yes ─> no alarm; standby, unless space gets free soon
+//! ```
+//! etcd exits on a full disk, and its cluster goes on. The alarm is better only if the cluster could not.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etched_apply::raft_request::Field;
+use etched_proto::etcdserverpb::alarm_request::AlarmAction;
+use etched_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use etched_wal::disk::Disk;
+use prost::Message as _;
+
+use super::monitor;
+use crate::repair::state::damage::{Finding, FullDisk};
+use crate::repair::state::files::RepairFiles;
+use crate::repair::state::survey::Survey;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use crate::store::upkeep::alarm;
+
+/// The pause between two surveys. A follower has this time to free space, as one that replays a compaction does.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns when it has stopped the member.
+pub(crate) async fn run<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
+    let disk = &shared.store.disk;
+    while shared.config.has(Gate::SelfRepair) {
+        disk.holds_alarm.store(true, Ordering::Release);
+        disk.found_full.notified().await;
+        let (mut has_waited, mut free_bytes) = (false, u64::MAX);
+        while disk.lacks_space() {
+            free_bytes = free_bytes.min(files.free_bytes());
+            let members = shared.members();
+            let others = monitor::urls_of_others(shared);
+            let survey = monitor::ask(shared, &others).await;
+            let found = FullDisk { own: shared.as_caller(), members, free_bytes };
+            let is_spared = survey.can_spare(&found);
+            if !is_spared && disk.holds_alarm.load(Ordering::Acquire) {
+                // The member may restart before it can apply its alarm.
+                alarm::note_own(&shared.lifecycle.threads, &files.paths, true).await;
+            }
+            disk.holds_alarm.store(is_spared, Ordering::Release);
+            if !is_spared {
+                shared.raise(AlarmType::Nospace);
+            } else if disk.lacks_space()
+                && (has_waited || shared.is_leader())
+                && withdraw_alarm(shared, &survey).await
+            {
+                return shared.stop_for(Finding::FullDisk(found));
+            }
+            has_waited = true;
+            tokio::time::sleep(INTERVAL).await;
+        }
+        // Refused clients wait for an alarm that will not come.
+        shared.raft.alarm_raised.notify_waiters();
+    }
+}
+
+/// Disarms the alarm of this member, of which a member that takes no entries may know nothing. Returns false if the
+/// next survey has to confirm that.
+async fn withdraw_alarm(shared: &MemberState, survey: &Survey) -> bool {
+    if !shared.config.has(Gate::AutoDisarm) {
+        return true;
+    }
+    let (member_id, alarm) = (shared.member_id, AlarmType::Nospace as i32);
+    let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
+    let outcome = shared.propose_as_server(Field::Alarm, &request.encode_to_vec());
+    let _ = tokio::time::timeout(shared.config.election_timeout, outcome).await;
+    shared.leader() != 0 && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
+}

@@ -1,0 +1,155 @@
+//! Gives a process without a usable log a new id as a learner.
+//!
+//! ```text
+//! joiner ── POST join ──> helper: same cluster? ──> does the joiner listen at its URLs? ──> quorum? ──> earlier removals?
+//!                                 ──> remove the member that had these URLs ──> add a learner
+//! ```
+//! These are ordinary changes of the members, which etcd understands. A member is removed only for the process that now
+//! listens at its peer URLs, and never because it is silent.
+
+use etched_audit::{Origin, Outcome};
+use etched_cluster::id;
+use etched_cluster::member::Member;
+use etched_cluster::peer_urls::peer_urls;
+use etched_proto::etcdserverpb as pb;
+use prost::Message;
+
+use super::{donor, monitor, sender};
+use crate::cluster::member_changes;
+use crate::repair::state::protocol::{JoinRequest, Joined};
+use crate::repair::state::refusal::Refusal;
+use crate::repair::state::removals::Replaced;
+use crate::repair::state::repair_state::RepairState;
+use crate::repair::state::survey;
+use crate::state::config::Config;
+use crate::state::member::MemberState;
+
+/// The hash of the cluster's token.
+pub(crate) fn token(config: &Config) -> u64 {
+    id::member_id(&[], &config.initial_cluster_token)
+}
+
+/// Answers a process that wants to join. It may ask again after any step.
+pub(super) async fn admit(shared: &MemberState, request: JoinRequest) -> Result<Joined, Refusal> {
+    let malformed = || Refusal::Malformed("the peer URLs are not valid".to_owned());
+    let urls =
+        peer_urls(&request.peer_urls).filter(|urls| !urls.is_empty()).ok_or_else(malformed)?;
+    check_sender(shared, &request, &urls).await?;
+    let _turn = shared.repair.joining.try_acquire().map_err(|_| Refusal::Busy)?;
+    monitor::learn_from_others(shared).await.map_err(Refusal::NoQuorum)?;
+    donor::check_not_accused(shared)?;
+    let members = shared.members();
+    let (old, former) = (survey::at(&members, &urls), request.former.map(|of| of.member_id));
+    let joined = |member_id, members| Joined { cluster_id: shared.cluster_id, member_id, members };
+    if let Some(old) = old.filter(|old| old.client_urls.is_empty() && Some(old.id) != former) {
+        // It was added, and has never served.
+        return Ok(joined(old.id, members.clone()));
+    }
+    let replaced = Replaced { time: shared.unix_time().as_secs(), without_log: !request.has_log };
+    check_members(shared, &request, &members, old)?;
+    check_removals(&shared.repair, &request, &urls, &members, replaced.time)?;
+    if let Some(old) = old {
+        assert_ne!(old.id, shared.member_id, "a running member is never replaced");
+        tracing::warn!("removed-member-id" = %format!("{:x}", old.id), name = request.name, "replacing a member that has lost its data");
+        let context = serde_json::to_vec(&replaced).expect("numbers always serialize");
+        member_changes::remove_with(shared, old.id, context.into()).await?;
+        audit(shared, "MemberRemove", &pb::MemberRemoveRequest { id: old.id }, &());
+    }
+    let add = pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: true };
+    let (added, members) = member_changes::add(shared, urls, true).await?;
+    let member = Some(pb::Member { id: added.id, ..pb::Member::default() });
+    audit(shared, "MemberAdd", &add, &pb::MemberAddResponse { member, ..Default::default() });
+    tracing::info!("added-member-id" = %format!("{:x}", added.id), name = request.name, "added a learner that has asked to join");
+    Ok(joined(added.id, members))
+}
+
+/// The sender must belong to this cluster, and be the process that the members reach at each of its URLs.
+async fn check_sender(
+    shared: &MemberState,
+    request: &JoinRequest,
+    urls: &[String],
+) -> Result<(), Refusal> {
+    let secret = shared.repair.secret.as_ref();
+    if secret.is_some_and(|secret| !secret.accepts(&request.peer_urls, &request.proof)) {
+        return Err(Refusal::OtherSecret);
+    }
+    // A member that an operator has added has no token. But ids are no secret, so they count only at their own URLs.
+    let is_listed = survey::at(&shared.members(), urls).is_some();
+    let is_known = is_listed || shared.repair.removals.lock().expects(urls);
+    match request.former {
+        Some(former) if former.cluster_id != shared.cluster_id => {
+            return Err(Refusal::OtherCluster);
+        }
+        Some(_) if is_known => {}
+        _ if request.token != token(&shared.config) => return Err(Refusal::OtherToken),
+        _ => {}
+    }
+    for url in urls.chunks(1) {
+        if sender::check_ticket(shared, url, request.ticket).await?.nonce != request.nonce {
+            return Err(Refusal::OtherProcess(url[0].clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses before anything is removed, if the learner could not be added afterwards.
+fn check_members(
+    shared: &MemberState,
+    request: &JoinRequest,
+    members: &[Member],
+    old: Option<&Member>,
+) -> Result<(), Refusal> {
+    let others = || members.iter().filter(|member| Some(*member) != old);
+    let is_same = |member: &&Member| {
+        member.name == request.name || request.former.is_some_and(|of| of.member_id == member.id)
+    };
+    if let Some(Member { id, name, peer_urls, .. }) = others().find(is_same) {
+        return Err(Refusal::OtherUrls { id: *id, name: name.clone(), urls: peer_urls.join(",") });
+    }
+    if let Some(old) =
+        old.filter(|old| old.id == shared.member_id || shared.active_since(old.id).is_some())
+    {
+        return Err(Refusal::StillConnected(old.id));
+    }
+    if others().filter(|member| member.is_learner).count() >= shared.config.max_learners {
+        return Err(Refusal::TooManyLearners);
+    }
+    Ok(())
+}
+
+fn check_removals(
+    repair: &RepairState,
+    request: &JoinRequest,
+    urls: &[String],
+    members: &[Member],
+    now: u64,
+) -> Result<(), Refusal> {
+    let removals = repair.removals.lock();
+    let Some(old) = survey::at(members, urls) else {
+        return if request.always { Ok(()) } else { removals.check_return(urls) };
+    };
+    removals.check_frequency(old.id, urls, now)?;
+    if request.has_log || request.always || old.is_learner {
+        return Ok(());
+    }
+    let others = members.iter().filter(|member| !member.is_learner && member.id != old.id);
+    removals.check_quorum(
+        old.id,
+        &others.map(|member| &member.peer_urls[..]).collect::<Vec<_>>(),
+        now,
+    )
+}
+
+/// Logs a change of the members as the call that would have made it.
+pub(super) fn audit(
+    shared: &MemberState,
+    call: &str,
+    request: &impl Message,
+    answer: &impl Message,
+) {
+    if let Some(audit) = shared.audit() {
+        let (request, answer) = (request.encode_to_vec().into(), answer.encode_to_vec().into());
+        let method = format!("etcdserverpb.Cluster/{call}");
+        audit.end(&Origin::default(), &method, Some(&request), Outcome::Done(&answer));
+    }
+}

@@ -1,0 +1,184 @@
+//! Keeps the file `peers` of a running member up to date, and stops the member if its peers lead another history.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etched_apply::error::Error;
+use etched_apply::fatal::Fatal;
+use etched_wal::disk::Disk;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{sleep, sleep_until, timeout, timeout_at};
+
+use crate::repair::state::damage::Finding;
+use crate::repair::state::files::{Peers, RepairFiles};
+use crate::repair::state::history::{EMPTY, History, UNRECORDED};
+use crate::repair::state::protocol::StatusRequest;
+use crate::repair::state::survey::Survey;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+/// The pause between two looks at the store's file during a write, and the shortest one between two surveys.
+const INTERVAL: Duration = Duration::from_millis(400);
+/// The longest pause between two attempts to learn the origin. Beside members of etcd, none succeeds.
+const LEARN_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// Runs until the member stops.
+pub(crate) async fn run<D: Disk>(
+    shared: Arc<MemberState>,
+    files: RepairFiles<D>,
+    mut stop: watch::Receiver<bool>,
+) {
+    let work = async {
+        tokio::join!(keep_file(&shared, &files), watch_histories(&shared), learn(&shared))
+    };
+    tokio::select! {
+        _ = work => {}
+        _ = stop.wait_for(|stop| *stop) => {}
+    }
+}
+
+/// Also stops the member if any reader has found damage, because redb then refuses other reads too.
+async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
+    let (mut saved, mut writing) = (files.peers(), None::<oneshot::Receiver<()>>);
+    loop {
+        if let Some(damage) = shared.store_damage() {
+            shared.raft.fail(Fatal::Unreadable(damage));
+        }
+        if let Some(written) = &mut writing
+            && timeout(INTERVAL, written).await.is_err()
+        {
+            continue;
+        }
+        writing = None;
+        // A learner that replays the log passes through members of the past.
+        let is_member = shared.cluster().members.contains_key(&shared.member_id);
+        let was_always_alone = saved.is_none()
+            && shared.config.initial_cluster.len() < 2
+            && shared.cluster().members.len() == 1;
+        if is_member
+            && !was_always_alone
+            && let peers = peers_of(shared)
+            && saved.as_ref() != Some(&peers)
+        {
+            let (files, (done, written)) = (files.clone(), oneshot::channel());
+            (saved, writing) = (Some(peers.clone()), Some(written));
+            // Without the file, a repair asks the members of `--initial-cluster`.
+            let _ = shared
+                .lifecycle
+                .threads
+                .spawn("peers-file", move || drop((files.set_peers(&peers), done)));
+        }
+        let _ = timeout_at(shared.rounds().next(), shared.repair.changed.notified()).await;
+    }
+}
+
+fn peers_of(shared: &MemberState) -> Peers {
+    let (members, history) = (shared.members(), shared.history().lasting());
+    Peers {
+        cluster_id: shared.cluster_id,
+        member_id: shared.member_id,
+        members,
+        history,
+        wal_dir: shared.config.wal_dir.clone(),
+        promotes_itself: shared.repair.promotes_itself.load(Ordering::Relaxed),
+        removals: shared.repair.removals.lock().clone(),
+    }
+}
+
+/// Asks the other members for their histories while this one gets nowhere with them.
+async fn watch_histories(shared: &MemberState) {
+    let (config, mut reported) = (&shared.config, Vec::new());
+    while config.has(Gate::SelfRepair) {
+        let mut others = shared.repair.callers.take();
+        // Such a member may have lost its volume, and formed a second cluster. A restored one is meant to go on.
+        if !(config.has(Gate::AutoJoin) && shared.repair.history.lock().origin == Some(EMPTY)) {
+            others.clear();
+        }
+        if shared.leader() == 0 || !shared.lifecycle.is_published() {
+            others.extend(urls_of_others(shared));
+        }
+        if others.is_empty() {
+            sleep_until(shared.rounds().within(config.election_timeout)).await;
+            continue;
+        }
+        let (before, survey) = (shared.history(), ask(shared, &others).await);
+        // An answer is of some moment in between, and a restored member can get its first entry at any moment.
+        let (own, history) = (shared.as_caller(), shared.history());
+        let urls = shared.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
+        let is_led =
+            |history| survey.leads_other_history(own, urls.as_deref().unwrap_or(&[]), history);
+        if is_led(&before) && is_led(&history) {
+            tracing::error!(
+                "this member stops serving, because a cluster with another history runs at its peers' addresses"
+            );
+            return shared.stop_for(Finding::OtherHistory { history, others });
+        }
+        let mut apart = survey.with_other_history(own, &history);
+        apart.retain(|urls| survey.with_other_history(own, &before).contains(urls));
+        if !apart.is_empty() && apart != reported {
+            tracing::error!(
+                "peer-urls" = ?apart,
+                "what-to-do" = "restore the same snapshot on all members, or replace those that have the wrong data",
+                "these members have another history, so this one does not talk to them"
+            );
+        }
+        reported = apart;
+        sleep(config.election_timeout).await;
+    }
+}
+
+/// Asks the others once after each start, and then until the origin is known.
+async fn learn(shared: &MemberState) {
+    shared.lifecycle.published().await;
+    let mut pause = INTERVAL;
+    while learn_from_others(shared).await.is_err() || shared.history().origin.is_none() {
+        // A member that connects may just have been upgraded.
+        let _ = timeout(pause, shared.repair.met.notified()).await;
+        sleep(INTERVAL).await;
+        pause = LEARN_INTERVAL_MAX.min(2 * pause);
+    }
+}
+
+/// Takes over what the other members know about the beginning of the log and about removals.
+///
+/// # Errors
+/// This member has no quorum, so it may not be of their cluster.
+pub(super) async fn learn_from_others(shared: &MemberState) -> Result<(), Error> {
+    shared.wait_for_linearizable_read().await?;
+    let others = urls_of_others(shared);
+    let (survey, own, mut without_origin) = (ask(shared, &others).await, shared.history(), 0);
+    for view in survey.of_history(shared.as_caller(), &own).filter(|view| view.has_leader) {
+        shared.repair.removals.lock().merge(&view.removals);
+        let mut history = shared.repair.history.lock();
+        // The same last term shows that it follows the same leader.
+        let is_same =
+            |other: &&History| other.last().1 == own.last().1 && !history.contradicts(other);
+        if let Some(other) = view.history.as_ref().filter(is_same) {
+            history.inherit(other);
+            without_origin += usize::from(other.origin.is_none());
+        }
+    }
+    if without_origin == others.len() {
+        shared.repair.history.lock().origin.get_or_insert(UNRECORDED);
+    }
+    shared.repair.changed.notify_one();
+    Ok(())
+}
+
+pub(crate) fn urls_of_others(shared: &MemberState) -> Vec<Vec<String>> {
+    let others = shared.members().into_iter().filter(|member| member.id != shared.member_id);
+    others.map(|member| member.peer_urls).collect()
+}
+
+pub(crate) async fn ask(shared: &MemberState, others: &[Vec<String>]) -> Survey {
+    let wait = 2 * shared.config.election_timeout;
+    Survey::take(
+        &shared.peers.client,
+        Some(shared.cluster_id),
+        others,
+        &StatusRequest::default(),
+        wait,
+    )
+    .await
+}

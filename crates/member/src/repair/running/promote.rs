@@ -1,0 +1,107 @@
+//! With the gate `AutoJoin`, a learner has itself promoted when it has caught up. This module has both sides.
+//!
+//! ```text
+//! learner ── POST promote ──> voter: has the process at the learner's URL that gate? ──> leader
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etched_apply::error::Error;
+use etched_cluster::member::Member;
+use etched_proto::etcdserverpb as pb;
+use http::HeaderValue;
+use tokio::sync::watch;
+
+use super::{join, sender};
+use crate::cluster::leader;
+use crate::cluster::member_changes;
+use crate::repair::state::protocol::{self, ClusterView, PROMOTE, Status};
+use crate::repair::state::refusal::Refusal;
+use crate::state::background::wait_unless_stopped;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+/// The first pause between two attempts of a learner to be promoted.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// Promotes a learner for a client with this token. Tools repeat that call until it succeeds, so it also succeeds for a
+/// learner that has promoted itself first.
+///
+/// # Errors
+/// Why it is no voter, or was never a learner.
+pub async fn for_client(
+    shared: &MemberState,
+    id: u64,
+    token: Option<HeaderValue>,
+) -> Result<Vec<Member>, Error> {
+    let promoted = through_leader(shared, id, token).await;
+    if promoted == Err(Error::MemberNotLearner)
+        && shared.config.has(Gate::AutoJoin)
+        && view_of(shared, id).await.is_ok_and(|view| view.promotes_itself)
+    {
+        shared.wait_for_linearizable_read().await?;
+        return Ok(shared.members());
+    }
+    promoted
+}
+
+/// Promotes a learner without a login. Anybody can ask, so the learner must confirm that it would ask too.
+pub(super) async fn for_learner(shared: &MemberState, id: u64) -> Result<(), Refusal> {
+    if !view_of(shared, id).await?.admits {
+        return Err(Error::PermissionDenied.into());
+    }
+    through_leader(shared, id, None).await?;
+    join::audit(shared, "MemberPromote", &pb::MemberPromoteRequest { id }, &());
+    Ok(())
+}
+
+async fn through_leader(
+    shared: &MemberState,
+    id: u64,
+    token: Option<HeaderValue>,
+) -> Result<Vec<Member>, Error> {
+    match member_changes::promote(shared, id).await {
+        Err(Error::NotLeader) => leader::promote(shared, id, token).await,
+        promoted => promoted,
+    }
+}
+
+async fn view_of(shared: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
+    let urls = shared.cluster().members.get(&id).map(|member| member.peer_urls.clone());
+    let urls = urls.ok_or(Refusal::NoMember(id))?;
+    match sender::call_back(&shared.config, &shared.peers, &urls).await? {
+        Status::Running(view) if view.member_id == id => Ok(view),
+        _ => Err(Refusal::OtherProcess(urls.join(","))),
+    }
+}
+
+/// Has this member promoted if it is a learner, as soon as it has caught up.
+pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
+    let caller = shared.as_caller();
+    let (mut pause, wait) = (INTERVAL, shared.config.request_timeout());
+    while shared.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
+        if !shared.lifecycle.is_published() || shared.wait_for_linearizable_read().await.is_err() {
+            continue;
+        }
+        if !shared.is_learner() {
+            return;
+        }
+        shared.repair.promotes_itself.store(true, Ordering::Relaxed);
+        let mut voters = shared.members();
+        voters.retain(|member| !member.is_learner);
+        voters.sort_by_key(|member| member.id != shared.leader());
+        let mut refusals = Vec::new();
+        for voter in &voters {
+            let client = shared.client_for(voter.id);
+            match protocol::call::<()>(&client, &voter.peer_urls, PROMOTE, &caller, wait).await {
+                Ok(()) => return tracing::info!("this learner has caught up, and was promoted"),
+                Err(error) => refusals.push(format!("{}: {error}", voter.name)),
+            }
+        }
+        let advice = format!("if this goes on, run etcdctl member promote {:x}", shared.member_id);
+        tracing::warn!(?refusals, "what-to-do" = advice, "this learner is not promoted yet");
+        pause = (2 * pause).min(wait);
+    }
+}

@@ -1,0 +1,72 @@
+//! Checks who has sent a request for the store or for a new id, by calling a peer URL back.
+
+use std::net::IpAddr;
+
+use crate::peers::state::PeerHandles;
+use crate::repair::state::protocol::{self, STATUS, Standby, Status, StatusRequest};
+use crate::repair::state::refusal::Refusal;
+use crate::repair::state::ticket::Ticket;
+use crate::state::config::Config;
+use crate::state::member::MemberState;
+
+/// The status of the process at one of these URLs.
+pub(super) async fn call_back(
+    config: &Config,
+    peers: &PeerHandles,
+    urls: &[String],
+) -> Result<Status, Refusal> {
+    let (request, wait) = (StatusRequest::default(), config.request_timeout());
+    let status = protocol::call(&peers.client, urls, STATUS, &request, wait).await;
+    status.map_err(|error| Refusal::Unreachable { url: urls.join(","), reason: error.to_string() })
+}
+
+/// Returns the status of the process at `urls`, if that has sent `ticket` to this member. The previous release has no
+/// tickets, and passes without one. So the caller must make another check if `ticket` is None.
+pub(super) async fn check_ticket(
+    shared: &MemberState,
+    urls: &[String],
+    ticket: Option<Ticket>,
+) -> Result<Standby, Refusal> {
+    let own = shared.cluster().members.get(&shared.member_id).map(|own| own.peer_urls.clone());
+    let digest = ticket.map(|ticket| ticket.digest(&own.unwrap_or_default()));
+    match call_back(&shared.config, &shared.peers, urls).await? {
+        Status::Standby(standby) if standby.digest == digest => Ok(standby),
+        _ => Err(Refusal::OtherProcess(urls.join(","))),
+    }
+}
+
+/// Checks that a connection comes from the host of one of these URLs. `from` is None for a unix socket.
+pub(super) async fn check_address(urls: &[String], from: Option<IpAddr>) -> Result<(), Refusal> {
+    for (scheme, authority) in urls.iter().filter_map(|url| url.split_once("://")) {
+        let matches = match from.map(|from| from.to_canonical()) {
+            None => scheme.starts_with("unix"),
+            Some(from) => tokio::net::lookup_host(authority).await.is_ok_and(|mut found| {
+                found.any(|at| at.ip() == from || at.ip().is_loopback() && from.is_loopback())
+            }),
+        };
+        if matches {
+            return Ok(());
+        }
+    }
+    Err(Refusal::OtherAddress(urls.join(",")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_host_of_a_url_passes_as_its_address() {
+        for (url, from, passes) in [
+            ("https://192.0.2.1:2380", "::ffff:192.0.2.1", true),
+            ("https://192.0.2.1:2380", "192.0.2.2", false),
+            ("https://192.0.2.1:2380", "127.0.0.1", false),
+            ("https://192.0.2.1:2380", "a unix socket", false),
+            ("http://127.0.0.2:2380", "127.0.0.1", true),
+            ("unix://member:1", "a unix socket", true),
+        ] {
+            let checked = check_address(&[url.to_owned()], from.parse().ok()).await;
+            assert_eq!(checked.is_ok(), passes, "{from} for {url}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Answers the requests of [`protocol`](crate::repair::state::protocol) for a running member. `SECURITY.md` says who may send each.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::donor::{self, Rows};
+use super::{compare, join, promote};
+use crate::repair::state::history::History;
+use crate::repair::state::protocol::{
+    Caller, ClusterView, JOIN, PROMOTE, ROLLING_HASH, RollingRequest, STATUS, STORE, STORE_HASH,
+    Status, StatusRequest, StoreHashRequest, StoreRequest,
+};
+use crate::repair::state::refusal::Refusal;
+use crate::repair::state::survey;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+
+/// So many bytes may wait for the flusher with 128 MiB of free space. With less, etcd soon exits. Members with equal
+/// volumes should be this near to each other when the first one is full.
+const LITTLE_FITTING_BYTES: usize = 16 << 20;
+
+/// The body of a successful response.
+pub enum Answer {
+    Json(String),
+    Store(Rows),
+}
+
+/// Answers a POST to `path` that has come from this address. A path whose gate is off does not exist.
+///
+/// # Errors
+/// [`Refusal`].
+pub async fn answer(
+    shared: &Arc<MemberState>,
+    from: Option<SocketAddr>,
+    path: &str,
+    body: &[u8],
+) -> Result<Answer, Refusal> {
+    let (repairs, admits) =
+        (shared.config.has(Gate::SelfRepair), shared.config.has(Gate::AutoJoin));
+    match path {
+        STATUS => encode(&status(shared, decode(body)?).await),
+        JOIN if admits => encode(&join::admit(shared, decode(body)?).await?),
+        PROMOTE if admits => {
+            let learner = decode(body)?;
+            check_cluster(shared, learner, None)?;
+            encode(&promote::for_learner(shared, learner.member_id).await?)
+        }
+        ROLLING_HASH if repairs => {
+            let RollingRequest { caller, history, from, to } = decode(body)?;
+            check_cluster(shared, caller, history.as_ref())?;
+            encode(&compare::rolling_hash(&shared.repair, from, to).await)
+        }
+        STORE_HASH if repairs => {
+            let StoreHashRequest { caller, history, revision } = decode(body)?;
+            check_cluster(shared, caller, history.as_ref())?;
+            encode(&compare::store_hash(shared, revision).await?)
+        }
+        STORE if repairs => {
+            let request: StoreRequest = decode(body)?;
+            check_cluster(shared, request.caller, None)?;
+            donor::send(shared, request, from).await.map(Answer::Store)
+        }
+        _ => Err(Refusal::NoSuchPath),
+    }
+}
+
+fn check_cluster(
+    shared: &MemberState,
+    caller: Caller,
+    history: Option<&History>,
+) -> Result<(), Refusal> {
+    if caller.cluster_id != shared.cluster_id {
+        Err(Refusal::OtherCluster)
+    } else if history.is_some_and(|history| shared.history().contradicts(history)) {
+        Err(Refusal::OtherHistory)
+    } else {
+        Ok(())
+    }
+}
+
+async fn status(shared: &MemberState, request: StatusRequest) -> Status {
+    let (config, repair) = (&shared.config, &shared.repair);
+    if let Some(member) = survey::at(&shared.members(), &request.waiting) {
+        repair.note_repair_of(member.id);
+    }
+    let read = tokio::time::timeout(config.election_timeout, shared.wait_for_linearizable_read());
+    let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));
+    let (members, history) = (shared.members(), shared.history());
+    let alarms = shared.cluster().alarms.iter().copied().collect();
+    let removals = repair.removals.lock().clone();
+    Status::Running(ClusterView {
+        cluster_id: shared.cluster_id,
+        member_id: shared.member_id,
+        members,
+        is_leader: shared.is_leader(),
+        has_leader: shared.leader() != 0 && shared.lifecycle.is_published(),
+        is_confirmed,
+        sends_store: config.has(Gate::SelfRepair),
+        admits: config.has(Gate::AutoJoin),
+        promotes_itself: repair.promotes_itself.load(Ordering::Relaxed),
+        history: config.has(Gate::SelfRepair).then_some(history),
+        last_index: shared.raft.replayed.max(shared.log_position().commit),
+        removals,
+        alarms,
+        has_little_space: shared.store.flush.fitting_bytes() < LITTLE_FITTING_BYTES
+            || shared.store.disk.lacks_space(),
+        applied: repair.applied.lock().clone(),
+        is_applied_verified: true,
+    })
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+    serde_json::from_slice(body).map_err(|error| Refusal::Malformed(error.to_string()))
+}
+
+fn encode(answer: &impl Serialize) -> Result<Answer, Refusal> {
+    serde_json::to_string(answer)
+        .map(Answer::Json)
+        .map_err(|error| Refusal::Failed(error.to_string()))
+}

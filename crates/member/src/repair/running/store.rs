@@ -1,0 +1,169 @@
+//! Replaces the store of a member by that of another one. The member keeps its id and its log.
+//!
+//! ```text
+//! donor: ticket is right ──> commit ──> rows at index S ──> new store ──> does the log have entry S? ──> rename
+//!                                                                          └─ no: a snapshot mark at S ─┘
+//! ```
+//! The member has promised its term, its vote, and the entries in its log. All of them stay, except entries that differ
+//! from the committed ones. So this is what raft does with a snapshot, while raft does not run.
+
+use std::io;
+
+use etched_consensus::{Append, Writer};
+use etched_datadir::error::StartError;
+use etched_datadir::load::OpenStore;
+use etched_proto::etcdserverpb::Metadata;
+use etched_wal::disk::Disk;
+use etched_wal::{HardState, SnapshotMark, Wal};
+use prost::Message as _;
+
+use crate::peers::receive_snapshot::{IncomingSnapshot, StoreBuilder};
+use crate::peers::state::received_snapshots::{ReceivedSnapshots, file_of};
+use crate::repair::state::damage::Damage;
+use crate::repair::state::files::RepairFiles;
+use crate::repair::state::history::{EMPTY, FIRST_TERM, History};
+use crate::repair::state::protocol::Caller;
+use crate::state::config::Config;
+
+/// The log of a member that does not run.
+#[derive(Debug, Clone)]
+pub struct OwnLog {
+    pub caller: Caller,
+    hard_state: HardState,
+    /// The newest mark, and the index and term of each entry after it.
+    mark: SnapshotMark,
+    entries: Vec<(u64, u64)>,
+}
+
+impl OwnLog {
+    /// Reads the log, and changes nothing.
+    ///
+    /// # Errors
+    /// The log is damaged too.
+    pub fn read<D: Disk>(files: &RepairFiles<D>) -> Result<Self, StartError> {
+        Self::read_from(files, u64::MAX)
+    }
+
+    /// Reads the log from its newest mark that is not after `index`.
+    fn read_from<D: Disk>(files: &RepairFiles<D>, index: u64) -> Result<Self, StartError> {
+        let (disk, dir) = (&files.disk, &files.paths.wal);
+        let marks =
+            etched_wal::valid_snapshots(disk, dir)?.into_iter().filter(|mark| mark.index <= index);
+        let mark = marks.max_by_key(|mark| mark.index).unwrap_or_default();
+        let contents = etched_wal::read(disk, dir, &mark, u64::MAX)?;
+        let metadata = Metadata::decode(contents.metadata.clone())
+            .map_err(|reason| StartError::BadMetadata { dir: dir.clone(), reason })?;
+        let caller = Caller { cluster_id: metadata.cluster_id(), member_id: metadata.node_id() };
+        let entries = contents.entries.iter().map(|entry| (entry.index, entry.term)).collect();
+        Ok(Self { caller, hard_state: contents.hard_state, mark, entries })
+    }
+
+    /// What the log has, for the operator.
+    pub fn describe(&self) -> String {
+        let (last, _) = self.last();
+        let HardState { term, commit, .. } = self.hard_state;
+        format!("a whole log of term {term}, with entries up to {last}, committed up to {commit}")
+    }
+
+    /// The index and the term of the last entry.
+    pub(crate) fn last(&self) -> (u64, u64) {
+        self.entries.last().copied().unwrap_or((self.mark.index, self.mark.term))
+    }
+
+    /// The history of this log. `saved` is that of the file `peers`.
+    pub(crate) fn history(&self, mut saved: History) -> History {
+        let committed = self.entries.iter().rfind(|(index, _)| *index <= self.hard_state.commit);
+        let (index, term) = committed.copied().unwrap_or((self.mark.index, self.mark.term));
+        // A member that has stopped before its first election has a mark too, but it has saved its origin.
+        let was_empty = saved.origin == Some(EMPTY);
+        saved.cut(index, term);
+        let is_restored = self.mark.index > 0 && self.last().1 <= FIRST_TERM && !was_empty;
+        saved.restored = is_restored.then_some(self.caller.member_id);
+        saved
+    }
+
+    /// This log, if it has all committed entries that a store at `at` lacks.
+    pub(crate) fn continuing<D: Disk>(
+        &self,
+        files: &RepairFiles<D>,
+        at: &SnapshotMark,
+    ) -> Option<Self> {
+        if self.has(at) || at.index > self.hard_state.commit {
+            return Some(self.clone());
+        }
+        let longer = Self::read_from(files, at.index).ok()?;
+        (longer.has(at) && longer.last() == self.last()).then_some(longer)
+    }
+
+    fn has(&self, at: &SnapshotMark) -> bool {
+        let entry = (at.index, at.term);
+        self.entries.contains(&entry) || entry == (self.mark.index, self.mark.term)
+    }
+
+    /// Makes the log one that can go on after a store at `at`.
+    fn continue_at<D: Disk>(
+        &self,
+        files: &RepairFiles<D>,
+        config: &Config,
+        at: &SnapshotMark,
+    ) -> Result<(), StartError> {
+        let (disk, dir) = (&files.disk, &files.paths.wal);
+        if self.has(at) {
+            return Ok(etched_wal::make_durable(disk, dir)?);
+        }
+        let options =
+            etched_wal::Options { known: u64::MAX, ..crate::state::config::wal_options(config) };
+        let (wal, contents) = Wal::open(disk.clone(), dir, &self.mark, &options)?;
+        let before = contents.hard_state;
+        assert!(at.index >= before.commit, "a repair drops no committed entry");
+        let vote = if at.term > before.term { 0 } else { before.vote };
+        let hard_state = HardState { term: before.term.max(at.term), vote, commit: at.index };
+        let mut writer = Writer::new(wal, before);
+        writer.write(&Append {
+            number: 1,
+            snapshot: Some(at.clone()),
+            hard_state,
+            entries: Vec::new(),
+        })?;
+        Ok(writer.close()?)
+    }
+}
+
+/// The replacement of a store.
+pub struct Replacement<'r, D> {
+    pub files: &'r RepairFiles<D>,
+    pub config: &'r Config,
+    pub log: &'r OwnLog,
+    pub damage: &'r Damage,
+    pub open: &'r OpenStore<'r>,
+}
+
+impl<D: Disk> Replacement<'_, D> {
+    /// Makes a store of the rows at `at`, and puts it in the place of the damaged one. Returns the new name of the
+    /// damaged one. After a crash at any step, the next start repeats the repair.
+    ///
+    /// # Errors
+    /// Why the store is not replaced.
+    pub fn run(&self, at: &SnapshotMark, rows: IncomingSnapshot) -> Result<String, StartError> {
+        let Self { files, config, log, damage, open } = *self;
+        let (disk, store) = (&files.disk, &files.paths.store);
+        let folder = store.parent().unwrap_or(&files.paths.member);
+        let failed =
+            |source| StartError::Io { action: format!("replace {}", store.display()), source };
+        let log = log.continuing(files, at).ok_or_else(|| {
+            failed(io::Error::other(format!(
+                "the log does not continue a store at index {}",
+                at.index
+            )))
+        })?;
+        files.free_space();
+        disk.create_dir(folder).map_err(failed)?;
+        let builder = StoreBuilder { disk, open, goes_on: &|| true };
+        builder.build(&ReceivedSnapshots::default(), folder, at, rows).map_err(failed)?;
+        let aside = files.set_aside(damage).map_err(failed)?;
+        log.continue_at(files, config, at)?;
+        disk.rename(&file_of(folder, at.index), store).map_err(failed)?;
+        disk.sync_dir(folder).and_then(|()| files.repaired(damage.kind)).map_err(failed)?;
+        Ok(aside)
+    }
+}

@@ -1,0 +1,155 @@
+//! Decides what a member without data does, from the answers of the others.
+//!
+//! | the others | with the gate `AutoJoin` |
+//! | --- | --- |
+//! | know that the member at its URLs has served | it asks for a new id |
+//! | are empty, or run the cluster that its flags describe and began empty | it forms that cluster with them |
+//! | list it, and it has never served | it takes that id, as in etcd: without a quorum or a token |
+//! | run another cluster | it asks for a new id |
+//!
+//! Any one of the others may be the only one that knows. So all must answer, or a quorum must confirm an answer, unless
+//! the operator has said `--initial-cluster-state existing`.
+
+use etched_cluster::initial::ClusterState;
+use etched_datadir::error::StartError;
+
+use crate::repair::state::history::EMPTY;
+use crate::repair::state::protocol::{ClusterView, Joined, Standby, Status};
+use crate::repair::state::survey::{self, Survey};
+use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::state::config::Config;
+
+#[derive(Debug)]
+pub(super) enum FirstStart {
+    Bootstrap,
+    Added(Joined),
+    Join,
+    Wait,
+}
+
+pub(super) fn decide(config: &Config, survey: &Survey) -> FirstStart {
+    if has_served(config, survey) {
+        return FirstStart::Join;
+    }
+    let is_new = config.initial_cluster_state == ClusterState::New;
+    let confirmed = survey.views().find(|view| view.is_confirmed);
+    let have_answered = survey.0.iter().all(|(_, status)| {
+        matches!(status, Ok(Status::Running(_) | Status::Standby(Standby { damage: None, .. })))
+    });
+    if is_new && !have_answered && confirmed.is_none() {
+        return FirstStart::Wait;
+    }
+    let is_configured = |own: InitialCluster| {
+        survey.views().all(|view| {
+            view.cluster_id == own.cluster_id
+                && !was_restored(view)
+                && view.members.iter().any(|member| member.id == own.member_id)
+        })
+    };
+    // The start reports flags that describe no cluster, or that name nobody to join.
+    if survey.0.is_empty() || is_new && InitialCluster::of_new(config).map_or(true, is_configured) {
+        return FirstStart::Bootstrap;
+    }
+    let mut views = survey.views().filter(|view| view.is_confirmed || confirmed.is_none());
+    let added = views.find_map(|view| {
+        let member_id = survey::at(&view.members, &config.advertise_peer_urls)?.id;
+        Some(Joined { cluster_id: view.cluster_id, member_id, members: view.members.clone() })
+    });
+    added.map_or(FirstStart::Join, FirstStart::Added)
+}
+
+/// Whether the member at this one's URLs has served clients.
+pub(super) fn has_served(config: &Config, survey: &Survey) -> bool {
+    survey.listed_at(&config.advertise_peer_urls).any(|member| !member.client_urls.is_empty())
+}
+
+/// Refuses to begin with an empty store in a cluster that has begun with a snapshot.
+pub(super) fn refuse_beside_restored(config: &Config, survey: &Survey) -> Result<(), StartError> {
+    let own = InitialCluster::for_restart(config).filter(|_| !has_served(config, survey));
+    let is_own =
+        |view: &ClusterView| own.as_ref().is_some_and(|own| own.cluster_id == view.cluster_id);
+    match survey.views().find(|view| is_own(view) && was_restored(view)) {
+        Some(view) => Err(StartError::Bootstrap(format!(
+            "the member at {} was restored from a snapshot, but this one has no data. Restore the same snapshot here, or \
+             start with --initial-cluster-state existing to get the data from there",
+            view.peer_urls().join(",")
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn was_restored(view: &ClusterView) -> bool {
+    view.history.as_ref().is_some_and(|history| history.origin > Some(EMPTY))
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_cluster::initial::InitialMember;
+
+    use super::*;
+    use crate::repair::state::protocol::CallError;
+
+    fn config() -> Config {
+        let member = |name: &str| InitialMember {
+            name: name.to_owned(),
+            peer_urls: vec![format!("http://{name}:1")],
+        };
+        Config {
+            name: "a".to_owned(),
+            advertise_peer_urls: member("a").peer_urls,
+            initial_cluster: ["a", "b", "c"].map(member).into(),
+            ..Config::default()
+        }
+    }
+
+    fn view(change: impl FnOnce(&mut ClusterView)) -> Result<Status, CallError> {
+        let begins = InitialCluster::of_new(&config()).expect("three members");
+        let mut view = ClusterView {
+            cluster_id: begins.cluster_id,
+            members: begins.first,
+            ..ClusterView::default()
+        };
+        change(&mut view);
+        Ok(Status::Running(view))
+    }
+
+    #[test]
+    fn a_member_without_data_forms_a_cluster_only_if_there_surely_are_no_data() {
+        use ClusterState::{Existing, New};
+        let standby = |damage: Option<&str>| {
+            Ok(Status::Standby(Standby { damage: damage.map(str::to_owned), ..Standby::default() }))
+        };
+        let silent = || Err(CallError::Failed("refused".to_owned()));
+        let served = |view: &mut ClusterView| {
+            view.members.iter_mut().for_each(|member| member.client_urls.push("url".to_owned()));
+        };
+        let removed = |view: &mut ClusterView| {
+            view.is_confirmed = true;
+            view.members.retain(|member| member.name != "a");
+        };
+        let restored =
+            |view: &mut ClusterView| view.history.get_or_insert_default().origin = Some(2);
+        for (state, statuses, wanted) in [
+            (New, [standby(None), standby(None)], "Bootstrap"),
+            (New, [standby(None), view(|_| ())], "Bootstrap"),
+            (New, [silent(), view(|view| view.is_confirmed = true)], "Bootstrap"),
+            (New, [standby(None), silent()], "Wait"),
+            (New, [standby(None), standby(Some("a checksum"))], "Wait"),
+            (New, [silent(), view(|_| ())], "Wait"),
+            (New, [silent(), view(served)], "Join"),
+            (New, [view(|_| ()), view(removed)], "Join"),
+            (New, [standby(None), view(|view| view.cluster_id += 1)], "Added"),
+            (New, [standby(None), view(restored)], "Added"),
+            (Existing, [silent(), view(|_| ())], "Added"),
+            (Existing, [view(|_| ()), view(served)], "Join"),
+            (Existing, [standby(None), standby(None)], "Join"),
+        ] {
+            let survey = Survey(statuses.into_iter().map(|status| (Vec::new(), status)).collect());
+            let found = format!(
+                "{:?}",
+                decide(&Config { initial_cluster_state: state, ..config() }, &survey)
+            );
+            assert!(found.starts_with(wanted), "{found} for {survey:?}");
+        }
+    }
+}

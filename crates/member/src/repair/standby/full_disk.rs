@@ -1,0 +1,37 @@
+//! Keeps a member with a full disk away from clients, until it has more space or its cluster needs it.
+
+use std::time::Duration;
+
+use etched_wal::disk::Disk;
+
+use super::round::{Machine, Round, Step, Wait};
+use crate::lifecycle::WaitReason;
+use crate::repair::state::damage::FullDisk;
+use crate::repair::state::survey::Survey;
+use crate::state::clock;
+
+/// The member starts when a volume has gained so much free space.
+const GAINED_BYTES: u64 = 8 << 20;
+/// It also starts after this time. The volume does not show a raised quota, and the cluster may have less data by now.
+const RETRY: Duration = Duration::from_mins(5);
+
+pub(super) fn step<D: Disk>(
+    round: &Round<'_, D, impl Machine>,
+    survey: &Survey,
+    found: &FullDisk,
+) -> Step {
+    let free = round.files.free_bytes();
+    if free.saturating_sub(found.free_bytes) >= GAINED_BYTES
+        || clock::since(round.began) >= RETRY
+        || !survey.can_spare(found)
+    {
+        return Step::Start;
+    }
+    Step::Wait(Wait {
+        reason: WaitReason::FullDisk,
+        has: format!("a full disk, with {free} free bytes"),
+        why: "the other members have space, and go on without this one".to_owned(),
+        advice: "make space on the disk, and this member returns by itself; or replace the member"
+            .to_owned(),
+    })
+}

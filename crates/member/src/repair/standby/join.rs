@@ -1,0 +1,118 @@
+//! Gets an id for a member without a usable log, and then sets its old files aside.
+
+use etched_datadir::error::StartError;
+use etched_wal::disk::Disk;
+
+use super::first_start::{self, FirstStart};
+use super::round::{Machine, Round, Step, io};
+use crate::repair::running::join;
+use crate::repair::state::damage::{Damage, Kind};
+use crate::repair::state::protocol::{self, Caller, ClusterView, JOIN, JoinRequest, Joined};
+use crate::repair::state::survey::Survey;
+use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::state::clock;
+use crate::state::gate::Gate;
+
+/// Before it forms a cluster, a member listens for so many election timeouts. Members that know it call in that time.
+const LISTEN_TIMEOUTS: u32 = 2;
+
+/// `damage` is None if the member has no data.
+pub(super) async fn step<D: Disk>(
+    round: &mut Round<'_, D, impl Machine>,
+    survey: &Survey,
+    damage: Option<&Damage>,
+) -> Result<Step, StartError> {
+    let (config, has) = (round.config, damage.map_or("no log", |damage| &damage.reason));
+    round.has_served |= damage.is_some() || first_start::has_served(config, survey);
+    let is_hopeless = survey.views().next().is_some() && survey.is_hopeless(|view| view.admits);
+    match (damage, first_start::decide(config, survey)) {
+        (Some(damage), _) if is_hopeless => return Err(round.hopeless(damage, survey)),
+        (None, FirstStart::Bootstrap) => {
+            let has_listened =
+                clock::since(round.began) >= LISTEN_TIMEOUTS * config.election_timeout;
+            let may_start = has_listened || survey.views().next().is_some();
+            return Ok(if may_start { Step::Start } else { Step::for_help(has, None) });
+        }
+        // The start refuses what it would refuse without the gate. It asks only the members that the flags name.
+        (None, _) if is_hopeless && config.initial_cluster.len() > 1 => {
+            tracing::warn!("this member has the gate AutoJoin, but the running ones do not");
+            return first_start::refuse_beside_restored(config, survey).map(|()| Step::Start);
+        }
+        (None, FirstStart::Added(joined)) => return begin_again(round, joined, None),
+        (None, FirstStart::Wait) => return Ok(Step::for_help(has, None)),
+        (Some(_), _) | (None, FirstStart::Join) => {}
+    }
+    // All who need an id ask the same member, which admits one after the other.
+    let helpers = survey.views().filter(|view| view.admits && view.is_confirmed);
+    let Some(helper) = helpers.min_by_key(|view| (!view.is_leader, view.member_id)) else {
+        return Ok(Step::for_help(has, None));
+    };
+    // Its store may be the last copy of its own history.
+    if damage.is_some()
+        && round.saved.as_ref().is_some_and(|saved| helper.contradicts(&saved.history))
+    {
+        return Ok(Step::for_history(config, has));
+    }
+    etched_datadir::data_below::refuse(&round.files.disk, &config.data_dir)?;
+    round.files.check_writable().map_err(io("write to the data directory"))?;
+    let (request, wait) = (request(round, helper), 4 * config.request_timeout());
+    let client = round.machine.client().before_streams(helper.cluster_id, helper.member_id, None);
+    match protocol::call(&client, helper.peer_urls(), JOIN, &request, wait).await {
+        Ok(joined) => begin_again(round, joined, damage),
+        Err(error) => Ok(Step::for_help(has, Some(error.to_string()))),
+    }
+}
+
+fn request<D: Disk>(round: &mut Round<'_, D, impl Machine>, helper: &ClusterView) -> JoinRequest {
+    let config = round.config;
+    let saved = round
+        .saved
+        .as_ref()
+        .map(|of| Caller { cluster_id: of.cluster_id, member_id: of.member_id });
+    JoinRequest {
+        former: round.log().ok().flatten().map(|read| read.0.caller).or(saved),
+        token: join::token(config),
+        name: config.name.clone(),
+        peer_urls: config.advertise_peer_urls.clone(),
+        nonce: round.pages.nonce(),
+        ticket: Some(round.pages.ticket_for(helper.peer_urls())),
+        proof: round
+            .secret
+            .map(|secret| secret.prove(&config.advertise_peer_urls))
+            .unwrap_or_default(),
+        has_log: round.has_log,
+        always: config.has(Gate::AlwaysJoin),
+    }
+}
+
+/// Sets the old files aside, now that the cluster has removed their member.
+fn begin_again<D: Disk>(
+    round: &Round<'_, D, impl Machine>,
+    joined: Joined,
+    damage: Option<&Damage>,
+) -> Result<Step, StartError> {
+    let (files, Joined { cluster_id, member_id, members }) = (round.files, joined);
+    assert!(damage.is_some() || !round.has_log, "a sound log is never given up");
+    let aside = damage.map(|damage| {
+        files.free_space();
+        files.set_aside(damage)
+    });
+    let aside = aside.transpose().map_err(io("set the damaged files aside"))?;
+    let id = format!("{member_id:x}");
+    if round.has_served {
+        files.repaired(Kind::Member).map_err(io("record the repair"))?;
+        tracing::warn!(
+            "local-member-id" = id,
+            "damaged-files" = aside,
+            "replaced this member: it joins again with a new id"
+        );
+    } else {
+        tracing::info!("local-member-id" = id, "joining the running cluster");
+    }
+    Ok(Step::Repaired(Some(InitialCluster {
+        member_id,
+        cluster_id,
+        first: Vec::new(),
+        remotes: members,
+    })))
+}

@@ -1,0 +1,91 @@
+//! What a member in standby answers at its ports, and what it hears there.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use etched_exposition::Family;
+use parking_lot::Mutex;
+
+use crate::lifecycle::{Phase, Transition, WaitReason};
+use crate::repair::state::callers::Callers;
+use crate::repair::state::damage::Finding;
+use crate::repair::state::files::PastRepair;
+use crate::repair::state::protocol::{Standby, Status};
+use crate::repair::state::repair_state::{metrics, render_free_space};
+use crate::repair::state::ticket::Ticket;
+
+/// The state that the rounds of standby share with the listeners.
+pub struct Pages {
+    pub(super) standby: Mutex<Standby>,
+    phase: Mutex<Phase>,
+    past_repairs: Vec<PastRepair>,
+    free_bytes: AtomicU64,
+    pub callers: Callers,
+}
+
+impl Pages {
+    pub(super) fn new(
+        standby: Standby,
+        finding: Option<&Finding>,
+        past_repairs: Vec<PastRepair>,
+    ) -> Self {
+        let transition = finding.map(|finding| match finding {
+            Finding::Damage(damage) => Transition::Repair(damage.kind),
+            Finding::OlderCopy(_) => Transition::Wait(WaitReason::OlderCopy),
+            Finding::OtherHistory { .. } => Transition::Wait(WaitReason::OtherHistory),
+            Finding::Outvoted(_) => Transition::Wait(WaitReason::Outvoted),
+            Finding::FullDisk(_) => Transition::Wait(WaitReason::FullDisk),
+        });
+        Self {
+            standby: Mutex::new(standby),
+            phase: Mutex::new(transition.into_iter().fold(Phase::Starting, Phase::next)),
+            past_repairs,
+            free_bytes: u64::MAX.into(),
+            callers: Callers::default(),
+        }
+    }
+
+    pub fn phase(&self) -> Phase {
+        *self.phase.lock()
+    }
+
+    /// The answer at [`STATUS`](crate::repair::state::protocol::STATUS).
+    pub fn status(&self) -> String {
+        serde_json::to_string(&Status::Standby(self.standby.lock().clone())).unwrap_or_default()
+    }
+
+    /// The answer at `/metrics`. It has etcd's gauge of the leader, so that etcd's usual alert fires.
+    pub fn metrics(&self) -> String {
+        let (phase, is_damaged) = (self.phase(), self.standby.lock().damage.is_some());
+        let mut text = metrics(&self.past_repairs, is_damaged && phase.expects_help());
+        phase.render(&mut text);
+        render_free_space(&mut text, self.free_bytes.load(Ordering::Relaxed));
+        Family::new(
+            &mut text,
+            "etcd_server_has_leader",
+            "gauge",
+            "A member in standby has no leader.",
+        )
+        .sample("", 0);
+        text
+    }
+
+    pub(super) fn advance(&self, transition: Transition) {
+        let mut phase = self.phase.lock();
+        *phase = phase.next(transition);
+    }
+
+    pub(super) fn set_free_bytes(&self, bytes: u64) {
+        self.free_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Makes the ticket for a request to the member with these URLs. The previous one is no longer valid.
+    pub(super) fn ticket_for(&self, helper: &[String]) -> Ticket {
+        let ticket = Ticket::random();
+        self.standby.lock().digest = Some(ticket.digest(helper));
+        ticket
+    }
+
+    pub(super) fn nonce(&self) -> u64 {
+        self.standby.lock().nonce
+    }
+}

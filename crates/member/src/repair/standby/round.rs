@@ -1,0 +1,328 @@
+//! What the steps of a member in standby share: its files, what it has found in them, and what it tells the others.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use etched_cluster::initial::ClusterState;
+use etched_datadir::error::StartError;
+use etched_datadir::load::OpenedFile;
+use etched_datadir::paths::Paths;
+use etched_storage::Options;
+use etched_wal::disk::{Disk, OpenMode};
+
+use super::pages::Pages;
+use crate::lifecycle::WaitReason;
+use crate::peers::state::ask::PeerClient;
+use crate::repair::running::store::OwnLog;
+use crate::repair::state::damage::{Damage, Finding};
+use crate::repair::state::files::{Peers, RepairFiles};
+use crate::repair::state::history::History;
+use crate::repair::state::protocol::{Standby, Status};
+use crate::repair::state::survey::{self, Survey};
+use crate::repair::state::ticket::{self, JoinSecret};
+use crate::start::bootstrap::initial_cluster::InitialCluster;
+use crate::state::clock;
+use crate::state::config::Config;
+use crate::state::gate::Gate;
+
+/// A member asks no more processes than this, however many have called it.
+const OTHERS_MAX: usize = 64;
+
+/// What a member in standby needs of its process.
+pub trait Machine {
+    fn client(&self) -> &PeerClient;
+
+    /// Answers at the ports for peers and metrics, until [`Start::prepare`](super::Start::prepare) returns.
+    ///
+    /// # Errors
+    /// A port cannot be opened.
+    fn listen(&self, pages: Arc<Pages>) -> Result<(), StartError>;
+
+    /// Whether to stop waiting for the others.
+    fn gives_up(&self) -> bool;
+
+    /// The function that opens a store's file.
+    fn open_store(
+        &self,
+    ) -> impl Fn(&Path, Options) -> etched_storage::Result<OpenedFile> + Send + 'static;
+
+    /// Runs work that waits for the disk on another thread.
+    fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T>;
+}
+
+/// The result of one round.
+pub(super) enum Step {
+    Start,
+    /// It starts with a new store, or with this new id.
+    Repaired(Option<InitialCluster>),
+    Wait(Wait),
+}
+
+/// Why a member waits, for the operator.
+pub(super) struct Wait {
+    pub(super) reason: WaitReason,
+    pub(super) has: String,
+    pub(super) why: String,
+    pub(super) advice: String,
+}
+
+impl Step {
+    /// Waits because of this refusal, or because there is nobody to ask.
+    pub(super) fn for_help(has: &str, refusal: Option<String>) -> Self {
+        let advice = match refusal {
+            Some(_) => "this member asks again by itself. If the error stays, remove its cause",
+            None => {
+                "start the other members; a new cluster needs all of them. If a quorum has lost its data for good, stop \
+                 all members, and give their data directories to etchedutl recover"
+            }
+        };
+        let why =
+            refusal.unwrap_or_else(|| "the other members are no quorum that can help".to_owned());
+        Self::Wait(Wait {
+            reason: WaitReason::NeedsPeers,
+            has: has.to_owned(),
+            why,
+            advice: advice.to_owned(),
+        })
+    }
+
+    /// Waits because the others have another history.
+    pub(super) fn for_history(config: &Config, has: &str) -> Self {
+        let why =
+            Finding::OtherHistory { history: History::default(), others: Vec::new() }.to_string();
+        let dir = config.data_dir.display();
+        let advice = format!(
+            "during a restore or a rollback, go on until all members have it. Otherwise choose a side. If the others are \
+             right, replace this member: etcdctl member remove, etcdctl member add, move {dir} away, and start it with \
+             --initial-cluster-state existing. If this one is right, stop all members, and give {dir} to etchedutl recover"
+        );
+        Self::Wait(Wait { reason: WaitReason::OtherHistory, has: has.to_owned(), why, advice })
+    }
+}
+
+/// The state of a member in standby.
+pub(super) struct Round<'r, D, M> {
+    pub(super) config: &'r Config,
+    pub(super) secret: Option<&'r JoinSecret>,
+    pub(super) files: &'r RepairFiles<D>,
+    pub(super) machine: &'r M,
+    pub(super) pages: Arc<Pages>,
+    pub(super) finding: Option<Finding>,
+    pub(super) saved: Option<Peers>,
+    pub(super) has_log: bool,
+    pub(super) began: Instant,
+    /// The members from which a transfer of the store has failed, once for each failure.
+    pub(super) failed_donors: Vec<u64>,
+    /// The last position of another store that the log does not continue.
+    pub(super) unusable_index: Option<u64>,
+    /// Whether any member has said that the one at these URLs has served.
+    pub(super) has_served: bool,
+    others: Vec<Vec<String>>,
+    log: Option<Arc<(OwnLog, History)>>,
+}
+
+impl<'r, D: Disk, M: Machine> Round<'r, D, M> {
+    /// Makes the checks that need no other member.
+    pub(super) fn new(
+        config: &'r Config,
+        secret: Option<&'r JoinSecret>,
+        files: &'r RepairFiles<D>,
+        machine: &'r M,
+        finding: Option<Finding>,
+    ) -> Result<Self, StartError> {
+        let (saved, has_log) = (files.peers(), etched_wal::exists(&files.disk, &files.paths.wal)?);
+        if !has_log {
+            refuse_misplaced_data(config, files, saved.as_ref())?;
+            if finding.is_none() && has_store_with_data(files, machine, saved.is_some()) {
+                return Err(StartError::LogMissing { dir: files.paths.wal.clone() });
+            }
+        }
+        let mut others = survey::others(config, saved.as_ref());
+        // Everybody can read the status, and the reason may name a key.
+        let damage = match &finding {
+            Some(Finding::Damage(damage)) => {
+                tracing::error!(
+                    kind = damage.kind.name(),
+                    error = damage.reason,
+                    "this member is damaged, and repairs itself"
+                );
+                if let Some(refusal) = files.refusal() {
+                    return Err(StartError::Bootstrap(format!("{}. {refusal}", damage.reason)));
+                }
+                Some(format!("it has damage of the kind {}", damage.kind.name()))
+            }
+            Some(Finding::FullDisk(found)) => {
+                let urls = found.members.iter().map(|member| member.peer_urls.clone());
+                others = urls.filter(|urls| *urls != config.advertise_peer_urls).collect();
+                Some("its disk is full".to_owned())
+            }
+            _ => has_log.then(|| "its data do not fit those of the others".to_owned()),
+        };
+        if let Some(Finding::OtherHistory { others: asked, .. }) = &finding
+            && !asked.is_empty()
+        {
+            others.clone_from(asked);
+        }
+        let standby = Standby {
+            damage,
+            nonce: ticket::nonce(),
+            digest: Some(Vec::new()),
+            log: None,
+            peer_urls: known_urls(config, saved.as_ref()),
+        };
+        let pages = Arc::new(Pages::new(standby, finding.as_ref(), files.past_repairs()));
+        pages.set_free_bytes(files.free_bytes());
+        Ok(Self {
+            config,
+            secret,
+            files,
+            machine,
+            pages,
+            finding,
+            saved,
+            has_log,
+            others,
+            began: clock::now(),
+            failed_donors: Vec::new(),
+            unusable_index: None,
+            has_served: false,
+            log: None,
+        })
+    }
+
+    /// Whether it has no log, and finds its cluster by the gate `AutoJoin`.
+    pub(super) fn joins(&self) -> bool {
+        !self.has_log && self.config.discovery.is_none() && self.config.has(Gate::AutoJoin)
+    }
+
+    /// Whether a start could succeed because a fault of the disk has passed.
+    pub(super) fn may_have_healed(&self) -> bool {
+        self.has_log
+            && matches!(self.finding, Some(Finding::Damage(_)))
+            && self.files.damage().is_none()
+    }
+
+    /// The peer URLs of those to ask. The flags of a member without data may name only a part of its cluster.
+    pub(super) fn others(&self) -> Vec<Vec<String>> {
+        let mut callers = self.pages.callers.take();
+        let is_new =
+            |urls: &Vec<String>| !self.others.iter().flatten().any(|url| urls.contains(url));
+        callers.retain(|urls| !self.has_log && self.others.len() < OTHERS_MAX && is_new(urls));
+        [self.others.clone(), callers].concat()
+    }
+
+    /// Drops the answers of callers that have no member at this one's URLs. The other callers are asked from now on.
+    pub(super) fn keep_callers(&mut self, mut survey: Survey) -> Survey {
+        for (urls, status) in survey.0.split_off(self.others.len()) {
+            if let Ok(Status::Running(view)) = &status
+                && survey::at(&view.members, &self.config.advertise_peer_urls).is_some()
+            {
+                self.others.push(urls.clone());
+                survey.0.push((urls, status));
+            }
+        }
+        survey
+    }
+
+    /// The log and its history. It is read once. None while a thread of the previous run still has it locked.
+    pub(super) fn log(&mut self) -> Result<Option<Arc<(OwnLog, History)>>, StartError> {
+        if self.log.is_none() {
+            let log = match OwnLog::read(self.files) {
+                Err(StartError::Wal(etched_wal::Error::Locked { .. })) => return Ok(None),
+                log => log?,
+            };
+            let saved = self.saved.as_ref().filter(|saved| saved.member_id == log.caller.member_id);
+            let mut history = match &self.finding {
+                Some(Finding::OtherHistory { history, .. }) => history.clone(),
+                _ => log.history(saved.map(|saved| saved.history.clone()).unwrap_or_default()),
+            };
+            if history.restored.is_some() && matches!(self.finding, Some(Finding::Damage(_))) {
+                // The store can no longer tell which snapshot it was restored from.
+                history.origin = saved.and_then(|saved| saved.history.origin);
+            }
+            self.pages.standby.lock().log = Some((log.last().0, history.clone()));
+            self.log = Some(Arc::new((log, history)));
+        }
+        Ok(self.log.clone())
+    }
+
+    /// The peer URLs that the cluster has for this member. One with data ignores its flags.
+    pub(super) fn own_urls(&self) -> &[String] {
+        let own = self
+            .saved
+            .as_ref()
+            .and_then(|saved| saved.members.iter().find(|of| of.id == saved.member_id));
+        own.map_or(&self.config.advertise_peer_urls, |own| &own.peer_urls)
+    }
+
+    /// The error of a member that none of the others can help.
+    pub(super) fn hopeless(&self, damage: &Damage, survey: &Survey) -> StartError {
+        let id = survey.listed_at(self.own_urls()).next().map(|member| member.id);
+        StartError::Bootstrap(format!(
+            "{}. No other member can repair this one: they run etcd or an older etched, lack the gate {}, or belong to \
+             another cluster",
+            damage.with_advice(self.config, true, id),
+            damage.kind.gate().name()
+        ))
+    }
+}
+
+/// All URLs under which the others may know this member.
+fn known_urls(config: &Config, saved: Option<&Peers>) -> Vec<String> {
+    let configured = config.first_members().into_iter().find(|member| member.name == config.name);
+    let saved =
+        saved.and_then(|saved| saved.members.iter().find(|member| member.id == saved.member_id));
+    let mut urls = config.advertise_peer_urls.clone();
+    urls.extend(configured.into_iter().flat_map(|own| own.peer_urls));
+    urls.extend(saved.into_iter().flat_map(|own| own.peer_urls.clone()));
+    urls
+}
+
+/// Refuses to take a member for one without a log, if its files show that a setting is wrong.
+fn refuse_misplaced_data<D: Disk>(
+    config: &Config,
+    files: &RepairFiles<D>,
+    saved: Option<&Peers>,
+) -> Result<(), StartError> {
+    let (disk, dir) = (&files.disk, &config.data_dir);
+    etched_datadir::restore::refuse_unfinished(disk, dir)?;
+    if config.initial_cluster_state == ClusterState::New {
+        etched_datadir::data_below::refuse(disk, dir)?;
+    }
+    let last = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
+    // A restore without the flag leaves its log in the default folder.
+    let default = Paths::below(dir, None).wal;
+    match last
+        .into_iter()
+        .chain([default])
+        .find(|last| etched_wal::exists(disk, last).unwrap_or(false))
+    {
+        Some(last) => Err(StartError::Bootstrap(format!(
+            "there is no write-ahead log in {}, but this member has one in {1}: start it with --wal-dir {1}",
+            files.paths.wal.display(),
+            last.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// A first start that was interrupted leaves an empty store without a log. One that cannot be opened counts if
+/// the member `has_run`.
+fn has_store_with_data<D: Disk>(
+    files: &RepairFiles<D>,
+    machine: &impl Machine,
+    has_run: bool,
+) -> bool {
+    let (store, options) = (&files.paths.store, Options { create: false, ..Options::default() });
+    files.disk.open(store, OpenMode::Read).is_ok()
+        && machine.open_store()(store, options)
+            .map_or(has_run, |(_, found)| found.applied.index > 0)
+}
+
+pub(super) fn io(action: &str) -> impl FnOnce(std::io::Error) -> StartError {
+    move |source| StartError::Io { action: action.to_owned(), source }
+}

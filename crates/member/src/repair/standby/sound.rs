@@ -1,0 +1,121 @@
+//! Decides whether a member with sound files may start. It waits while they do not fit the cluster that runs.
+
+use etched_datadir::error::StartError;
+use etched_wal::disk::Disk;
+
+use super::round::{Machine, Round, Step, Wait, io};
+use crate::lifecycle::WaitReason;
+use crate::raft::state::lost_entries::{self, Loss};
+use crate::repair::state::damage::{Damage, Finding, Kind};
+use crate::repair::state::files::OUTVOTED;
+use crate::repair::state::history::History;
+use crate::repair::state::protocol::{CallError, Caller, Status};
+use crate::repair::state::survey::{self, Survey};
+use crate::state::gate::Gate;
+
+pub(super) fn step<D: Disk>(
+    round: &mut Round<'_, D, impl Machine>,
+    survey: &Survey,
+) -> Result<Step, StartError> {
+    let config = round.config;
+    if let Some(Finding::Outvoted(why)) = round.finding.clone() {
+        let advice = format!(
+            "if the others are right, move {} away and restart this member, which then takes their store. If this one is \
+             right, stop all members, and give {} to etchedutl recover. To compare again, delete {} and restart",
+            round.files.paths.store.display(),
+            config.data_dir.display(),
+            round.files.paths.member.join(OUTVOTED).display()
+        );
+        return Ok(Step::Wait(Wait {
+            reason: WaitReason::Outvoted,
+            has: "a sound store".to_owned(),
+            why,
+            advice,
+        }));
+    }
+    let loss = Loss::read(&round.files.disk, &round.files.paths.wal);
+    if round.finding.is_none() && loss.is_none() && !is_in_doubt(round, survey) {
+        return Ok(Step::Start);
+    }
+    // The start reports a log that cannot be read, and waits for one that is locked.
+    let Ok(Some(read)) = round.log() else { return Ok(Step::Start) };
+    let (log, history) = &*read;
+    let (own, has) = (log.caller, log.describe());
+    let is_checked = config.has(Gate::SelfRepair);
+    if is_checked && survey.leads_other_history(own, round.own_urls(), history) {
+        return Ok(Step::for_history(config, &has));
+    }
+    if survey.has_replaced(own, round.own_urls(), history) && config.has(Gate::AutoJoin) {
+        let reason =
+            "the data of a member that was replaced while this volume was missing".to_owned();
+        let step = Step::for_help(&reason, Some("it needs a new id".to_owned()));
+        round.finding = Some(Finding::Damage(Damage { kind: Kind::Member, reason }));
+        return Ok(step);
+    }
+    match loss {
+        Some(loss) if is_checked => older_copy(round, survey, loss, (own, history), has),
+        _ => Ok(Step::Start),
+    }
+}
+
+/// Whether the answers give a reason to read the log, which takes time.
+fn is_in_doubt<D: Disk>(round: &Round<'_, D, impl Machine>, survey: &Survey) -> bool {
+    survey.views().any(|view| {
+        round.saved.as_ref().is_none_or(|saved| {
+            view.contradicts(&saved.history) || view.removals.has_replaced(saved.member_id)
+        })
+    })
+}
+
+/// An older copy must not vote while any member has an entry that it has acknowledged and lost. It may be the first step of
+/// a rollback, so it is not replaced.
+fn older_copy<D: Disk>(
+    round: &Round<'_, D, impl Machine>,
+    survey: &Survey,
+    mut loss: Loss,
+    (own, history): (Caller, &History),
+    has: String,
+) -> Result<Step, StartError> {
+    let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
+    let (why, advice) = (lost_entries::recorded_in(dir), lost_entries::advice(own.member_id));
+    if survey.is_hopeless(|view| view.history.is_some()) {
+        return Err(StartError::Bootstrap(format!("{why}. {advice}")));
+    }
+    let mut histories = survey.of_history(own, history).filter_map(|view| view.history.as_ref());
+    if loss.witness.is_none()
+        && let Some(witness) = histories.find(|of| of.last().0 >= loss.index)
+    {
+        loss.witness = Some(witness.clone());
+        loss.write(disk, dir).map_err(io("record the loss of entries"))?;
+    }
+    let members = round.saved.as_ref().map_or(&[][..], |saved| &saved.members);
+    let is_learner = |urls| survey::at(members, urls).is_some_and(|of| of.is_learner);
+    let mut asked = survey.0.iter().filter(|(urls, status)| status.is_ok() || !is_learner(urls));
+    if let Some((urls, _)) = asked.find(|(_, status)| !lacks(status, &loss)) {
+        let why = format!("{why}; {} may have them", urls.join(","));
+        return Ok(Step::Wait(Wait { reason: WaitReason::OlderCopy, has, why, advice }));
+    }
+    lost_entries::forget(disk, dir)?;
+    tracing::warn!(
+        index = loss.index,
+        "no member has the entry that this one has lost; all were rolled back, so it starts"
+    );
+    Ok(Step::Start)
+}
+
+/// Whether another member certainly lacks the lost entry too.
+fn lacks(status: &Result<Status, CallError>, loss: &Loss) -> bool {
+    let log = match status {
+        Ok(Status::Running(view)) => {
+            view.history.as_ref().map(|history| (view.last_index, history))
+        }
+        Ok(Status::Standby(standby)) => {
+            standby.log.as_ref().map(|(last, history)| (*last, history))
+        }
+        Err(_) => None,
+    };
+    log.is_some_and(|(last, history)| {
+        last < loss.index
+            || loss.witness.as_ref().is_some_and(|witness| witness.contradicts(history))
+    })
+}

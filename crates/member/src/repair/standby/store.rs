@@ -1,0 +1,136 @@
+//! Chooses the member that gives its store to a damaged one, and downloads that store.
+
+use std::cmp::Reverse;
+
+use etched_datadir::error::StartError;
+use etched_wal::SnapshotMark;
+use etched_wal::disk::Disk;
+use http::StatusCode;
+
+use super::round::{Machine, Round, Step, io};
+use crate::lifecycle::Transition;
+use crate::peers::receive_snapshot::IncomingSnapshot;
+use crate::peers::state::ask::{PeerClient, PeerRequest};
+use crate::raft::state::lost_entries::{self, Loss};
+use crate::repair::running::store::{OwnLog, Replacement};
+use crate::repair::state::damage::{Damage, Kind};
+use crate::repair::state::protocol::{self, CallError, ClusterView, MARK, STORE, StoreRequest};
+use crate::repair::state::survey::Survey;
+use crate::state::clock;
+
+/// After so many transfers from one member that have failed, this one exits.
+const TRANSFERS_MAX: usize = 3;
+
+pub(super) async fn step<D: Disk>(
+    round: &mut Round<'_, D, impl Machine>,
+    survey: &Survey,
+    damage: &Damage,
+) -> Result<Step, StartError> {
+    let Some(read) = round.log()? else {
+        return Ok(Step::for_help(&damage.reason, Some("its log is locked".to_owned())));
+    };
+    let (log, history) = &*read;
+    let has = format!("{}, but no usable store: {}", log.describe(), damage.reason);
+    if survey.is_hopeless(|view| view.sends_store && view.cluster_id == log.caller.cluster_id) {
+        return Err(round.hopeless(damage, survey));
+    }
+    if survey.leads_other_history(log.caller, round.own_urls(), history) {
+        return Ok(Step::for_history(round.config, &has));
+    }
+    // The new store would hide that the log is an older copy.
+    let (applied, (last, _)) = (survey.applied_by(log.caller, history), log.last());
+    let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
+    if applied > last && !lost_entries::is_recorded(disk, dir) {
+        Loss { index: applied, witness: None }
+            .write(disk, dir)
+            .map_err(io("record the loss of entries"))?;
+    }
+    let mut donors: Vec<_> =
+        survey.of_history(log.caller, history).filter(|view| view.sends_store).collect();
+    // Reading its whole store may show damage, and the cluster misses a follower less than its leader.
+    donors.sort_by_key(|view| {
+        (failures(round, view), !view.is_confirmed, view.is_leader, Reverse(view.last_index))
+    });
+    let mut refusal = None;
+    for donor in donors {
+        if !donor.is_confirmed
+            && (damage.kind == Kind::Divergence || !is_continued(round, log, donor))
+        {
+            continue;
+        }
+        let history = serde_json::to_string(history).ok();
+        let client =
+            round.machine.client().before_streams(donor.cluster_id, donor.member_id, history);
+        match transfer(round, &client, donor.peer_urls(), log, damage).await {
+            Ok(Ok(())) => return Ok(Step::Repaired(None)),
+            Ok(Err(error)) if failures(round, donor) + 1 == TRANSFERS_MAX => return Err(error),
+            Ok(Err(error)) => {
+                round.failed_donors.push(donor.member_id);
+                return Ok(Step::for_help(&has, Some(error.to_string())));
+            }
+            Err(error) => refusal = Some(error.to_string()),
+        }
+    }
+    Ok(Step::for_help(&has, refusal))
+}
+
+fn failures<D, M>(round: &Round<'_, D, M>, donor: &ClusterView) -> usize {
+    round.failed_donors.iter().filter(|id| **id == donor.member_id).count()
+}
+
+/// Whether the log continues the store of a member that has no quorum, and so may be behind.
+fn is_continued<D: Disk, M>(
+    round: &mut Round<'_, D, M>,
+    log: &OwnLog,
+    donor: &ClusterView,
+) -> bool {
+    let Some((index, term)) = donor.history.as_ref().map(|history| history.last()) else {
+        return false;
+    };
+    if index == 0 || round.unusable_index.is_some_and(|unusable| index <= unusable) {
+        return false;
+    }
+    let is_continued =
+        log.continuing(round.files, &SnapshotMark { index, term, conf_state: None }).is_some();
+    if !is_continued {
+        round.unusable_index = Some(index);
+    }
+    is_continued
+}
+
+/// Gets the store of the member at `urls`. The outer error is a refusal, and the inner one a failure on the way.
+async fn transfer<D: Disk>(
+    round: &Round<'_, D, impl Machine>,
+    client: &PeerClient,
+    urls: &[String],
+    log: &OwnLog,
+    damage: &Damage,
+) -> Result<Result<(), StartError>, CallError> {
+    let (config, machine, began) = (round.config.clone(), round.machine, clock::now());
+    let request = StoreRequest { caller: log.caller, ticket: Some(round.pages.ticket_for(urls)) };
+    let request = PeerRequest::post(STORE, serde_json::to_vec(&request).unwrap_or_default());
+    let opened = client.download(urls, &request, 3 * config.request_timeout()).await;
+    let (head, mut pieces) =
+        opened.map_err(|error| CallError::Failed(error.to_string()))?.into_parts();
+    let mark = head.headers.get(MARK).and_then(|header| protocol::read_mark(header.as_bytes()));
+    let Some(mark) = mark.filter(|_| head.status == StatusCode::OK) else {
+        return Err(CallError::of(head.status, &pieces.recv().await.flatten().unwrap_or_default()));
+    };
+    round.pages.advance(Transition::Repair(damage.kind));
+    let (files, log, damage) = (round.files.clone(), log.clone(), damage.clone());
+    let (index, open) = (mark.index, machine.open_store());
+    let replaced = machine.blocking(move || {
+        let replacement =
+            Replacement { files: &files, config: &config, log: &log, damage: &damage, open: &open };
+        replacement.run(&mark, IncomingSnapshot { are_rows: true, pieces })
+    });
+    Ok(replaced.await.map(|aside| {
+        tracing::warn!(
+            from = urls.join(","),
+            index,
+            took = ?clock::since(began),
+            "damaged-files" = aside,
+            "repaired this member with the store of another one"
+        );
+    }))
+}

@@ -1,0 +1,259 @@
+//! The files of repairs in a data directory.
+//!
+//! ```text
+//! member/peers      the members and the history of the cluster, for the time when the store cannot tell
+//! member/damage     damage whose repair has not ended
+//! member/outvoted   why the store differs from those of a quorum
+//! member/repairs    the earlier repairs
+//! FILE.damaged-N    a file of the store or the log that repair number N has set aside
+//! ```
+//! The first four are JSON. If `peers` or `repairs` cannot be read, it counts as missing. A marker that exists
+//! always counts, as `lost-entries` beside the log does.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use etched_cluster::member::Member;
+use etched_datadir::paths::Paths;
+use etched_wal::disk::{Disk, DiskFile as _, OpenMode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::damage::{Damage, Kind};
+use super::history::History;
+use super::refusal::{REPAIRS_MAX, REPAIRS_WITHIN};
+use super::removals::Removals;
+use crate::raft::state::lost_entries;
+use crate::state::config::Config;
+
+const PEERS: &str = "peers";
+pub(crate) const DAMAGE: &str = "damage";
+pub(crate) const OUTVOTED: &str = "outvoted";
+const REPAIRS: &str = "repairs";
+const ASIDE: &str = ".damaged-";
+
+/// A longer file is not ours.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Older repairs are forgotten.
+const PAST_REPAIRS_MAX: usize = 1000;
+
+/// The cluster, as a member last knew it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Peers {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    pub members: Vec<Member>,
+    #[serde(default)]
+    pub history: History,
+    #[serde(default)]
+    pub removals: Removals,
+    /// The `--wal-dir` with which the member has run.
+    pub wal_dir: Option<PathBuf>,
+    /// Whether it has asked for its own promotion.
+    #[serde(default)]
+    pub promotes_itself: bool,
+}
+
+/// A repair that has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastRepair {
+    /// Seconds since 1970.
+    pub time: u64,
+    pub kind: Kind,
+}
+
+/// These files of one member.
+#[derive(Debug, Clone)]
+pub struct RepairFiles<D> {
+    pub(crate) disk: D,
+    pub(crate) paths: Paths,
+}
+
+impl<D: Disk> RepairFiles<D> {
+    pub fn new(disk: D, config: &Config) -> Self {
+        Self { disk, paths: config.paths() }
+    }
+
+    /// Free bytes on the volume of the store or on that of the log, whichever has less.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        let free_in = |dir| self.disk.free_bytes(dir).unwrap_or(u64::MAX);
+        free_in(&self.paths.member).min(free_in(&self.paths.wal))
+    }
+
+    pub fn peers(&self) -> Option<Peers> {
+        self.read(PEERS)
+    }
+
+    /// Does not make the folder. `kubeadm reset` deletes it while the member runs, and a later join needs it to stay away.
+    pub(crate) fn set_peers(&self, peers: &Peers) -> io::Result<()> {
+        self.replace(PEERS, peers)
+    }
+
+    pub fn damage(&self) -> Option<Damage> {
+        // This kind takes a store only from a member with a quorum.
+        self.read_marker(DAMAGE, |reason| Damage { kind: Kind::Divergence, reason })
+    }
+
+    /// Keeps later starts from serving the damaged data.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub fn set_damage(&self, damage: &Damage) -> io::Result<()> {
+        self.write(DAMAGE, damage)
+    }
+
+    /// # Errors
+    /// Those of the disk.
+    pub fn clear_damage(&self) -> io::Result<()> {
+        self.remove(DAMAGE)
+    }
+
+    /// Why a quorum has outvoted the store. The verdict is dropped when an operator has moved that store away, or
+    /// `is_forced` to go on with it.
+    pub(crate) fn outvoted(&self, is_forced: bool) -> io::Result<Option<String>> {
+        match self.read_marker(OUTVOTED, |reason| reason) {
+            Some(_) if is_forced || self.disk.open(&self.paths.store, OpenMode::Read).is_err() => {
+                self.remove(OUTVOTED).map(|()| None)
+            }
+            reason => Ok(reason),
+        }
+    }
+
+    pub(crate) fn set_outvoted(&self, reason: &str) -> io::Result<()> {
+        self.write(OUTVOTED, &reason)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match self.disk.remove(&self.paths.member.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| self.disk.sync_dir(&self.paths.member)),
+        }
+    }
+
+    pub fn past_repairs(&self) -> Vec<PastRepair> {
+        self.read(REPAIRS).unwrap_or_default()
+    }
+
+    /// Makes the next start read and verify each record. After an error, it finds the damage by its later check.
+    pub(crate) fn verify_at_next_start(&self) {
+        let _ = self.disk.open(&self.paths.read_all_records(), OpenMode::Create);
+    }
+
+    /// Fails if a new member could not write its files.
+    pub(crate) fn check_writable(&self) -> io::Result<()> {
+        self.write(REPAIRS, &self.past_repairs())
+    }
+
+    /// Why there must be no further repair, if that is so.
+    pub fn refusal(&self) -> Option<String> {
+        let since = unix_time().saturating_sub(REPAIRS_WITHIN.as_secs());
+        let recent = self.past_repairs().iter().filter(|repair| repair.time > since).count();
+        (recent >= REPAIRS_MAX).then(|| {
+            format!(
+                "This member was repaired {recent} times within a day, so its disk or its memory may be failing. Check \
+                 them. To allow further repairs, delete {}",
+                self.paths.member.join(REPAIRS).display()
+            )
+        })
+    }
+
+    /// Records the end of a repair.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub fn repaired(&self, kind: Kind) -> io::Result<()> {
+        let mut past = self.past_repairs();
+        past.push(PastRepair { time: unix_time(), kind });
+        past.drain(..past.len().saturating_sub(PAST_REPAIRS_MAX));
+        self.write(REPAIRS, &past)?;
+        self.clear_damage()
+    }
+
+    /// Removes the files of earlier repairs, except those of the last one. These go too if the volume lacks the space for
+    /// a new store.
+    pub fn free_space(&self) {
+        let store = self.disk.open(&self.paths.store, OpenMode::Read).and_then(|file| file.size());
+        let free = self.disk.free_bytes(&self.paths.member).unwrap_or(u64::MAX);
+        let keeps_last = free / 2 >= store.unwrap_or(0);
+        let (aside, last) = self.aside();
+        for (path, _) in aside.iter().filter(|(_, number)| !keeps_last || *number < last) {
+            if let Err(error) = self.disk.remove(path) {
+                tracing::warn!(path = %path.display(), %error, "a file of an earlier repair stays");
+            }
+        }
+    }
+
+    /// Renames the store's file, and for [`Kind::Member`] those of the log too. Returns the pattern of their new names.
+    /// They stay in their folders, because these may be on different volumes.
+    ///
+    /// # Errors
+    /// Those of the disk. The next start goes on with the repair.
+    pub fn set_aside(&self, damage: &Damage) -> io::Result<String> {
+        self.set_damage(damage)?;
+        let suffix = format!("{ASIDE}{}", self.aside().1 + 1);
+        let is_damaged = |name: &str| {
+            let is_of_log = name.ends_with(".wal") || name == lost_entries::MARKER;
+            self.paths.store.ends_with(name) || is_of_log && damage.kind == Kind::Member
+        };
+        for (folder, names) in self.folders() {
+            for name in names.iter().filter(|name| is_damaged(name)) {
+                self.disk.rename(&folder.join(name), &folder.join(format!("{name}{suffix}")))?;
+            }
+            self.disk.sync_dir(folder)?;
+        }
+        Ok(format!("*{suffix}"))
+    }
+
+    /// The folders of the store and of the log, if they exist, with the names in them.
+    fn folders(&self) -> impl Iterator<Item = (&Path, Vec<String>)> {
+        let folders = self.paths.store.parent().into_iter().chain([self.paths.wal.as_path()]);
+        folders.filter_map(|folder| Some((folder, self.disk.list(folder).ok()?)))
+    }
+
+    /// The files that were set aside, each with the number of its repair, and the highest of these numbers.
+    fn aside(&self) -> (Vec<(PathBuf, u64)>, u64) {
+        let mut files = Vec::new();
+        for (folder, names) in self.folders() {
+            let numbered =
+                |name: &String| Some((folder.join(name), name.rsplit_once(ASIDE)?.1.parse().ok()?));
+            files.extend(names.iter().filter_map(numbered));
+        }
+        let last = files.iter().map(|(_, number)| *number).max().unwrap_or(0);
+        (files, last)
+    }
+
+    /// None only if the marker does not exist. `garbled` makes the value of one that cannot be read.
+    fn read_marker<T: DeserializeOwned>(&self, name: &str, garbled: fn(String) -> T) -> Option<T> {
+        let path = self.paths.member.join(name);
+        self.disk.open(&path, OpenMode::Read).ok()?;
+        let reason = || format!("{} marks its data as unfit, and cannot be read", path.display());
+        Some(self.read(name).unwrap_or_else(|| garbled(reason())))
+    }
+
+    fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        let file = self.disk.open(&self.paths.member.join(name), OpenMode::Read).ok()?;
+        let mut bytes = vec![0; file.size().ok().filter(|size| *size <= FILE_BYTES_MAX)? as usize];
+        let length = file.read_at(0, &mut bytes).ok()?;
+        serde_json::from_slice(&bytes[..length]).ok()
+    }
+
+    fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        self.disk.create_dir(&self.paths.member)?;
+        self.replace(name, value)
+    }
+
+    fn replace(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        let path = self.paths.member.join(name);
+        let unfinished = path.with_added_extension("tmp");
+        let file = self.disk.open(&unfinished, OpenMode::Create)?;
+        file.write_at(0, &serde_json::to_vec(value)?)?;
+        file.sync_data()?;
+        self.disk.rename(&unfinished, &path)?;
+        self.disk.sync_dir(&self.paths.member)
+    }
+}
+
+fn unix_time() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}

@@ -1,0 +1,254 @@
+//! The requests that members of etched send to each other's peer URLs for repairs. All are POSTs with JSON.
+//!
+//! etcd and older releases answer them with 404. A refusal has the status 409 and a sentence. Each field that the
+//! previous release does not send has a default.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use etched_cluster::member::Member;
+use etched_proto::raftpb::ConfState;
+use etched_wal::SnapshotMark;
+use http::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::history::History;
+use super::removals::Removals;
+use super::ticket::Ticket;
+use crate::peers::state::ask::{PeerClient, PeerRequest};
+
+/// All paths begin with this.
+pub const PREFIX: &str = "/etched/";
+/// Takes a [`StatusRequest`], and returns a [`Status`].
+pub const STATUS: &str = "/etched/status";
+/// Takes a [`StoreRequest`], and returns the rows of the store. Their position is in the header [`MARK`].
+pub const STORE: &str = "/etched/store";
+pub const MARK: &str = "x-etched-mark";
+/// Takes a [`JoinRequest`], and returns [`Joined`].
+pub const JOIN: &str = "/etched/join";
+/// Takes a [`Caller`], and promotes it.
+pub const PROMOTE: &str = "/etched/promote";
+/// Takes a [`RollingRequest`], and returns a [`RollingHash`].
+pub const ROLLING_HASH: &str = "/etched/rolling-hash";
+/// Takes a [`StoreHashRequest`], and returns a [`StoreHash`].
+pub const STORE_HASH: &str = "/etched/store-hash";
+
+/// The member that sends a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Caller {
+    pub cluster_id: u64,
+    pub member_id: u64,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct StatusRequest {
+    /// Whether to ask a quorum first.
+    pub confirm: bool,
+    /// The peer URLs of the sender, if it waits for its repair.
+    #[serde(default)]
+    pub waiting: Vec<String>,
+}
+
+/// What a process at a peer URL is doing.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Status {
+    Running(ClusterView),
+    Standby(Standby),
+}
+
+/// A process that waits for a repair, or for its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Standby {
+    /// What is wrong with its data; None if it has none.
+    pub damage: Option<String>,
+    /// Tells this process from another one with the same settings.
+    pub nonce: u64,
+    /// The digest of the [`Ticket`] of its request, or an empty one. Only the previous release has None.
+    pub digest: Option<Vec<u8>>,
+    /// The index of the last entry and the history, if it has a whole log.
+    pub log: Option<(u64, History)>,
+    /// Each URL under which its settings or its files know it. etched 0.1 names none.
+    pub peer_urls: Vec<String>,
+}
+
+/// The cluster, as a running member sees it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterView {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    pub members: Vec<Member>,
+    pub is_leader: bool,
+    /// It has a leader, and an entry of its own has been committed since its start.
+    pub has_leader: bool,
+    /// A quorum has just confirmed this view.
+    pub is_confirmed: bool,
+    /// Whether it answers at [`STORE`], and at [`JOIN`].
+    pub sends_store: bool,
+    pub admits: bool,
+    /// The highest index that each member is known to have applied.
+    pub applied: BTreeMap<u64, u64>,
+    /// Whether it has checked who told it these indexes. etched 0.1 can credit those of one member to another.
+    pub is_applied_verified: bool,
+    /// Whether it has asked for its own promotion.
+    pub promotes_itself: bool,
+    pub history: Option<History>,
+    /// Its log has no committed entry after this index that an older copy could lack.
+    pub last_index: u64,
+    pub removals: Removals,
+    /// Its disk is full, or nearly so.
+    pub has_little_space: bool,
+    /// The member and the type of each active alarm.
+    pub alarms: Vec<(u64, i32)>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoreRequest {
+    #[serde(flatten)]
+    pub caller: Caller,
+    pub ticket: Option<Ticket>,
+}
+
+/// A [`SnapshotMark`] in the header [`MARK`].
+#[derive(Serialize, Deserialize)]
+struct Position {
+    index: u64,
+    term: u64,
+    voters: Vec<u64>,
+    learners: Vec<u64>,
+}
+
+pub(crate) fn write_mark(SnapshotMark { index, term, conf_state }: SnapshotMark) -> String {
+    let ConfState { voters, learners, .. } = conf_state.unwrap_or_default();
+    serde_json::to_string(&Position { index, term, voters, learners })
+        .expect("numbers always serialize")
+}
+
+pub(crate) fn read_mark(header: &[u8]) -> Option<SnapshotMark> {
+    let Position { index, term, voters, learners } = serde_json::from_slice(header).ok()?;
+    let conf_state =
+        ConfState { voters, learners, auto_leave: Some(false), ..ConfState::default() };
+    Some(SnapshotMark { index, term, conf_state: Some(conf_state) })
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JoinRequest {
+    /// Who the sender was, if it still knows that.
+    pub former: Option<Caller>,
+    /// A hash of `--initial-cluster-token`.
+    pub token: u64,
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    /// See [`Standby::nonce`].
+    pub nonce: u64,
+    pub ticket: Option<Ticket>,
+    /// Shows that the sender knows the secret for joining.
+    pub proof: Vec<u8>,
+    /// Whether it has a log, which it cannot use. Then no wrong mount is the cause.
+    pub has_log: bool,
+    /// Whether it has the gate `AlwaysJoin`.
+    pub always: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Joined {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    pub members: Vec<Member>,
+}
+
+/// Asks for the hashes of the entries after `from`, up to `to`. The sender has applied them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RollingRequest {
+    pub history: Option<History>,
+    pub caller: Caller,
+    pub from: u64,
+    pub to: u64,
+}
+
+/// A field is None if the member has not applied these entries yet, or did so too long ago.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RollingHash {
+    /// Of the revision, the leases and the users after the last entry.
+    pub state: Option<u32>,
+    /// Of the changes that the entries have made.
+    pub changes: Option<u32>,
+    /// Both hashes without the set of leases. Members up to 0.1.1 do not send them.
+    pub without_leases: Option<[Option<u32>; 2]>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoreHashRequest {
+    pub history: Option<History>,
+    pub caller: Caller,
+    pub revision: i64,
+}
+
+/// etcd's HashKV.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct StoreHash {
+    pub hash: u32,
+    pub compact_revision: i64,
+}
+
+/// A hash, and the run of the member that has computed it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Hashed<T> {
+    #[serde(flatten)]
+    pub hash: T,
+    pub nonce: Option<u64>,
+}
+
+/// Why a request has no answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    #[error("it runs etcd, or an etched without this feature")]
+    Unsupported,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl CallError {
+    /// The error of an answer that is no success.
+    pub fn of(status: StatusCode, body: &[u8]) -> Self {
+        /// The body comes from another program, and goes to the log.
+        const TEXT_BYTES_MAX: usize = 1000;
+        let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES_MAX)]);
+        match status {
+            StatusCode::NOT_FOUND => Self::Unsupported,
+            _ => Self::Failed(text.trim_end().to_owned()),
+        }
+    }
+}
+
+/// Sends a request to each of `urls`, until one of them responds.
+///
+/// # Errors
+/// [`CallError`].
+pub async fn call<T: DeserializeOwned>(
+    client: &PeerClient,
+    urls: &[String],
+    path: &str,
+    body: &impl Serialize,
+    wait: Duration,
+) -> Result<T, CallError> {
+    let failed = |error: &dyn std::fmt::Display| CallError::Failed(error.to_string());
+    let mut request = PeerRequest::post(path, serde_json::to_vec(body).map_err(|e| failed(&e))?);
+    // This one is sent twice a second, so its connection stays.
+    request.repeatable = path == ROLLING_HASH;
+    let mut last = failed(&"it has no peer URL");
+    for url in urls {
+        match client.ask(url, request.clone(), wait).await {
+            Ok(response) if response.status == StatusCode::OK => {
+                return serde_json::from_slice(&response.body).map_err(|error| failed(&error));
+            }
+            Ok(response) => return Err(CallError::of(response.status, &response.body)),
+            Err(error) => last = failed(&error),
+        }
+    }
+    Err(last)
+}

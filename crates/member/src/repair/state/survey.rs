@@ -1,0 +1,214 @@
+//! Asks the other members what they are doing.
+
+use std::time::Duration;
+
+use etched_cluster::member::Member;
+use futures_util::future::join_all;
+
+use super::damage::FullDisk;
+use super::files::Peers;
+use super::history::History;
+use super::protocol::{
+    self, CallError, Caller, ClusterView, STATUS, Standby, Status, StatusRequest,
+};
+use crate::peers::state::ask::{PeerClient, PeerRequest};
+use crate::state::config::Config;
+
+/// The peer URLs of each other member: those that this member last knew, or else those of `--initial-cluster`.
+pub fn others(config: &Config, known: Option<&Peers>) -> Vec<Vec<String>> {
+    let configured = config.first_members().into_iter().filter(|member| member.name != config.name);
+    let all: Vec<Vec<String>> = match known {
+        Some(Peers { member_id, members, .. }) => {
+            members.iter().filter(|of| of.id != *member_id).map(|of| of.peer_urls.clone()).collect()
+        }
+        None => configured.map(|member| member.peer_urls).collect(),
+    };
+    let is_own = |url: &String| config.advertise_peer_urls.contains(url);
+    all.into_iter().filter(|urls| !urls.iter().any(is_own)).collect()
+}
+
+/// The peer URLs of each other member, and its status or why it has given none.
+#[derive(Debug, Default)]
+pub struct Survey(pub(crate) Vec<(Vec<String>, Result<Status, CallError>)>);
+
+impl Survey {
+    /// Asks all `others` at the same time. `cluster_id` is that of the sender, if it knows its cluster.
+    pub async fn take(
+        client: &PeerClient,
+        cluster_id: Option<u64>,
+        others: &[Vec<String>],
+        request: &StatusRequest,
+        wait: Duration,
+    ) -> Self {
+        let asking = others.iter().map(|urls| async {
+            let status = match protocol::call(client, urls, STATUS, request, wait).await {
+                Err(CallError::Unsupported) => view_of_etcd(client, urls, wait).await,
+                status => status,
+            };
+            (urls.clone(), status.and_then(|status| check_owner(status, urls, cluster_id)))
+        });
+        Self(join_all(asking).await)
+    }
+
+    /// The views of the members that run.
+    pub(crate) fn views(&self) -> impl Iterator<Item = &ClusterView> {
+        self.0.iter().filter_map(|(_, status)| match status {
+            Ok(Status::Running(view)) => Some(view),
+            _ => None,
+        })
+    }
+
+    /// The views of those that can be of the same cluster as the member `own` with this history.
+    pub(crate) fn of_history(
+        &self,
+        own: Caller,
+        history: &History,
+    ) -> impl Iterator<Item = &ClusterView> {
+        self.views()
+            .filter(move |view| view.cluster_id == own.cluster_id && !view.contradicts(history))
+    }
+
+    /// The URLs of those that have the same cluster id, but another history.
+    pub(crate) fn with_other_history(&self, own: Caller, history: &History) -> Vec<String> {
+        let apart = self
+            .views()
+            .filter(|view| view.cluster_id == own.cluster_id && view.contradicts(history));
+        apart.map(|view| view.peer_urls().join(",")).collect()
+    }
+
+    /// Whether a cluster with another history works, and expects a member at `urls`. etcd and the previous release would
+    /// mix both histories, so they count even without a leader.
+    pub(crate) fn leads_other_history(
+        &self,
+        own: Caller,
+        urls: &[String],
+        history: &History,
+    ) -> bool {
+        self.views().any(|view| {
+            view.cluster_id == own.cluster_id
+                && view.contradicts(history)
+                && (view.has_leader || view.history.is_none())
+                && at(&view.members, urls).is_some()
+        })
+    }
+
+    /// Whether the member `own` was replaced without a command, and the cluster still expects a member at `urls`.
+    pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &History) -> bool {
+        self.of_history(own, history).any(|view| {
+            view.removals.has_replaced(own.member_id)
+                && (at(&view.members, urls).is_some() || view.removals.expects(urls))
+        })
+    }
+
+    /// Whether the cluster can go on without a full member: that one is a learner, or those that run and have enough
+    /// space are a quorum. etcd does not tell its space, and counts.
+    pub(crate) fn can_spare(&self, FullDisk { own, members, .. }: &FullDisk) -> bool {
+        let counts = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
+            matches!(status, Ok(Status::Running(view)) if view.cluster_id == own.cluster_id && !view.has_little_space)
+                && at(members, urls).is_some_and(|member| !member.is_learner)
+        };
+        let voters = members.iter().filter(|member| !member.is_learner).count();
+        self.0.iter().filter(counts).count() > voters / 2
+            || members.iter().any(|member| member.id == own.member_id && member.is_learner)
+    }
+
+    /// Whether all others run, and none of them `can` help.
+    pub(crate) fn is_hopeless(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
+        self.views().filter(|view| !can(view)).count() == self.0.len()
+    }
+
+    /// The highest index that any member of the same history knows this one to have applied.
+    pub fn applied_by(&self, own: Caller, history: &History) -> u64 {
+        let verified = self.of_history(own, history).filter(|view| view.is_applied_verified);
+        let known = verified.filter_map(|view| view.applied.get(&own.member_id));
+        known.copied().max().unwrap_or(0)
+    }
+
+    /// The member at these peer URLs, as each of the others knows it.
+    pub(crate) fn listed_at(&self, urls: &[String]) -> impl Iterator<Item = &Member> {
+        self.views().filter_map(|view| at(&view.members, urls))
+    }
+
+    /// One phrase for each other member.
+    pub fn describe(&self) -> Vec<String> {
+        let phrase = |(urls, status): &(Vec<String>, Result<Status, CallError>)| {
+            let what = match status {
+                Ok(Status::Running(view)) if view.is_confirmed => "runs".to_owned(),
+                Ok(Status::Running(view)) if view.member_id == 0 => {
+                    CallError::Unsupported.to_string()
+                }
+                Ok(Status::Running(_)) => "runs without a quorum".to_owned(),
+                Ok(Status::Standby(Standby { damage: None, .. })) => "has no data".to_owned(),
+                Ok(Status::Standby(Standby { damage: Some(damage), .. })) => {
+                    format!("waits too: {damage}")
+                }
+                Err(error) => format!("does not answer: {error}"),
+            };
+            format!("{} {what}", urls.join(","))
+        };
+        self.0.iter().map(phrase).collect()
+    }
+}
+
+impl ClusterView {
+    /// The peer URLs that the cluster has for this member.
+    pub(crate) fn peer_urls(&self) -> &[String] {
+        let own = self.members.iter().find(|member| member.id == self.member_id);
+        own.map_or(&[], |member| &member.peer_urls)
+    }
+
+    /// Whether this member has another history. Of etcd's, only the members that have served are known.
+    pub(crate) fn contradicts(&self, other: &History) -> bool {
+        let has_served =
+            |member: &Member| Some(member.id) == other.restored && !member.client_urls.is_empty();
+        self.members.iter().any(has_served)
+            || self.history.as_ref().is_some_and(|own| own.contradicts(other))
+    }
+}
+
+/// The member that has one of these peer URLs.
+pub(crate) fn at<'m>(members: &'m [Member], urls: &[String]) -> Option<&'m Member> {
+    members.iter().find(|member| member.peer_urls.iter().any(|url| urls.contains(url)))
+}
+
+/// Refuses the status of a process that does not own these URLs, but has only got their address.
+///
+/// A survey names no recipient, because it has to show an owner that has a new id, another cluster or another history.
+fn check_owner(
+    status: Status,
+    urls: &[String],
+    cluster_id: Option<u64>,
+) -> Result<Status, CallError> {
+    let is_owner = match &status {
+        Status::Running(view) => match at(&view.members, urls) {
+            // etcd does not tell its id, and a member that has just joined does not list itself.
+            Some(listed) => listed.id == view.member_id || view.peer_urls().is_empty(),
+            // The cluster may know the member under another name by now.
+            None => cluster_id.is_none_or(|id| id == view.cluster_id),
+        },
+        Status::Standby(Standby { peer_urls, .. }) => {
+            peer_urls.is_empty() || peer_urls.iter().any(|url| urls.contains(url))
+        }
+    };
+    is_owner
+        .then_some(status)
+        .ok_or_else(|| CallError::Failed("another server has its address".to_owned()))
+}
+
+/// What etcd's own protocol tells.
+async fn view_of_etcd(
+    client: &PeerClient,
+    urls: &[String],
+    wait: Duration,
+) -> Result<Status, CallError> {
+    let response = client.ask_any(urls, &PeerRequest::get("/members"), wait).await;
+    let view = response.and_then(|response| {
+        let id = response.headers.get(crate::peers::state::ask::CLUSTER_ID)?.to_str().ok()?;
+        Some(ClusterView {
+            cluster_id: u64::from_str_radix(id, 16).ok()?,
+            members: serde_json::from_slice(&response.body).ok()?,
+            ..ClusterView::default()
+        })
+    });
+    view.map(Status::Running).ok_or_else(|| CallError::Failed("it names no members".to_owned()))
+}

@@ -1,0 +1,105 @@
+//! Decides whether the set of leases counts when members compare their rolling hashes.
+//!
+//! etcd never compares leases, so its members can bring different ones along. That harms no key: a request that
+//! depends on such a lease changes the keys differently, which the hashes without leases show. So the difference is only
+//! reported. Leases count between processes that have had the same ones, because then apply has gone wrong.
+
+use std::collections::BTreeMap;
+
+use crate::repair::state::protocol::{Hashed, RollingHash};
+
+/// What is known about the leases of the other members. Both maps have the nonce of a process by its member id.
+#[derive(Debug, Default)]
+pub(super) struct StrayLeases {
+    equal: BTreeMap<u64, Option<u64>>,
+    reported: BTreeMap<u64, Option<u64>>,
+}
+
+impl StrayLeases {
+    /// Replaces all hashes by those without leases, unless the leases count. The first hash is that of this member.
+    pub(super) fn exclude(&mut self, hashes: &mut [(u64, Hashed<RollingHash>)]) {
+        let Some(((_, Hashed { hash: own, .. }), others)) = hashes.split_first() else { return };
+        let (mut were_equal, mut has_older_member) = (true, false);
+        for (id, other) in others.iter().filter(|(_, other)| other.hash.state.is_some()) {
+            self.note(own, *id, other);
+            were_equal &= self.equal.get(id) == Some(&other.nonce);
+            has_older_member |= other.hash.without_leases.is_none();
+        }
+        if were_equal || has_older_member {
+            return;
+        }
+        for (_, Hashed { hash, .. }) in hashes {
+            [hash.state, hash.changes] = hash.without_leases.unwrap_or_default();
+        }
+    }
+
+    fn note(&mut self, own: &RollingHash, id: u64, other: &Hashed<RollingHash>) {
+        let rest = |hash: &RollingHash| hash.without_leases.map(|[state, _]| state);
+        // Equal states are not enough: the range of entries may have begun with a stray lease.
+        if other.hash == *own {
+            self.equal.insert(id, other.nonce);
+        } else if own.state.is_some()
+            && other.hash.state != own.state
+            && rest(&other.hash) == rest(own)
+            && self.reported.insert(id, other.nonce) != Some(other.nonce)
+        {
+            tracing::warn!(
+                "peer-id" = format!("{id:x}"),
+                "what-to-do" = "compare `etcdctl lease list` of each member, and revoke the leases without keys that only some have",
+                "another member has different leases"
+            );
+        }
+    }
+}
+
+/// Whether two members have the same hashes. Their leases count only if one of them has no hashes without leases.
+pub(super) fn agree(own: &RollingHash, other: &RollingHash) -> bool {
+    match other.without_leases {
+        Some(_) => other.without_leases == own.without_leases,
+        None => (other.state, other.changes) == (own.state, own.changes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The hashes of a process with such keys and leases.
+    fn process(nonce: u64, keys: u32, leases: u32) -> Hashed<RollingHash> {
+        let all = Some(keys + 10 * leases);
+        let hash = RollingHash { state: all, changes: all, without_leases: Some([Some(keys); 2]) };
+        Hashed { hash, nonce: Some(nonce) }
+    }
+
+    /// Whether a member with the keys 1 and the leases 1 finds a difference. A third member is behind.
+    fn differs(leases: &mut StrayLeases, other: Hashed<RollingHash>) -> bool {
+        let behind = Hashed { hash: RollingHash::default(), nonce: Some(9) };
+        let mut hashes = [(1, process(0, 1, 1)), (2, other), (3, behind)];
+        leases.exclude(&mut hashes);
+        let [own, other, _] = hashes.map(|(_, Hashed { hash, .. })| (hash.state, hash.changes));
+        own != other
+    }
+
+    #[test]
+    fn leases_count_only_after_they_were_equal_and_keys_always_count() {
+        let leases = &mut StrayLeases::default();
+        assert!(differs(leases, process(5, 2, 2)) && leases.reported.is_empty());
+        assert!(!differs(leases, process(5, 1, 2)) && leases.reported.contains_key(&2));
+        let mut revoking = process(5, 1, 1);
+        revoking.hash.changes = Some(0);
+        assert!(!differs(leases, revoking));
+        assert!(!differs(leases, process(5, 1, 1)));
+        assert!(differs(leases, process(5, 1, 2)));
+        assert!(!differs(leases, process(6, 1, 2)), "another process");
+    }
+
+    #[test]
+    fn a_member_of_an_earlier_release_is_compared_with_its_leases() {
+        for (hash, is_equal) in [(11, true), (21, false)] {
+            let response = format!(r#"{{"state":{hash},"changes":{hash},"nonce":5}}"#);
+            let older: Hashed<RollingHash> = serde_json::from_str(&response).unwrap();
+            assert_eq!(differs(&mut StrayLeases::default(), older), !is_equal);
+            assert_eq!(agree(&process(0, 1, 1).hash, &older.hash), is_equal);
+        }
+    }
+}

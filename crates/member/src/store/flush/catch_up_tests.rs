@@ -1,0 +1,190 @@
+//! Tests of a follower that catches up on a disk with little space. The test is its leader.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use etched_apply::raft_request::{Field, encode_message};
+use etched_cluster::initial::InitialMember;
+use etched_proto::{etcdserverpb as pb, raftpb};
+use etched_sim::{Loss, Rng, SimDisk};
+
+use crate::raft::stepped::{SteppedMember, Thread};
+use crate::state::config::Config;
+use crate::testing;
+
+type Member = SteppedMember<SimDisk>;
+
+const MIB: u64 = 1 << 20;
+const TERM: u64 = 2;
+/// The log begins with an entry for each member.
+const MEMBERS: u64 = 3;
+/// Eight such records make 2 MiB.
+const RECORD_BYTES: usize = 256 << 10;
+
+fn start(disk: &SimDisk) -> Member {
+    let member = |number| InitialMember {
+        name: format!("member{number}"),
+        peer_urls: vec![format!("http://127.0.1.{number}:2380")],
+    };
+    let config = Config {
+        name: member(0).name,
+        initial_cluster: (0..MEMBERS).map(member).collect(),
+        commit_bytes: MIB as usize,
+        log_beside: false,
+        ..testing::config()
+    };
+    SteppedMember::new(testing::start_as(disk, config).expect("a whole disk"))
+        .expect("a working disk")
+}
+
+fn volume(bytes: u64) -> SimDisk {
+    let disk = SimDisk::new();
+    disk.set_store_volume(bytes);
+    disk
+}
+
+fn puts(keys: Range<u8>) -> Vec<Bytes> {
+    let put = |key: u8| {
+        let value = Rng::new(key.into()).bytes(RECORD_BYTES).into();
+        let put = pb::PutRequest { key: vec![key].into(), value, ..Default::default() };
+        encode_message(1, Field::Put, &put)
+    };
+    keys.map(put).collect()
+}
+
+/// A message with the entries of `log` at these places. So many entries of the log are `committed`.
+fn append(
+    member: &Member,
+    log: &[Bytes],
+    places: Range<usize>,
+    committed: usize,
+) -> raftpb::Message {
+    let (to, index) = (member.shared.member_id, MEMBERS + places.start as u64);
+    let entry = |(index, data): (u64, &Bytes)| raftpb::Entry {
+        term: Some(TERM),
+        index: Some(index),
+        data: Some(data.clone()),
+        ..Default::default()
+    };
+    raftpb::Message {
+        r#type: Some(raftpb::MessageType::MsgApp as i32),
+        from: member.node().conf_state().voters.into_iter().find(|id| *id != to),
+        to: Some(to),
+        term: Some(TERM),
+        log_term: Some(if index == MEMBERS { 1 } else { TERM }),
+        index: Some(index),
+        commit: Some(MEMBERS + committed as u64),
+        entries: (index + 1..).zip(&log[places]).map(entry).collect(),
+        ..Default::default()
+    }
+}
+
+/// Sends each entry that the member lacks in a message, before its log writes any. `committed` gets the place of the
+/// entry. Returns how many entries the member has then.
+fn burst(member: &mut Member, log: &[Bytes], committed: impl Fn(usize) -> usize) -> usize {
+    let count = |member: &Member| (member.node().last_index() - MEMBERS) as usize;
+    for place in count(member)..log.len() {
+        let message = append(member, log, place..place + 1, committed(place));
+        crate::peers::receive(&member.shared, message).expect("a valid message");
+    }
+    member.settle().expect("a working disk");
+    count(member)
+}
+
+#[test]
+fn missed_entries_get_into_the_log_only_as_fast_as_the_store_takes_them() {
+    let (mut member, log) = (start(&volume(16 * MIB)), puts(0..16));
+    assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
+    assert_eq!(burst(&mut member, &log, |_| log.len()), 8);
+    while member.shared.reader.memory_bytes() > 0 {
+        member.flush().expect("there is room");
+    }
+    assert_eq!(burst(&mut member, &log, |_| log.len()), 16);
+}
+
+#[test]
+fn a_follower_takes_more_entries_if_a_quorum_may_wait_or_its_disk_is_large() {
+    let log = puts(0..34);
+    assert_eq!(burst(&mut start(&volume(16 * MIB)), &log, |place| place), 33);
+    assert_eq!(burst(&mut start(&volume(16 * MIB)), &log, |_| 0), 34);
+    assert_eq!(burst(&mut start(&SimDisk::new()), &log, |_| log.len()), 34);
+}
+
+#[test]
+fn a_step_without_space_frees_the_log_that_was_kept_for_other_members() {
+    let (disk, log) = (SimDisk::new(), puts(0..9));
+    let mut member = start(&disk);
+    for count in 1..=log.len() {
+        member.flush().expect("there is room");
+        burst(&mut member, &log[..count], |_| count);
+    }
+    let before = disk.reserved_bytes();
+    disk.set_left_for_store(Some(MIB + MIB / 8));
+    member.flush().expect("the flusher waits");
+    assert!(disk.reserved_bytes() + MIB < before);
+    disk.restart(Loss::Unsynced);
+    assert_eq!(start(&disk).node().last_index(), member.node().last_index());
+}
+
+/// Three rounds of 4 MiB, each of which is deleted and compacted, but for one key. Two rounds do not fit into 8 MiB.
+fn rounds() -> Vec<Bytes> {
+    let mut log = Vec::new();
+    for round in 0..3 {
+        log.extend(puts(round..round + 16));
+        let (key, range_end) = (vec![round + 1].into(), vec![u8::MAX].into());
+        let deletion = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
+        log.push(encode_message(1, Field::DeleteRange, &deletion));
+        let revision = 1 + 17 * i64::from(round + 1);
+        let compaction = pb::CompactionRequest { revision, physical: false };
+        log.push(encode_message(1, Field::Compaction, &compaction));
+    }
+    log
+}
+
+/// Lets the member apply all of `log` before its file gets any of it.
+fn apply_all(disk: &SimDisk, log: &[Bytes]) -> Member {
+    let mut member = start(disk);
+    member.receive(append(&member, log, 0..log.len(), log.len())).expect("a working disk");
+    member
+}
+
+/// Runs the flusher until `done`, and the sweep only when the flusher waits.
+fn store_until(member: &mut Member, done: impl Fn(&Member) -> bool) {
+    for _ in 0..200 {
+        if done(member) {
+            return;
+        }
+        if !member.has_work(Thread::Flusher) {
+            member.sweep().expect("a working disk");
+        }
+        member.flush().expect("a full disk is no error");
+    }
+    panic!("the file stays at {:?}", member.shared.store.storage.applied());
+}
+
+#[test]
+fn compactions_free_their_space_before_the_steps_that_need_it_also_after_a_crash() {
+    let log = rounds();
+    let outcome = |mut member: Member| {
+        store_until(&mut member, |member| {
+            let shared = &member.shared;
+            !member.is_sweeping()
+                && !shared.store.flush.is_removing()
+                && shared.reader.memory_bytes() == 0
+        });
+        let hash = member.shared.reader.hash_kv(0).expect("a whole store");
+        (hash, member.shared.store.storage.view().counts().records)
+    };
+    let expected = outcome(apply_all(&SimDisk::new(), &log));
+    let disk = volume(8 * MIB);
+    let mut member = apply_all(&disk, &log);
+    store_until(&mut member, |member| member.shared.store.disk.file_is_full());
+    let storage = &member.shared.store.storage;
+    let (stored, records) = (storage.applied(), storage.view().counts().records);
+    store_until(&mut member, |member| {
+        member.shared.store.storage.view().counts().records < records
+    });
+    assert!(stored.index < member.applied() && member.shared.reader.memory_bytes() > 0);
+    disk.restart(Loss::Unsynced);
+    assert_eq!(outcome(start(&disk)), expected);
+}

@@ -1,0 +1,247 @@
+//! Maintenance.Defragment: copies the store's file while the member serves.
+//!
+//! ```text
+//! Defragment ──> thread: step, rest, step, rest ... ──> finish (commits of the flusher wait) ──> answer
+//!                                                                        └─> the old file shrinks in steps
+//! ```
+//! A copy that an operator has asked for does not rest. There is one copy at a time. As in etcd, other calls wait until the copy is in use. They do not wait until the old
+//! file is removed. The work goes on if the client disconnects. If the member stops, it is given up, and the next start
+//! removes the incomplete copy.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_failpoints::{Failpoint, hit};
+use etched_storage::Retired;
+use tokio::sync::oneshot;
+
+use crate::lifecycle::{Impairment, Transition};
+use crate::raft::state::handle::RaftHandle;
+use crate::state::background::Pace;
+use crate::state::gate::Gate;
+use crate::state::member::MemberState;
+use crate::store::state::Store;
+
+/// Bytes of records that are copied in one step. A step takes some milliseconds.
+const STEP_BYTES: usize = 1 << 20;
+/// Limits the steps that are followed by a pause, in multiples of the steps for the size of the file at the beginning.
+/// Without this limit, a copy with pauses might never end under a load that writes as fast as it copies. The limit is
+/// generous, because steps count records without compression.
+const RESTED_PARTS: u64 = 6;
+
+/// Bytes by which the replaced file shrinks in one step. A step keeps the disk busy for a few milliseconds.
+const SHRINK_BYTES: u64 = 8 << 20;
+/// The longest wait for readers of the replaced file. After that, the system frees the whole file at once when its last
+/// reader is done.
+const READERS_MAX: Duration = Duration::from_secs(10);
+/// Time between two checks for readers.
+const READERS_PAUSE: Duration = Duration::from_millis(20);
+
+/// With this gate, the health service reports NOT_SERVING during the copy, so that clients use another member. etched
+/// still answers requests, because they need not wait here.
+const STOP_SERVING: Gate = Gate::StopGRPCServiceOnDefrag;
+
+/// Why the file was not defragmented. It is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The store's file cannot be read or written.
+    #[error(transparent)]
+    Storage(#[from] etched_storage::Error),
+    /// The system cannot start a thread.
+    #[error(transparent)]
+    Thread(#[from] io::Error),
+    /// The member ends.
+    #[error("the server is stopping")]
+    Stopped,
+}
+
+/// Defragments the store's file.
+///
+/// # Errors
+/// [`Error`].
+pub async fn run(shared: Arc<MemberState>) -> Result<(), Error> {
+    defragment(shared, true).await
+}
+
+/// As [`run`], when no operator has asked for it. The copy pauses for requests, and clients are not sent to other members.
+pub(crate) async fn run_unasked(shared: Arc<MemberState>) -> Result<(), Error> {
+    defragment(shared, false).await
+}
+
+async fn defragment(shared: Arc<MemberState>, is_asked: bool) -> Result<(), Error> {
+    let turn = Arc::clone(shared.store.flush.defragmenting()).lock_owned().await;
+    let (done, wait) = oneshot::channel();
+    let member = Arc::clone(&shared);
+    let work = move || {
+        let (result, old) = match copy(&member, is_asked) {
+            Ok(old) => (Ok(()), Some(old)),
+            Err(error) => (Err(error), None),
+        };
+        // The copy is in use, so the next call can begin.
+        drop(turn);
+        // The client may be gone.
+        let _ = done.send(result);
+        if let Some(old) = old {
+            shrink(&member.raft, &member.store, old);
+        }
+    };
+    shared.lifecycle.threads.spawn("defragment", work)?;
+    wait.await.map_err(|_| Error::Stopped)?
+}
+
+fn copy(shared: &MemberState, is_asked: bool) -> Result<Retired, Error> {
+    let stops_serving = is_asked && shared.config.has(STOP_SERVING);
+    let started = Instant::now();
+    tracing::info!("starting to defragment");
+    shared.metrics.defrag_inflight.set(1.0);
+    if stops_serving {
+        tracing::warn!(
+            service = "",
+            status = "NOT_SERVING",
+            reason = "defrag is active",
+            "grpc service status changed"
+        );
+        shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, true));
+    }
+    let result = copy_in_steps(&shared.raft, &shared.store, is_asked);
+    if stops_serving {
+        tracing::info!(service = "", status = "SERVING", "grpc service status changed");
+        shared.lifecycle.advance(Transition::Set(Impairment::Defragmenting, false));
+    }
+    shared.metrics.defrag_inflight.set(0.0);
+    shared.metrics.defrag.observe(started.elapsed().as_secs_f64());
+    let old = result?;
+    shared.store.measure_file();
+    tracing::info!(took = ?started.elapsed(), "finished defragmenting directory");
+    Ok(old)
+}
+
+fn copy_in_steps(raft: &RaftHandle, store: &Store, is_asked: bool) -> Result<Retired, Error> {
+    let mut copy = store.storage.begin_defragment()?;
+    hit(Failpoint::DefragBeforeCopy);
+    let live_bytes = store.storage.sizes()?.live_bytes;
+    let mut rested = RESTED_PARTS * live_bytes.div_ceil(STEP_BYTES as u64);
+    let mut pace = Pace::new(&raft.status);
+    let mut is_busy = false;
+    while match (is_asked, is_busy) {
+        (true, _) => copy.step_quickly()?,
+        (false, true) => copy.step_during_writes(STEP_BYTES)?,
+        (false, false) => copy.step(STEP_BYTES)?,
+    } {
+        if store.flush.is_stopping() {
+            return Err(Error::Stopped);
+        }
+        let rest = pace.rest(&raft.status);
+        is_busy = !is_asked && !rest.is_zero() && rested > 0;
+        if is_busy {
+            rested -= 1;
+            std::thread::sleep(rest);
+        }
+        pace.begin_slice();
+    }
+    Ok(copy.finish(|| store.sync_commit(store.storage.applied().index))?)
+}
+
+/// Shrinks the replaced file step by step, with pauses, and frees it. Waits for its readers, but not for long. If
+/// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
+fn shrink(raft: &RaftHandle, store: &Store, mut old: Retired) {
+    let Some(_turn) = store.flush.shrinking().try_lock() else { return };
+    let deadline = Instant::now() + READERS_MAX;
+    let mut pace = Pace::new(&raft.status);
+    while old.shrink(SHRINK_BYTES) {
+        if store.flush.is_stopping() || (old.is_read() && Instant::now() > deadline) {
+            return;
+        }
+        let rest = if old.is_read() { READERS_PAUSE } else { pace.rest(&raft.status) };
+        std::thread::sleep(rest);
+        pace.begin_slice();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_sim::{Loss, SimDisk, SimMedium};
+    use etched_storage::{Applied, Commit, Durability, Options, Storage, Table};
+    use etched_wal::disk::Disk as _;
+
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn a_second_call_waits_for_the_copy_and_not_for_the_space_of_the_old_file() {
+        let booted = testing::start_as(&SimDisk::new(), testing::config()).expect("a fresh member");
+        testing::with_member(booted, async |shared, _| {
+            let reader = shared.store.storage.view();
+            for _ in 0..3 {
+                run(Arc::clone(&shared)).await.expect("there is room");
+                // The system frees nothing of the file while this reader exists.
+                assert!(shared.store.flush.defragmenting().try_lock().is_ok());
+            }
+            drop(reader);
+        });
+    }
+
+    fn store(disk: &SimDisk) -> Storage {
+        let options = Options { cache_bytes: 1 << 20, ..Options::default() };
+        let opened = Storage::open_on(Arc::new(SimMedium::new(disk)), options);
+        opened.unwrap_or_else(|error| panic!("{error}")).0
+    }
+
+    fn commit(index: u64, rows: u64) -> Commit {
+        let value = bytes::Bytes::from(vec![index as u8; 300]);
+        let row = |row: u64| (Table::Lease, row.to_be_bytes().to_vec().into(), Some(value.clone()));
+        let rows = (0..rows).map(row).collect();
+        Commit { applied: Applied { index, term: 1 }, rows, ..Commit::default() }
+    }
+
+    /// Makes a copy with a second commit in between, and frees the old file.
+    fn defragment(storage: &Storage, second: &Commit) -> etched_storage::Result<()> {
+        let mut copy = storage.begin_defragment()?;
+        while copy.step(STEP_BYTES)? {}
+        storage.commit(second, Durability::Buffered)?;
+        let mut old = copy.finish(|| true)?;
+        assert!(!old.is_read());
+        while old.shrink(300_000) {}
+        Ok(())
+    }
+
+    /// etcd issue 14685.
+    #[test]
+    fn a_crash_at_any_step_of_a_defragmentation_leaves_the_old_file_or_the_new_one() {
+        for loss in [Loss::Process, Loss::Unsynced, Loss::Torn(1), Loss::Torn(2)] {
+            for crash_at in 0.. {
+                let disk = SimDisk::new();
+                disk.create_dir("/data/member/snap".as_ref()).expect("a working disk");
+                let storage = store(&disk);
+                storage.commit(&commit(1, 100), Durability::Checkpoint).expect("a working disk");
+                disk.crash_after(crash_at);
+                let done = defragment(&storage, &commit(2, 3));
+                let crashed = disk.has_crashed();
+                drop(storage);
+                disk.restart(loss);
+                let case = format!("crash after {crash_at}, {loss:?}");
+                let storage = store(&disk);
+                let applied = storage.applied().index;
+                assert!(applied == 2 || (applied == 1 && done.is_err()), "{case}: at {applied}");
+                let rows =
+                    storage.rows(Table::Lease).unwrap_or_else(|error| panic!("{case}: {error}"));
+                let changed = rows.iter().filter(|(_, value)| value[0] == 2).count();
+                assert_eq!(
+                    (rows.len(), changed),
+                    (100, if applied == 2 { 3 } else { 0 }),
+                    "{case}"
+                );
+                assert_eq!(
+                    disk.list("/data/member/snap".as_ref()).expect("a folder"),
+                    ["db"],
+                    "{case}"
+                );
+                if !crashed {
+                    assert!(crash_at > 20, "only {crash_at} steps");
+                    break;
+                }
+            }
+        }
+    }
+}

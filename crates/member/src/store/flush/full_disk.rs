@@ -1,0 +1,163 @@
+//! What the flusher does when the disk has no space for the store's file. `raft/log.rs` has the same for the log.
+//!
+//! ```text
+//! a step finds no space ──> free_space: removals and checkpoints alone ──> the step again
+//!   └── again ──> new data is refused, by alarm NOSPACE; the step leaves less space free
+//!         └── again ──> deletions are refused too, see `deletions`; it leaves still less
+//!               └── again ──> pause, until the operator makes space
+//! look_for_space ──> there is space: deletions are taken again, and new data when the alarm is disarmed
+//! ```
+//! All entries of the log must still fit into the file. Otherwise the log could never be shortened. So each kind of
+//! change is refused while there is still space for the changes that were accepted before. Compactions are always
+//! accepted, because they make space.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use etched_storage::{Durability, Error as StorageError, Margin};
+
+use super::{Flusher, space};
+use crate::state::clock;
+use crate::store::state::disk_state::FileState;
+use crate::store::state::flush_queue::Step;
+
+/// Time between two checks whether there is space again.
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
+/// So many checkpoints in a row can free space, see [`Flusher::idle_checkpoints`].
+const USEFUL_CHECKPOINTS: u32 = 2;
+/// Deletions are accepted again when there is space for so many bytes of tombstones.
+const TOMBSTONES_BYTES: u64 = 1 << 20;
+
+impl Flusher {
+    /// Whether new records found no space in the file, and the alarm for that is not disarmed yet. Only this thread
+    /// changes that.
+    pub(super) fn was_full(&self) -> bool {
+        self.shared.store.disk.file() != FileState::Writable
+    }
+
+    /// Whether there is no space for new records now.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.shared.store.disk.file_is_full()
+    }
+
+    /// The space that a commit of `step` must leave free.
+    pub(super) fn margin(&self, step: &Step) -> Margin {
+        let is_short = self.lacks_space() || self.shared.has_nospace_alarm();
+        // Removals, or a compaction.
+        let makes_space = step.since.is_none() || is_short && step.commit.records.is_empty();
+        if makes_space {
+            Margin::None
+        } else if !is_short {
+            Margin::Data
+        } else if self.shared.store.disk.file() == FileState::UsedUp {
+            Margin::LastDeletions
+        } else {
+            Margin::Deletions
+        }
+    }
+
+    /// Called when there was no space for a step. Makes space, or refuses further changes. After
+    /// that, the step is tried again.
+    pub(super) fn make_space(&mut self, error: &StorageError) -> Result<(), StorageError> {
+        if self.free_space()? {
+            return Ok(());
+        }
+        match self.shared.store.disk.commit_refused() {
+            FileState::Writable | FileState::Recovered => tracing::warn!(
+                error = %error,
+                "what-to-do" = "make room on the disk of the data directory",
+                "the disk is full; raising alarm NOSPACE, unless the other members can go on"
+            ),
+            FileState::Full => {
+                tracing::warn!(
+                    "the disk has no room for deletions either; only compactions are taken"
+                );
+            }
+            FileState::UsedUp => self.paused_until = Some(clock::now() + PAUSE),
+        }
+        self.shared.report_full_disk();
+        Ok(())
+    }
+
+    /// Removes records that earlier steps made unnecessary, and makes checkpoints until they free nothing more. Returns
+    /// whether anything was freed.
+    fn free_space(&mut self) -> Result<bool, StorageError> {
+        self.shared.store.flush.take_dropped(&mut self.removals);
+        let mut gave = false;
+        while self.removals.has_next() || self.idle_checkpoints < USEFUL_CHECKPOINTS {
+            let mut step = Step::default();
+            self.take_slice(&mut step.commit);
+            self.unsynced_since.get_or_insert_with(clock::now);
+            match self.commit(step, Durability::Checkpoint) {
+                Ok(true) if !self.shared.store.flush.is_stopping() => gave = true,
+                Err(error) if !error.is_no_space() => return Err(error),
+                // The next commit finds out that the raft thread is gone.
+                _ => break,
+            }
+        }
+        // This gives free pages back to the volume, where the log can use them too.
+        self.shared.store.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
+        self.shared.store.measure_file();
+        if let Some(log) = self.shared.store.log() {
+            log.free_space();
+        }
+        self.share_with_log()?;
+        Ok(gave)
+    }
+
+    /// Gives a full log some of the space that the store owns.
+    pub(super) fn share_with_log(&self) -> Result<(), StorageError> {
+        let store = &self.shared.store;
+        // Each search for free pages reads much, so this waits for the last removal.
+        if store.disk.log_is_full()
+            && !self.removals.has_next()
+            && store.storage.release_for_log()?
+        {
+            store.log().inspect(|log| log.free_space());
+        }
+        Ok(())
+    }
+
+    /// Tells the raft thread how many tombstones fit into the file.
+    pub(crate) fn measure_deletion_space(&self) -> Result<(), StorageError> {
+        let space = self
+            .shared
+            .store
+            .storage
+            .spare_bytes(self.shared.store.lease_reserve(), Margin::Deletions)?;
+        let space = space.saturating_sub(etched_storage::COMMIT_BYTES);
+        self.shared.raft.status.deletion_space.store(space, Relaxed);
+        Ok(())
+    }
+
+    /// After the disk was full: checks whether there is space for deletions and for new records again, when no records
+    /// are left to remove. Until there is space, the alarm is raised again each time it is disarmed.
+    pub(super) fn look_for_space(&mut self) -> Result<(), StorageError> {
+        // A client that waits for a physical compaction expects the freed space after it.
+        let is_awaited = self.removals.is_due();
+        let is_due = self.next_look <= clock::now() || is_awaited;
+        let log_is_full = is_awaited && self.shared.store.disk.log_is_full();
+        if !(self.was_full() || log_is_full) || self.removals.has_next() || !is_due {
+            return Ok(());
+        }
+        if self.lacks_space() || is_awaited {
+            self.free_space()?;
+        }
+        if !self.was_full() {
+            return Ok(());
+        }
+        let (storage, disk) = (&self.shared.store.storage, &self.shared.store.disk);
+        let needed = space::NEW_RECORDS_BYTES + self.shared.store.lease_reserve();
+        disk.records_measured(storage.has_space_for(needed, Margin::Data)?);
+        if storage.has_space_for(TOMBSTONES_BYTES, Margin::Deletions)? {
+            disk.tombstones_fit();
+        }
+        if self.lacks_space() {
+            self.shared.report_full_disk();
+        } else if !self.shared.has_nospace_alarm() {
+            disk.alarm_ended();
+        }
+        self.next_look = clock::now() + PAUSE;
+        Ok(())
+    }
+}

@@ -1,0 +1,348 @@
+//! The flusher thread writes applied changes to the store's file in large commits. After a checkpoint, the log can
+//! remove old files.
+//!
+//! ```text
+//! apply ── changes of each batch ──> FlushQueue ── a step ──> flusher thread ──> Storage::commit
+//!                                                              │ visible: Event::Flushed
+//!                                                              └ durable: the log removes old files
+//! ```
+//! Invariants:
+//! 1. A commit has all changes between two applied indexes, in log order.
+//! 2. Before a checkpoint at index A is durable, the log holds a synced commit index >= A.
+//! 3. The log is shortened only below a durable checkpoint.
+//! 4. The file loses a compacted record only when it has the newer records and the row of the compaction. The last
+//!    commit before a stop may do both.
+//!
+//! When the disk is full, see `full_disk`.
+
+#[cfg(test)]
+mod catch_up_tests;
+pub mod defragment;
+pub mod deletions;
+mod failpoints;
+mod full_disk;
+mod space;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use etched_proto::raftpb::ConfState;
+use etched_storage::{Applied, Commit, Durability, Error as StorageError};
+use etched_wal::SnapshotMark;
+
+use crate::raft::state::event::Event;
+use crate::state::background::Pace;
+use crate::state::clock;
+use crate::state::member::MemberState;
+use crate::store::state::flush_queue::{Step, tell};
+use crate::store::state::removals;
+use crate::store::state::removals::Removals;
+
+/// A checkpoint is due after so many removed records. Until then their space cannot be used again.
+const CHECKPOINT_REMOVED: usize = 100_000;
+/// It is also due when the removed records had this part of the store's bytes, and at least [`REMOVED_BYTES_MIN`].
+const REMOVED_PART: u64 = 128;
+const REMOVED_BYTES_MIN: u64 = 1 << 20;
+/// A checkpoint is due so long after the first change, so that a server without load restarts quickly.
+const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
+/// Only the pages of a checkpoint can be counted. If a count is due, the checkpoint comes after this time.
+const COUNT_DELAY: Duration = Duration::from_secs(1);
+/// Records that one commit removes on a full disk. Each may need another page until the next checkpoint.
+const FULL_DISK_SLICE: usize = removals::SLICE / 8;
+
+/// The flusher thread.
+pub struct Flusher {
+    shared: Arc<MemberState>,
+    applied: Applied,
+    conf_state: Option<ConfState>,
+    /// Bytes that the log had at the last checkpoint.
+    checkpoint_log_bytes: u64,
+    log_bytes: u64,
+    removals: Removals,
+    /// When the next slice of records may be removed.
+    next_removal: Instant,
+    /// Records removed since the last checkpoint.
+    removed: usize,
+    /// The last checkpoint had many removals. Their pages are free only after one more.
+    frees_pages: bool,
+    /// When the first change after the last checkpoint was committed.
+    unsynced_since: Option<Instant>,
+    /// Checkpoints since the last commit that changed something. The first one gives back old files of the log, the
+    /// second one the pages of removed records.
+    idle_checkpoints: u32,
+    /// On a full disk, the time of the next check for space.
+    next_look: Instant,
+    /// After a step that found no space at all, the time of the next attempt.
+    paused_until: Option<Instant>,
+    /// The last commit has left writes in memory, because they found no space.
+    has_backlog: bool,
+}
+
+impl Flusher {
+    /// Makes the flusher of a store that is at `applied`.
+    pub fn new(shared: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
+        shared.raft.status.stored.store(applied.index, Ordering::Release);
+        shared.store.flush.compaction_stored(shared.reader.compact_revision());
+        let flusher = Self {
+            shared,
+            applied,
+            conf_state,
+            checkpoint_log_bytes: 0,
+            log_bytes: 0,
+            removals: Removals::default(),
+            next_removal: clock::now(),
+            removed: 0,
+            frees_pages: false,
+            unsynced_since: None,
+            idle_checkpoints: 0,
+            next_look: clock::now(),
+            paused_until: None,
+            has_backlog: false,
+        };
+        flusher.limit_waiting_bytes();
+        flusher
+    }
+
+    /// Limits the records that wait for the file to those that will fit. Returns the free bytes of the disk.
+    fn limit_waiting_bytes(&self) -> u64 {
+        let reserve = deletions::lease_reserve(&self.shared.leases.lessor.lock());
+        self.shared.store.set_lease_reserve(reserve);
+        let left = space::available_bytes(&self.shared);
+        let for_data = left.saturating_sub(reserve);
+        self.shared.store.flush.set_fitting_bytes(space::waiting_bytes_max(for_data));
+        left
+    }
+
+    /// Runs until [`MemberState::stop_flusher`], and ends with a checkpoint.
+    ///
+    /// # Errors
+    /// The store's file failed: the process must stop. The log still holds everything.
+    pub fn run(mut self) -> Result<(), StorageError> {
+        let result = self.write_until_stopped();
+        self.shared.store.flush.end();
+        result
+    }
+
+    fn write_until_stopped(&mut self) -> Result<(), StorageError> {
+        self.shared.store.count_pages()?;
+        self.measure_deletion_space()?;
+        while self.write_next_step(None)? {
+            if self.paused_until.take().is_some() {
+                self.shared.store.flush.pause(full_disk::PAUSE);
+            }
+        }
+        // A save of the key index may have made commits after the last checkpoint. The file would not be closed then.
+        let storage = &self.shared.store.storage;
+        match storage
+            .index_writer()
+            .checkpoint(|| self.shared.store.sync_commit(storage.applied().index))
+        {
+            Err(StorageError::NoSpace { usable: true, .. }) => Ok(()),
+            done => done,
+        }
+    }
+
+    fn checkpoint_at(&self) -> Option<Instant> {
+        let is_soon = self.has_backlog || self.shared.store.storage.uncounted_bytes() > 0;
+        Some(self.unsynced_since? + if is_soon { COUNT_DELAY } else { CHECKPOINT_DELAY })
+    }
+
+    /// The time at which there is work even without new changes.
+    fn next_deadline(&self) -> Option<Instant> {
+        let removal_at = self.removals.is_due().then_some(self.next_removal);
+        let watches_space =
+            self.was_full() || self.shared.store.lease_reserve() > deletions::FEW_TOMBSTONES_BYTES;
+        let look_at = (watches_space && !self.removals.has_next()).then_some(self.next_look);
+        [self.checkpoint_at(), removal_at, look_at].into_iter().flatten().min()
+    }
+
+    /// Whether [`Self::run`] would write a step now.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn has_work(&mut self) -> bool {
+        self.paused_until.take_if(|until| *until <= clock::now());
+        self.paused_until.is_none() && self.shared.store.flush.is_due(self.next_deadline())
+    }
+
+    /// Waits until a commit is due, or until `at_most`. Then writes the oldest waiting step. Returns false after the
+    /// last step.
+    pub fn write_next_step(&mut self, at_most: Option<Instant>) -> Result<bool, StorageError> {
+        let wake_at = [self.next_deadline(), at_most].into_iter().flatten().min();
+        let (mut step, is_last) = self.shared.store.flush.next(wake_at);
+        self.take_removals(&mut step, is_last);
+        let logged = step.log_bytes.max(self.log_bytes);
+        let left = self.limit_waiting_bytes();
+        let due = logged.saturating_sub(self.checkpoint_log_bytes)
+            >= space::checkpoint_log_bytes(&self.shared.config, left)
+            || self.has_removed_much()
+            || self.frees_pages
+            || self.checkpoint_at().is_some_and(|at| at <= clock::now())
+            || self.lacks_space();
+        let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
+        let going_on = match self.commit(step, durability) {
+            // The next start applies the log again.
+            Err(StorageError::NoSpace { usable: true, .. })
+                if self.shared.store.flush.is_stopping() =>
+            {
+                false
+            }
+            Err(error @ StorageError::NoSpace { usable: true, .. }) => {
+                self.make_space(&error)?;
+                if self.removals.is_due() {
+                    // `make_space` may have removed the last records of a compaction. Its client is answered below.
+                    self.look_for_space()?;
+                }
+                true
+            }
+            done => {
+                let going_on = done? && !is_last;
+                if going_on {
+                    self.look_for_space()?;
+                }
+                going_on
+            }
+        };
+        if going_on {
+            self.shared.store.count_pages()?;
+            self.share_with_log()?;
+            self.measure_deletion_space()?;
+            if !self.was_full() {
+                self.next_look = clock::now() + full_disk::PAUSE;
+            }
+        }
+        // After `deletion_space`, because the raft thread stops counting the deletions up to this index.
+        self.shared.raft.status.stored.store(self.applied.index, Ordering::Release);
+        self.answer_removed();
+        Ok(going_on)
+    }
+
+    /// Whether the records that were removed since the last checkpoint are worth a checkpoint. Without one, the file
+    /// would grow instead of using their pages.
+    fn has_removed_much(&self) -> bool {
+        if self.removed == 0 {
+            return false;
+        }
+        let live_bytes = self.shared.store.file_sizes.measured().live_bytes;
+        let mean = live_bytes / self.shared.store.storage.view().counts().records.max(1);
+        let bytes = mean.saturating_mul(self.removed as u64);
+        self.removed >= CHECKPOINT_REMOVED
+            || bytes >= REMOVED_BYTES_MIN.max(live_bytes / REMOVED_PART)
+    }
+
+    /// Writes the oldest waiting step on this thread.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn commit_waiting(&mut self) -> Result<bool, StorageError> {
+        let (step, _) = self.shared.store.flush.next(Some(clock::now()));
+        self.commit(step, Durability::Buffered)
+    }
+
+    /// Puts the next slice of removals into the commit, if it is time for one.
+    fn take_removals(&mut self, step: &mut Step, is_last: bool) {
+        // At a stop, the remaining records are left for the next start, which continues the compaction.
+        let due = match is_last {
+            true => {
+                self.removals.add(std::mem::take(&mut step.dropped));
+                self.removals.fits_one_slice()
+            }
+            false => self.next_removal <= clock::now() || self.shared.store.flush.is_behind(),
+        };
+        if due {
+            self.take_slice(&mut step.commit);
+        }
+    }
+
+    fn take_slice(&mut self, commit: &mut Commit) {
+        // A member that catches up must remove records as fast as it adds them.
+        let added = if self.shared.store.flush.is_behind() { commit.records.len() } else { 0 };
+        let most = if self.lacks_space() { FULL_DISK_SLICE } else { removals::SLICE + added };
+        commit.removed = self.removals.take(most, &mut commit.rows);
+    }
+
+    /// Writes a step. Returns false if the raft thread has ended. Then the flusher ends too, and the next start applies
+    /// the log again.
+    fn commit(&mut self, mut step: Step, durability: Durability) -> Result<bool, StorageError> {
+        if step.since.is_none() {
+            step.commit.applied = self.applied;
+            step.log_bytes = self.log_bytes;
+        }
+        let removes = !step.commit.removed.is_empty() || !step.commit.rows.is_empty();
+        let nothing_new = step.since.is_none() && !removes;
+        if nothing_new && (durability == Durability::Buffered || self.unsynced_since.is_none()) {
+            tell(step.committed);
+            return Ok(true);
+        }
+        // For invariant 2. If the raft thread has ended, the next start applies the log again.
+        if durability == Durability::Checkpoint
+            && !self.shared.store.sync_commit(step.commit.applied.index)
+        {
+            return Ok(false);
+        }
+        assert!(step.commit.applied.index >= self.applied.index, "steps are written in order");
+        step.commit.margin = self.margin(&step);
+        step.commit.reserved_bytes = self.shared.store.lease_reserve();
+        let (started, mut pace) = (clock::now(), Pace::new(&self.shared.raft.status));
+        failpoints::before(&step.commit);
+        if let Err(error) = self.shared.store.storage.commit(&step.commit, durability) {
+            let Commit { removed, rows, .. } = &mut step.commit;
+            self.removals.put_back(removed, rows);
+            self.shared.store.flush.put_back(step);
+            return Err(error);
+        }
+        failpoints::after(&step.commit);
+        self.shared.metrics.backend_commit.observe(clock::since(started).as_secs_f64());
+        if !step.commit.removed.is_empty() {
+            self.next_removal = clock::now() + pace.rest(&self.shared.raft.status);
+        }
+        // For invariant 3.
+        self.has_backlog = self.shared.store.storage.has_backlog();
+        self.committed(step, if self.has_backlog { Durability::Buffered } else { durability });
+        Ok(true)
+    }
+
+    fn committed(&mut self, step: Step, durability: Durability) {
+        let Step { commit, dropped, committed, log_bytes, since, .. } = step;
+        let is_idle = since.is_none() && commit.removed.is_empty() && commit.rows.is_empty();
+        self.idle_checkpoints = if is_idle { self.idle_checkpoints + 1 } else { 0 };
+        self.removals.add(dropped);
+        if let Some(revision) = removals::compaction_in(&commit.rows) {
+            self.shared.store.flush.compaction_stored(revision);
+        }
+        self.applied = commit.applied;
+        self.log_bytes = log_bytes;
+        self.removed += commit.removed.len();
+        self.conf_state = commit.conf_state.or(self.conf_state.take());
+        self.shared.store.measure_file();
+        // Whoever sees that the removals are done must also see the size after them.
+        self.shared.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
+        tell(committed);
+        if let Some((revision, _)) = commit.records.last() {
+            self.shared.raft.inbox.push(Event::Flushed(*revision));
+        }
+        if durability == Durability::Buffered {
+            self.unsynced_since.get_or_insert_with(clock::now);
+            return;
+        }
+        self.unsynced_since = None;
+        self.frees_pages = self.has_removed_much();
+        self.removed = 0;
+        self.checkpoint_log_bytes = self.log_bytes;
+        let mark = SnapshotMark {
+            index: self.applied.index,
+            term: self.applied.term,
+            conf_state: self.conf_state.clone(),
+        };
+        if let Some(log) = self.shared.store.log() {
+            log.checkpointed(&mark);
+        }
+    }
+
+    /// Answers physical compactions whose old records are all removed from the file.
+    fn answer_removed(&mut self) {
+        let waiters = self.removals.take_waiters();
+        if !waiters.is_empty() {
+            self.shared.raft.inbox.push(Event::RecordsRemoved(waiters));
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Tests of a store's file on a disk with little space, step by step.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use etched_apply::error::Error;
+use etched_apply::raft_request::Field;
+use etched_proto::etcdserverpb as pb;
+use etched_sim::{Loss, SimDisk};
+
+use crate::raft::stepped::SteppedMember;
+use crate::state::config::Config;
+use crate::state::member::MemberState;
+use crate::store::state::disk_state::FileState;
+use crate::testing;
+
+/// Keys of one request.
+const KEYS: usize = 20_000;
+/// On a large volume, deletions leave 8 MiB free, and the last ones leave half of it. Each commit of removals needs one
+/// MiB.
+const SPACE_FOR_REMOVALS: u64 = 5 << 20;
+
+fn start(disk: &SimDisk) -> SteppedMember<SimDisk> {
+    let config =
+        Config { commit_bytes: 1 << 20, compaction_batch: usize::MAX, ..testing::config() };
+    let booted = testing::start_as(disk, config).expect("a whole disk");
+    SteppedMember::new(booted).expect("a working disk")
+}
+
+fn put_many(member: &mut SteppedMember<SimDisk>, length: usize) {
+    let put = |number| {
+        let (key, value) = (format!("many/{number:020}").into(), vec![b'v'; length].into());
+        let put = pb::PutRequest { key, value, ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    };
+    let txn = pb::TxnRequest { success: (0..KEYS).map(put).collect(), ..Default::default() };
+    member.propose(Field::Txn, &txn).expect("a working disk");
+}
+
+fn all() -> pb::DeleteRangeRequest {
+    let (key, range_end) = ("many/".into(), "many0".into());
+    pb::DeleteRangeRequest { key, range_end, ..Default::default() }
+}
+
+fn compact(member: &mut SteppedMember<SimDisk>) {
+    let revision = member.shared.reader.current_revision();
+    let request = pb::CompactionRequest { revision, ..Default::default() };
+    member.propose(Field::Compaction, &request).expect("a working disk");
+    while member.is_sweeping() {
+        member.sweep().expect("a working disk");
+    }
+}
+
+fn removing(shared: &MemberState) -> usize {
+    shared.store.flush.removing.load(Ordering::Relaxed)
+}
+
+#[test]
+fn what_a_compaction_dropped_leaves_the_file_while_a_later_change_finds_no_space() {
+    let disk = SimDisk::new();
+    let mut member = start(&disk);
+    put_many(&mut member, 1);
+    put_many(&mut member, 2);
+    compact(&mut member);
+    member.flush().expect("there is room");
+    let dropped = removing(&member.shared);
+    assert!(dropped > KEYS / 2, "all but one slice is there still");
+    member.propose(Field::DeleteRange, &all()).expect("a working disk");
+    disk.set_left_for_store(Some(SPACE_FOR_REMOVALS));
+    member.flush().expect("the flusher waits");
+    assert_eq!(removing(&member.shared), 0);
+    let shared = Arc::clone(&member.shared);
+    assert!(shared.reader.memory_bytes() > 0, "the tombstones have no room");
+    disk.set_left_for_store(None);
+    member.flush().expect("there is room");
+    assert_eq!(shared.reader.memory_bytes(), 0);
+    drop((member, shared));
+    disk.restart(Loss::Unsynced);
+    let again = start(&disk);
+    assert_eq!((again.shared.reader.keys(), again.shared.reader.current_revision()), (0, 4));
+}
+
+#[test]
+fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
+    let disk = SimDisk::new();
+    let mut member = start(&disk);
+    put_many(&mut member, 1);
+    // Without a leader, the member cannot raise its alarm.
+    member.shared.raft.status.leader.store(0, Ordering::Relaxed);
+    disk.set_left_for_store(Some(2 * SPACE_FOR_REMOVALS + (4 << 20)));
+    while member.shared.reader.memory_bytes() > 0 {
+        assert_ne!(member.shared.store.disk.file(), FileState::UsedUp);
+        member.flush().expect("a working disk");
+    }
+    assert_ne!(member.shared.store.disk.file(), FileState::Writable);
+    assert!(!member.shared.has_nospace_alarm());
+}
+
+#[test]
+fn space_that_comes_from_outside_is_seen_at_the_next_look() {
+    let disk = SimDisk::new();
+    let mut member = start(&disk);
+    disk.set_left_for_store(Some(0));
+    put_many(&mut member, 1);
+    let is_full = |member: &SteppedMember<SimDisk>| member.shared.disk_is_full();
+    while !is_full(&member) {
+        member.flush().expect("a working disk");
+    }
+    disk.set_left_for_store(None);
+    member.flusher().next_look = Instant::now();
+    member.flush().expect("there is room");
+    assert!(!member.shared.store.disk.file_is_full());
+}
+
+#[test]
+fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
+    use pb::alarm_request::AlarmAction;
+    let mut member = start(&SimDisk::new());
+    let alarm = |action: AlarmAction| pb::AlarmRequest {
+        action: action as i32,
+        member_id: 7,
+        alarm: pb::AlarmType::Nospace as i32,
+    };
+    member.propose(Field::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
+    let shared = Arc::clone(&member.shared);
+    // The file was full before, and its own alarm is disarmed.
+    shared.store.disk.commit_refused();
+    shared.store.disk.records_measured(true);
+    assert_eq!(shared.admit(1), Err(Error::NoSpace));
+    member.propose(Field::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
+    assert!(!shared.has_nospace_alarm());
+    assert_eq!(shared.admit(1), Ok(()));
+}
+
+#[test]
+fn a_transaction_that_only_deletes_does_not_wait_for_a_full_disk() {
+    let mut member = start(&SimDisk::new());
+    put_many(&mut member, 1);
+    let shared = Arc::clone(&member.shared);
+    shared.store.disk.commit_refused();
+    shared.store.flush.set_fitting_bytes(0);
+    let delete = pb::request_op::Request::RequestDeleteRange(all());
+    let success = vec![pb::RequestOp { request: Some(delete) }];
+    let txn = pb::TxnRequest { success, ..Default::default() };
+    member.propose(Field::Txn, &txn).expect("a working disk");
+    assert_eq!(shared.reader.keys(), 0);
+}
+
+#[test]
+fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log() {
+    let disk = SimDisk::new();
+    let mut member = start(&disk);
+    put_many(&mut member, 1);
+    member.flush().expect("there is room");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("no network");
+    let shared = Arc::clone(&member.shared);
+    let mut admit = |deletion: &pb::DeleteRangeRequest| match shared.admit_deletion(deletion)? {
+        true => {
+            let mut measured = std::pin::pin!(shared.measure_deletions(vec![deletion.clone()]));
+            let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+            assert!(runtime.block_on(first).is_pending(), "it waits for the flusher");
+            member.flush().expect("nothing waits");
+            let second = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+            assert!(runtime.block_on(second).is_pending(), "it waits for the count");
+            member.settle().expect("a working disk");
+            runtime.block_on(measured).map(drop)
+        }
+        false => Ok(()),
+    };
+    let some = pb::DeleteRangeRequest { range_end: "many/00000000000000000100".into(), ..all() };
+    assert_eq!(admit(&all()), Ok(()));
+    disk.set_left_for_store(Some(SPACE_FOR_REMOVALS));
+    assert_eq!(admit(&all()), Err(Error::NoSpace));
+    assert_eq!(admit(&some), Ok(()), "there is room for a few");
+    while shared.store.disk.commit_refused() != FileState::UsedUp {}
+    assert_eq!(admit(&some), Err(Error::NoSpace));
+}
+
+#[tokio::test(flavor = "current_thread", start_paused = true)]
+async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() {
+    let mut member = start(&SimDisk::new());
+    member.propose(Field::DeleteRange, &all()).expect("a working disk");
+    let (shared, minute) = (&member.shared, Duration::from_secs(60));
+    let status = &shared.raft.status;
+    // A flusher that has stopped answers at once.
+    shared.store.flush.stop();
+    assert_eq!(shared.commit_now().await, Err(Error::Stopped));
+    let in_batch = status.visible.fetch_add(1, Ordering::AcqRel) + 1;
+    assert_eq!(in_batch, status.applied.load(Ordering::Acquire) + 1);
+    assert!(tokio::time::timeout(minute, shared.commit_now()).await.is_err());
+}
+
+/// Puts keys and values of these lengths that do not compress, and writes them to the file.
+fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: usize) {
+    let mut rng = etched_sim::Rng::new(seed);
+    for _ in 0..50 {
+        let (key, value) = (rng.bytes(key).into(), rng.bytes(value).into());
+        member
+            .propose(Field::Put, &pb::PutRequest { key, value, ..Default::default() })
+            .expect("a working disk");
+    }
+    member.flush().expect("a full disk is no error");
+}
+
+#[test]
+fn records_that_are_in_the_file_and_still_in_memory_count_once() {
+    let mut member = start(&SimDisk::new());
+    let value = etched_sim::Rng::new(1).bytes(1_000_000).into();
+    let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
+    member.propose(Field::Put, &put).expect("a working disk");
+    let shared = Arc::clone(&member.shared);
+    let check = |when| {
+        for bytes in [shared.store.live_bytes(), shared.sizes().1] {
+            assert!((1_000_000..1_100_000).contains(&bytes), "{bytes} bytes {when}");
+        }
+    };
+    check("in memory");
+    while shared.store.storage.view().counts().records == 0 {
+        member.flusher().commit_waiting().expect("a working disk");
+    }
+    assert!(shared.reader.memory_bytes() > 0);
+    check("in both places");
+    member.settle().expect("a working disk");
+    check("in the file");
+    member.copy_store().expect("a working disk");
+    shared.store.measure_file();
+    check("in a copy");
+}
+
+#[test]
+fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
+    let disk = SimDisk::new();
+    let mut member = start(&disk);
+    disk.set_store_volume(1 << 30);
+    put_noise(&mut member, 1, 10, 1000);
+    disk.take_unseen(1 << 30);
+    put_noise(&mut member, 2, 10, 10_000);
+    assert!(member.shared.store.storage.has_backlog());
+    member.flush().expect("a full disk is no error");
+    assert!(member.shared.has_nospace_alarm());
+    disk.restart(Loss::Process);
+    assert_eq!(start(&disk).shared.reader.keys(), 100);
+}
+
+#[test]
+fn an_index_that_would_be_too_large_is_not_written() {
+    use crate::store::upkeep::index::{Job, work};
+    let mut member = start(&SimDisk::new());
+    put_noise(&mut member, 1, 8000, 8000);
+    let shared = &member.shared;
+    let mut between_steps = || assert_eq!(shared.store.storage.index_status().bytes, 0);
+    assert!(
+        !work(&shared.store, &shared.reader, Job::Save, 1000, &mut between_steps)
+            .expect("a working disk")
+    );
+}

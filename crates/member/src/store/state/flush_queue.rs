@@ -1,0 +1,500 @@
+//! The queue of changes for the store's file, divided into steps of limited size.
+//!
+//! ```text
+//! push ──> open step ──full──> full steps, oldest first ──> next: one step, one commit
+//!                                        ^── put_back: the one that could not be written
+//! ```
+//! Invariants:
+//! 1. A step has all changes between two applied indexes, in log order. The next step begins where it ends.
+//! 2. Steps are written in that order. A step that was put back comes first again.
+//!
+//! So when a step is written, the file has all earlier changes, and a commit need not look at other steps.
+//!
+//! A member that catches up applies entries long before its file has them. The leader had space for some of them only
+//! after a compaction. So on a disk with little space, a step ends with each compaction, and the sweep goes only as far as
+//! the compactions that the file has. Then its removals can overtake a step that does not fit.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etched_mvcc::Flushed;
+use etched_storage::{Commit, Table};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::sync::oneshot;
+
+use crate::raft::state::event::Waiter;
+use crate::state::clock;
+use crate::store::state::removals::{self, Batch, Removals, append};
+
+/// Most bytes of records that are in memory and in the log, but not in the file yet. Above it, proposals with new data
+/// wait for the flusher. On a disk with little space the limit is lower.
+pub const MEMORY_TABLE_BYTES_MAX: usize = 64 << 20;
+/// How long a change may wait for others before it is written.
+const COMMIT_DELAY: Duration = Duration::from_secs(2);
+/// A step has at most so many times the bytes that make a commit due. Steps get that large only when the disk is slow.
+const STEP_COMMITS: usize = 8;
+/// A step has at most this part of the bytes that may wait for a disk with little space. The log frees the space of a step
+/// only after its commit, so small steps may fit one after the other when a large one would not.
+const STEP_PART: usize = 4;
+/// If the new value of a row has so many bytes, an older waiting value of the same row is dropped.
+const LARGE_ROW: usize = 4096;
+
+/// The new value of a row. None deletes the row.
+type RowChange = (Table, Bytes, Option<Bytes>);
+
+/// Changes that are not in the store's file yet.
+#[derive(Debug)]
+pub struct FlushQueue {
+    /// A commit is due when so many bytes of records wait.
+    commit_bytes: usize,
+    state: Mutex<State>,
+    changed: Condvar,
+    /// Removed records that are still in the file.
+    pub(crate) removing: AtomicUsize,
+    /// Whether a compaction will drop further records. Apply sets this.
+    pub(crate) sweeping: AtomicBool,
+    /// Bytes of waiting records that the disk surely has space for.
+    fitting_bytes: AtomicUsize,
+    /// [`Self::waiting_bytes_max`] on a disk with much free space.
+    memory_bytes_max: AtomicUsize,
+    /// Locked during a defragmentation. There is one at a time.
+    defragmenting: Arc<tokio::sync::Mutex<()>>,
+    /// Locked during a deletion of many keys, see `deletions`. There is one at a time.
+    deleting: Arc<tokio::sync::Mutex<()>>,
+    /// Locked by the thread that frees a replaced file.
+    shrinking: Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Complete steps.
+    full: VecDeque<Step>,
+    /// The step that gets new changes.
+    open: Step,
+    /// Records that are in the file now, so that their memory can be freed.
+    freed: Vec<Flushed>,
+    /// The revision of the last compaction that the file has.
+    stored_compaction: i64,
+    /// The revision of the last compaction whose sweep may have begun.
+    swept_compaction: Option<i64>,
+    stop: bool,
+}
+
+impl State {
+    fn close_step(&mut self) {
+        self.full.push_back(std::mem::take(&mut self.open));
+    }
+}
+
+/// The changes of one commit.
+#[derive(Debug, Default)]
+pub(crate) struct Step {
+    pub(crate) commit: Commit,
+    /// Bytes of its records.
+    bytes: usize,
+    /// Bytes that the log had at the newest change of `commit`.
+    pub(crate) log_bytes: u64,
+    /// Records that may be removed from the file when this step is written. Then the file has the newer records and the
+    /// row of the compaction.
+    pub(crate) dropped: Batch,
+    /// Get a message when this step is in the file.
+    pub(crate) committed: Vec<oneshot::Sender<()>>,
+    /// The step is due at once.
+    is_urgent: bool,
+    /// When the oldest change was added. None if there is no change.
+    pub(crate) since: Option<Instant>,
+}
+
+impl Step {
+    fn add(&mut self, mut new: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
+        self.dropped.add(new.removed, &mut new.rows, waiters);
+        let commit = &mut self.commit;
+        assert!(new.applied.index >= commit.applied.index, "changes come in the order of the log");
+        commit.applied = new.applied;
+        commit.conf_state = new.conf_state.or(commit.conf_state.take());
+        append(&mut commit.records, new.records);
+        add_rows(&mut commit.rows, new.rows);
+        self.bytes += bytes;
+        self.log_bytes = log_bytes;
+        self.since.get_or_insert_with(clock::now);
+    }
+
+    /// Whether the commit is due: it is large enough, or somebody waits for it.
+    const fn is_due(&self, commit_bytes: usize) -> bool {
+        self.bytes >= commit_bytes
+            || self.is_urgent
+            || self.dropped.is_awaited()
+            || !self.committed.is_empty()
+    }
+
+    /// The time at which the commit is due in any case.
+    fn deadline(&self) -> Option<Instant> {
+        self.since.map(|since| since + COMMIT_DELAY)
+    }
+}
+
+/// Tells those who waited for a step that it is in the file.
+pub(crate) fn tell(committed: Vec<oneshot::Sender<()>>) {
+    for waiter in committed {
+        // The receiver may be gone.
+        let _ = waiter.send(());
+    }
+}
+
+impl FlushQueue {
+    pub fn new(commit_bytes: usize) -> Self {
+        Self {
+            commit_bytes,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            removing: AtomicUsize::new(0),
+            sweeping: AtomicBool::new(false),
+            fitting_bytes: AtomicUsize::new(usize::MAX),
+            memory_bytes_max: AtomicUsize::new(MEMORY_TABLE_BYTES_MAX),
+            defragmenting: Arc::default(),
+            deleting: Arc::default(),
+            shrinking: Mutex::default(),
+        }
+    }
+
+    /// Adds the changes of an applied batch.
+    pub fn push(&self, step: Commit, bytes: usize, log_bytes: u64, waiters: Vec<Waiter>) {
+        self.removing.fetch_add(step.removed.len(), Ordering::Relaxed);
+        let most = self.commit_bytes.saturating_mul(STEP_COMMITS).min(self.fitting_step_bytes());
+        let ends = self.has_little_space() && removals::compaction_in(&step.rows).is_some();
+        let mut state = self.state.lock();
+        if state.open.bytes + bytes > most && state.open.since.is_some() {
+            state.close_step();
+        }
+        let is_first = state.open.since.is_none();
+        state.open.add(step, bytes, log_bytes, waiters);
+        if ends {
+            state.close_step();
+        }
+        if is_first || ends || state.open.is_due(self.commit_bytes) {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Called when the file has the compaction at `revision`.
+    pub(crate) fn compaction_stored(&self, revision: i64) {
+        self.state.lock().stored_compaction = revision;
+    }
+
+    /// Called before each slice of a sweep, with the last `applied` compaction. Returns the last one that it may sweep.
+    pub(crate) fn begin_sweep(&self, applied: i64) -> i64 {
+        let mut state = self.state.lock();
+        let limit = if self.has_little_space() { state.stored_compaction } else { applied };
+        let limit = state.swept_compaction.map_or(limit, |swept| swept.max(limit));
+        *state.swept_compaction.insert(limit)
+    }
+
+    /// Moves the dropped records of all waiting steps to `removals`, if the file has their compactions. The caller must
+    /// hold no step, because older records go first.
+    pub(crate) fn take_dropped(&self, removals: &mut Removals) {
+        let state = &mut *self.state.lock();
+        if state.swept_compaction <= Some(state.stored_compaction) {
+            for step in state.full.iter_mut().chain([&mut state.open]) {
+                removals.add(std::mem::take(&mut step.dropped));
+            }
+        }
+    }
+
+    /// Asks for a commit of all waiting changes. The receiver gets a message when they are in the file, or an error if
+    /// the flusher has ended.
+    pub fn commit_now(&self) -> oneshot::Receiver<()> {
+        let (done, wait) = oneshot::channel();
+        let mut state = self.state.lock();
+        // After a stop, the flusher may not look at the queue again, and a thread that waited for it would block the
+        // end of the member.
+        if !state.stop {
+            // Complete steps are written before it.
+            state.open.committed.push(done);
+            self.changed.notify_one();
+        }
+        wait
+    }
+
+    /// Asks for a commit of all waiting changes, and does not wait for it.
+    pub(crate) fn commit_soon(&self) {
+        let mut state = self.state.lock();
+        if state.open.since.is_some() && !std::mem::replace(&mut state.open.is_urgent, true) {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Lets the flusher free the memory of these records, because that can take long.
+    pub(crate) fn free_later(&self, records: Flushed) {
+        self.state.lock().freed.push(records);
+        self.changed.notify_one();
+    }
+
+    /// Whether so many removed records wait that the sweep has to wait too.
+    pub(crate) fn removes_enough(&self) -> bool {
+        self.removing.load(Ordering::Relaxed) >= removals::WAITING_MAX
+    }
+
+    /// Whether records that a compaction has dropped, or will drop, are still in the file.
+    pub(crate) fn is_removing(&self) -> bool {
+        self.sweeping.load(Ordering::Acquire) || self.removing.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether changes come faster than the file takes them.
+    pub(crate) fn is_behind(&self) -> bool {
+        !self.state.lock().full.is_empty()
+    }
+
+    /// Most bytes of records that are not in the file yet. All of them must fit into the file. Above it, proposals with
+    /// new data wait.
+    pub(crate) fn waiting_bytes_max(&self) -> usize {
+        self.fitting_bytes().min(self.memory_bytes_max.load(Ordering::Relaxed))
+    }
+
+    /// Bytes of waiting records that the disk surely has space for.
+    pub(crate) fn fitting_bytes(&self) -> usize {
+        self.fitting_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The limit that the free space sets for the bytes of a step.
+    pub(crate) fn fitting_step_bytes(&self) -> usize {
+        (self.fitting_bytes() / STEP_PART).max(self.commit_bytes)
+    }
+
+    /// Whether the disk limits the waiting records more than the memory does.
+    pub(crate) fn has_little_space(&self) -> bool {
+        self.fitting_bytes() < MEMORY_TABLE_BYTES_MAX
+    }
+
+    /// Lowers [`MEMORY_TABLE_BYTES_MAX`], so that a test reaches it with little data.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn limit_memory(&self, bytes: usize) {
+        self.memory_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_fitting_bytes(&self, bytes: usize) {
+        self.fitting_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The lock for defragmentations.
+    pub const fn defragmenting(&self) -> &Arc<tokio::sync::Mutex<()>> {
+        &self.defragmenting
+    }
+
+    /// The lock for deletions of many keys.
+    pub(crate) const fn deleting(&self) -> &Arc<tokio::sync::Mutex<()>> {
+        &self.deleting
+    }
+
+    /// The lock for freeing a replaced file.
+    pub(crate) const fn shrinking(&self) -> &Mutex<()> {
+        &self.shrinking
+    }
+
+    /// Whether [`Self::stop`] was called.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.state.lock().stop
+    }
+
+    /// Tells the flusher to write all waiting changes and to end. No changes may follow.
+    pub fn stop(&self) {
+        self.state.lock().stop = true;
+        self.changed.notify_one();
+    }
+
+    /// Called when the flusher has ended. Ends all waits for a commit.
+    pub(crate) fn end(&self) {
+        let mut state = self.state.lock();
+        state.stop = true;
+        state.open.committed.clear();
+        for step in &mut state.full {
+            step.committed.clear();
+        }
+    }
+
+    /// Waits until a commit is due, or until `wake_at`. Returns the oldest step, and whether it is the last one.
+    pub(crate) fn next(&self, wake_at: Option<Instant>) -> (Step, bool) {
+        let mut state = self.state.lock();
+        loop {
+            let freed = std::mem::take(&mut state.freed);
+            if !freed.is_empty() {
+                MutexGuard::unlocked(&mut state, || drop(freed));
+                continue;
+            }
+            if let Some(step) = state.full.pop_front() {
+                return (step, false);
+            }
+            let wake_at = [state.open.deadline(), wake_at].into_iter().flatten().min();
+            if state.stop
+                || state.open.is_due(self.commit_bytes)
+                || wake_at.is_some_and(|at| at <= clock::now())
+            {
+                return (std::mem::take(&mut state.open), state.stop);
+            }
+            match wake_at {
+                None => self.changed.wait(&mut state),
+                Some(deadline) => {
+                    self.changed.wait_until(&mut state, deadline);
+                }
+            }
+        }
+    }
+
+    /// Whether [`Self::next`] would return at once.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn is_due(&self, wake_at: Option<Instant>) -> bool {
+        let state = self.state.lock();
+        let mut deadlines = [state.open.deadline(), wake_at].into_iter().flatten();
+        !state.full.is_empty()
+            || state.open.is_due(self.commit_bytes)
+            || deadlines.any(|at| at <= clock::now())
+    }
+
+    /// Waits for `time`, or until [`Self::stop`] is called.
+    pub(crate) fn pause(&self, time: Duration) {
+        let (mut state, until) = (self.state.lock(), clock::now() + time);
+        while !state.stop && !self.changed.wait_until(&mut state, until).timed_out() {}
+    }
+
+    /// Puts a step back that could not be written, in front of all others.
+    pub(crate) fn put_back(&self, step: Step) {
+        // A step without changes of its own is dropped. Its removals are back in their batch already.
+        if step.since.is_some() || !step.committed.is_empty() {
+            self.state.lock().full.push_front(step);
+        }
+    }
+}
+
+/// Appends rows. A large new value replaces an older waiting value of the same row. For example, a role with thousands
+/// of permissions is stored as a whole with each new permission, and two seconds of such values could fill the memory.
+fn add_rows(to: &mut Vec<RowChange>, from: Vec<RowChange>) {
+    let is_large =
+        |(_, _, value): &RowChange| value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW);
+    if !from.iter().any(is_large) {
+        return append(to, from);
+    }
+    for row in from {
+        if is_large(&row) {
+            let older = to.iter().rposition(|(table, key, _)| (*table, key) == (row.0, &row.1));
+            older.map(|place| to.remove(place));
+        }
+        to.push(row);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etched_mvcc::{Record, Revision};
+    use etched_storage::Applied;
+
+    use super::*;
+
+    /// Whether the sender is gone.
+    fn is_left(waits: &mut oneshot::Receiver<()>) -> bool {
+        waits.try_recv() == Err(oneshot::error::TryRecvError::Closed)
+    }
+
+    #[test]
+    fn who_asks_for_a_commit_when_the_flusher_has_ended_is_not_left_waiting() {
+        let stopped = FlushQueue::new(1);
+        stopped.stop();
+        let (_, is_last) = stopped.next(None);
+        assert!(is_last);
+        assert!(is_left(&mut stopped.commit_now()));
+        let failed = FlushQueue::new(1);
+        let mut waits = failed.commit_now();
+        let (step, _) = failed.next(None);
+        failed.put_back(step);
+        assert!(!is_left(&mut waits));
+        failed.end();
+        assert!(is_left(&mut waits) && is_left(&mut failed.commit_now()));
+    }
+
+    #[test]
+    fn of_a_large_row_only_the_newest_value_waits() {
+        let queue = FlushQueue::new(1);
+        let row = |key: &'static str, length: usize| -> RowChange {
+            (Table::AuthRoles, key.into(), Some(vec![1; length].into()))
+        };
+        for length in 0..3 {
+            let rows = vec![row("large", LARGE_ROW + length), row("small", length)];
+            queue.push(Commit { rows, ..Commit::default() }, 0, 0, Vec::new());
+        }
+        let state = queue.state.lock();
+        let waiting = state.open.commit.rows.iter();
+        let large: Vec<_> = waiting.filter(|(_, key, _)| key == "large").collect();
+        assert_eq!(large, [&row("large", LARGE_ROW + 2)]);
+        assert_eq!(state.open.commit.rows.last(), Some(&row("small", 2)));
+    }
+
+    /// Adds the changes of one applied entry: a record of 3 bytes, a row and a removal.
+    fn put(queue: &FlushQueue, index: u64) {
+        let main = index as i64;
+        let record = Record { tombstone: false, bytes: Bytes::from_static(b"abc") };
+        let step = Commit {
+            applied: Applied { index, term: 2 },
+            records: vec![(Revision::start_of(main), record)],
+            removed: vec![Revision::start_of(main - 1)],
+            rows: vec![(Table::Lease, index.to_be_bytes().to_vec().into(), None)],
+            ..Commit::default()
+        };
+        queue.push(step, 3, 100 * index, Vec::new());
+    }
+
+    /// Checks that a step has all from `first` to `last` and nothing else.
+    fn check(step: &Step, first: u64, last: u64) {
+        let Commit { applied, records, rows, .. } = &step.commit;
+        assert_eq!((applied.index, step.log_bytes), (last, 100 * last));
+        let mains =
+            |of: &mut dyn Iterator<Item = &Revision>| of.map(|at| at.main).collect::<Vec<_>>();
+        let (from, to) = (first as i64, last as i64);
+        assert_eq!(mains(&mut records.iter().map(|(at, _)| at)), (from..=to).collect::<Vec<_>>());
+        assert_eq!(mains(&mut step.dropped.revisions()), (from - 1..to).collect::<Vec<_>>());
+        assert_eq!(rows.len() as u64, last - first + 1);
+    }
+
+    #[test]
+    fn what_waits_leaves_in_steps_of_bounded_size_each_whole_at_its_own_index() {
+        let queue = FlushQueue::new(2);
+        (1..=7).for_each(|index| put(&queue, index));
+        let mut asked = queue.commit_now();
+        // Five records of 3 bytes fit into eight commits of 2.
+        let (first, _) = queue.next(None);
+        check(&first, 1, 5);
+        (8..=11).for_each(|index| put(&queue, index));
+        queue.put_back(first);
+        queue.stop();
+        let (again, is_last) = queue.next(None);
+        check(&again, 1, 5);
+        assert!(!is_last && again.committed.is_empty(), "who asked later waits for more");
+        let (second, is_last) = queue.next(None);
+        check(&second, 6, 10);
+        assert!(!is_last && asked.try_recv().is_err());
+        tell(second.committed);
+        assert_eq!(asked.try_recv(), Ok(()));
+        let (last, is_last) = queue.next(None);
+        check(&last, 11, 11);
+        assert!(is_last, "only now is all written");
+    }
+
+    #[test]
+    fn one_change_that_is_larger_than_a_step_is_a_step_of_its_own() {
+        let queue = FlushQueue::new(0);
+        (1..=3).for_each(|index| put(&queue, index));
+        for index in 1..=3 {
+            check(&queue.next(None).0, index, index);
+        }
+    }
+
+    #[test]
+    fn what_came_while_a_slice_of_removals_failed_keeps_its_own_index() {
+        let queue = FlushQueue::new(1);
+        let (mut slice, _) = queue.next(Some(Instant::now()));
+        slice.commit.applied = Applied { index: 3, term: 2 };
+        put(&queue, 7);
+        queue.put_back(slice);
+        check(&queue.next(None).0, 7, 7);
+    }
+}

@@ -1,0 +1,105 @@
+//! The store's file, the way of changes into it, and its space.
+
+pub(crate) mod checkpoint_log;
+pub(crate) mod disk_state;
+pub(crate) mod file_sizes;
+pub mod flush_queue;
+pub mod own_alarm;
+pub mod removals;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use etched_storage::Storage;
+
+use crate::state::config::Config;
+use crate::store::state::checkpoint_log::CheckpointLog;
+use crate::store::state::disk_state::DiskState;
+use crate::store::state::file_sizes::FileSizes;
+use crate::store::state::flush_queue::FlushQueue;
+use crate::store::state::own_alarm::OwnAlarm;
+
+pub(crate) struct Store {
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) flush: FlushQueue,
+    pub(crate) disk: DiskState,
+    pub(crate) file_sizes: FileSizes,
+    pub(crate) own_alarm: OwnAlarm,
+    pub(crate) quota_bytes: Option<u64>,
+    lease_reserve: AtomicU64,
+    /// The raft thread owns the log.
+    log: Weak<dyn CheckpointLog>,
+}
+
+impl Store {
+    pub(crate) fn new(
+        storage: Arc<Storage>,
+        file_sizes: FileSizes,
+        config: &Config,
+        log: Weak<dyn CheckpointLog>,
+    ) -> Self {
+        let flush = FlushQueue::new(config.commit_bytes);
+        Self {
+            storage,
+            flush,
+            disk: DiskState::default(),
+            file_sizes,
+            own_alarm: OwnAlarm::default(),
+            quota_bytes: config.quota_bytes,
+            lease_reserve: AtomicU64::new(0),
+            log,
+        }
+    }
+
+    /// Whether the data of this member leaves at most `bytes` of its quota.
+    pub(crate) fn is_near_quota(&self, bytes: u64) -> bool {
+        self.quota_bytes.is_some_and(|quota| self.live_bytes() + bytes >= quota)
+    }
+
+    /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.file_sizes.for_quota()
+    }
+
+    /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
+    /// etcd's file has new data after a tenth of a second, and dashboards expect that.
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        let file = self.storage.sizes().unwrap_or_default().file_bytes;
+        let in_use = self.file_sizes.in_use();
+        (file.max(in_use), in_use)
+    }
+
+    /// Bytes that stay free for the tombstones of all keys with a lease, as the flusher has last measured them.
+    pub(crate) fn lease_reserve(&self) -> u64 {
+        self.lease_reserve.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_lease_reserve(&self, bytes: u64) {
+        self.lease_reserve.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The log, for a checkpoint. None when the raft thread has ended.
+    pub(crate) fn log(&self) -> Option<Arc<dyn CheckpointLog>> {
+        self.log.upgrade()
+    }
+
+    /// Makes a commit index of at least `applied` durable. Returns false if the member is ending. Blocks.
+    pub(crate) fn sync_commit(&self, applied: u64) -> bool {
+        self.log().is_some_and(|log| log.sync_commit(applied))
+    }
+
+    /// Counts the pages of the store's file, if that is due and the last commit is a checkpoint. Blocks.
+    pub(crate) fn count_pages(&self) -> Result<(), etched_storage::Error> {
+        if self.storage.uncounted_bytes() > 0 && self.storage.count_pages()?.is_some() {
+            self.measure_file();
+        }
+        Ok(())
+    }
+
+    /// Called when the store's file has changed.
+    pub(crate) fn measure_file(&self) {
+        if let Ok(sizes) = self.storage.sizes() {
+            self.file_sizes.update(sizes);
+        }
+    }
+}

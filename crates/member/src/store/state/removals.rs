@@ -1,0 +1,226 @@
+//! Removes records from the store's file after a compaction.
+//!
+//! ```text
+//! sweep (by key) ──> a step's batch ── committed ──> next batch ── whole? ──> current batch, sorted
+//!                                                                                  └──> take: a slice per commit, paced
+//!                                           none left: the compaction's last row, its waiters <──┘
+//! ```
+//! A batch is sorted by revision when the sweep ends, because neighbouring revisions share pages. Batches are removed
+//! in order, so older records of a key go first (see [`Sweep::dropped`](etched_mvcc::Sweep)).
+
+use bytes::Bytes;
+use etched_apply::applier::{FINISHED_COMPACTION, SCHEDULED_COMPACTION};
+use etched_mvcc::Revision;
+use etched_storage::Table;
+
+use crate::raft::state::event::Waiter;
+
+/// With so many waiting records, the sweep has to wait. Each record takes 16 bytes.
+pub const WAITING_MAX: usize = 1_000_000;
+/// Largest batch. If a sweep has more records, there are several batches. Two of them may wait at the same time.
+const BATCH_MAX: usize = WAITING_MAX / 2;
+/// Records that one commit removes. That takes a few milliseconds of processor time.
+pub const SLICE: usize = 1_000;
+
+type Row = (Table, Bytes, Option<Bytes>);
+
+/// Records to remove from the file, and the clients that wait for that.
+#[derive(Debug, Default)]
+pub struct Removals {
+    /// Sorted in descending order, so that slices come off the end.
+    current: Batch,
+    /// In the order of the sweep.
+    next: Batch,
+}
+
+/// Records that compactions dropped, and what follows when they are removed.
+#[derive(Debug, Default)]
+pub struct Batch {
+    revisions: Vec<Revision>,
+    /// Rows `finishedCompactRev`. They are written with the last records of the batch.
+    finished: Vec<Row>,
+    /// Clients that get their answer after that.
+    waiters: Vec<Waiter>,
+}
+
+impl Batch {
+    /// Adds the records that the sweep dropped. Moves those `rows` here that mark a compaction as complete.
+    pub fn add(&mut self, dropped: Vec<Revision>, rows: &mut Vec<Row>, waiters: Vec<Waiter>) {
+        append(&mut self.revisions, dropped);
+        self.finished.extend(finish_rows(rows));
+        self.waiters.extend(waiters);
+    }
+
+    /// Whether somebody waits for the removal.
+    pub(crate) const fn is_awaited(&self) -> bool {
+        !self.waiters.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn revisions(&self) -> std::slice::Iter<'_, Revision> {
+        self.revisions.iter()
+    }
+
+    const fn is_gone(&self) -> bool {
+        self.revisions.is_empty() && self.finished.is_empty()
+    }
+
+    /// Whether its sweep is complete, or the batch has its full size.
+    const fn is_complete(&self) -> bool {
+        !self.finished.is_empty() || !self.waiters.is_empty() || self.revisions.len() >= BATCH_MAX
+    }
+}
+
+impl Removals {
+    /// Adds records that may be removed from the file now.
+    pub fn add(&mut self, batch: Batch) {
+        append(&mut self.next.revisions, batch.revisions);
+        self.next.finished.extend(batch.finished);
+        self.next.waiters.extend(batch.waiters);
+    }
+
+    /// Whether [`Self::take`] has something to return, or a client can be answered after it.
+    pub(crate) const fn is_due(&self) -> bool {
+        self.has_next() || !self.current.waiters.is_empty()
+    }
+
+    /// Whether [`Self::take`] has something to return.
+    pub const fn has_next(&self) -> bool {
+        !self.current.is_gone() || self.next.is_complete()
+    }
+
+    /// Whether all records fit into one slice.
+    pub(crate) const fn fits_one_slice(&self) -> bool {
+        self.current.revisions.len() + self.next.revisions.len() <= SLICE
+    }
+
+    /// Returns the next slice of at most `most` records, in ascending order. With the last slice of a batch, the rows
+    /// that mark the compaction as complete are added to `rows`.
+    pub fn take(&mut self, most: usize, rows: &mut Vec<Row>) -> Vec<Revision> {
+        if self.current.is_gone() && self.next.is_complete() {
+            let waiters = std::mem::take(&mut self.current.waiters);
+            self.current = std::mem::take(&mut self.next);
+            self.current.waiters.extend(waiters);
+            self.current.revisions.sort_unstable_by(|a, b| b.cmp(a));
+        }
+        let revisions = &mut self.current.revisions;
+        let mut slice = revisions.split_off(revisions.len().saturating_sub(most));
+        slice.reverse();
+        if revisions.is_empty() {
+            *revisions = Vec::new();
+            rows.append(&mut self.current.finished);
+        }
+        slice
+    }
+
+    /// Takes out the clients that waited for a batch, if all of its records are removed. Called after the commit of a
+    /// slice.
+    pub(crate) fn take_waiters(&mut self) -> Vec<Waiter> {
+        if self.current.is_gone() { std::mem::take(&mut self.current.waiters) } else { Vec::new() }
+    }
+
+    /// Puts the last slice and its rows back, because they could not be written.
+    pub(crate) fn put_back(&mut self, slice: &mut Vec<Revision>, rows: &mut Vec<Row>) {
+        self.current.revisions.extend(slice.drain(..).rev());
+        self.current.finished.extend(finish_rows(rows));
+    }
+}
+
+/// Appends without a copy when there is nothing to append to.
+pub(crate) fn append<T>(to: &mut Vec<T>, mut from: Vec<T>) {
+    if to.is_empty() {
+        *to = from;
+    } else {
+        to.append(&mut from);
+    }
+}
+
+/// The revision of the last compaction that these rows schedule.
+pub(crate) fn compaction_in(rows: &[Row]) -> Option<i64> {
+    let row = rows.iter().rfind(|row| row.0 == Table::Meta && row.1 == SCHEDULED_COMPACTION)?;
+    Some(i64::from_be_bytes(*row.2.as_ref()?.first_chunk()?))
+}
+
+/// Takes out the rows that say a compaction is complete.
+fn finish_rows(rows: &mut Vec<Row>) -> impl Iterator<Item = Row> {
+    rows.extract_if(.., |row| row.0 == Table::Meta && row.1 == FINISHED_COMPACTION)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(main: i64) -> Revision {
+        Revision::start_of(main)
+    }
+
+    fn add(removals: &mut Removals, dropped: Vec<Revision>, rows: &mut Vec<Row>) {
+        let mut batch = Batch::default();
+        batch.add(dropped, rows, Vec::new());
+        removals.add(batch);
+    }
+
+    #[test]
+    fn slices_ascend_and_the_last_one_brings_the_row_that_all_are_gone() {
+        let mut removals = Removals::default();
+        let finished = (Table::Meta, Bytes::from_static(FINISHED_COMPACTION), None);
+        let other = (Table::Meta, Bytes::from_static(b"other"), None);
+        let mut rows = vec![other.clone(), finished.clone()];
+        let count = SLICE as i64 + 10;
+        let dropped = (0..count).map(|number| at(number * 7919 % count)).collect();
+        add(&mut removals, dropped, &mut rows);
+        assert_eq!(rows, [other]);
+        rows.clear();
+        let first = removals.take(SLICE, &mut rows);
+        assert_eq!((first.len(), &rows), (SLICE, &Vec::new()));
+        let rest = removals.take(SLICE, &mut rows);
+        assert_eq!(rows, [finished]);
+        let all: Vec<_> = first.into_iter().chain(rest).collect();
+        assert_eq!(all, (0..count).map(at).collect::<Vec<_>>());
+    }
+
+    fn finish() -> Row {
+        (Table::Meta, Bytes::from_static(FINISHED_COMPACTION), None)
+    }
+
+    #[test]
+    fn a_slice_that_was_put_back_comes_again_before_what_is_newer() {
+        let mut removals = Removals::default();
+        let mut rows = Vec::new();
+        add(&mut removals, vec![at(5), at(3)], &mut vec![finish()]);
+        let mut slice = removals.take(SLICE, &mut rows);
+        removals.put_back(&mut slice, &mut rows);
+        assert_eq!(rows, []);
+        add(&mut removals, vec![at(4)], &mut vec![finish()]);
+        assert_eq!(removals.take(SLICE, &mut rows), [at(3), at(5)]);
+        assert_eq!(rows, [finish()]);
+        assert_eq!(removals.take(SLICE, &mut rows), [at(4)]);
+        assert!(!removals.is_due());
+    }
+
+    #[test]
+    fn nothing_goes_until_the_sweep_is_through_or_has_brought_a_full_batch() {
+        let (mut removals, mut rows) = (Removals::default(), Vec::new());
+        add(&mut removals, (1..BATCH_MAX as i64).map(at).collect(), &mut rows);
+        assert!(!removals.is_due());
+        assert_eq!(removals.take(SLICE, &mut rows), []);
+        add(&mut removals, vec![at(0)], &mut rows);
+        assert!(removals.is_due());
+        assert_eq!(removals.take(SLICE, &mut rows)[0], at(0));
+        assert_eq!(rows, []);
+    }
+
+    #[test]
+    fn a_later_compaction_does_not_keep_an_earlier_one_from_its_end() {
+        let (mut removals, mut rows) = (Removals::default(), Vec::new());
+        let (sender, _receiver) = tokio::sync::oneshot::channel();
+        let mut batch = Batch::default();
+        batch.add(vec![at(1)], &mut vec![finish()], vec![Waiter { thread: 0, sender }]);
+        removals.add(batch);
+        assert_eq!(removals.take_waiters().len(), 0);
+        removals.take(SLICE, &mut rows);
+        add(&mut removals, vec![at(2)], &mut Vec::new());
+        assert_eq!(rows, [finish()]);
+        assert_eq!(removals.take_waiters().len(), 1);
+    }
+}

@@ -1,0 +1,192 @@
+//! Disarms alarm NOSPACE, by the same entry as `etcdctl alarm disarm`.
+//!
+//! A member disarms only an alarm that it raised itself, because only it knows its quota and its disk. An empty file in
+//! the data directory remembers over a restart that it did. Any member disarms the alarm of a removed member.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_datadir::paths::Paths;
+use etched_proto::etcdserverpb::AlarmType;
+use etched_storage::Margin;
+
+use super::on_thread;
+use crate::cluster::proposer::Proposer;
+use crate::state::background::Threads;
+use crate::state::clock::{self, Rounds};
+use crate::state::config::Config;
+use crate::state::gate::Gate;
+use crate::store::state::Store;
+
+const GATE: Gate = Gate::AutoDisarm;
+const NOSPACE: i32 = AlarmType::Nospace as i32;
+/// The alarm ends when there has been space for so long.
+const WAIT: Duration = Duration::from_secs(5);
+/// The wait doubles, up to this time, whenever the alarm returns before the store has grown by [`PROGRESS_BYTES`].
+const WAIT_MAX: Duration = Duration::from_secs(600);
+const PROGRESS_BYTES: u64 = 256 << 10;
+/// This part of the quota must be free.
+const QUOTA_PART: u64 = 10;
+/// So many bytes of new records must fit on the disk, or on a small volume [`DISK_PART`] of what the store can have.
+const DISK_BYTES: u64 = 64 << 20;
+const DISK_PART: u64 = 8;
+
+/// Decides when the member's own alarm may end.
+#[derive(Debug)]
+struct Countdown {
+    wait: Duration,
+    /// Since when there is space without a break.
+    since: Option<Instant>,
+    /// Bytes in use when the member disarmed its last alarm.
+    disarmed_at_bytes: Option<u64>,
+}
+
+impl Countdown {
+    const fn new() -> Self {
+        Self { wait: WAIT, since: None, disarmed_at_bytes: None }
+    }
+
+    /// The member has raised a new alarm with so many bytes in use.
+    fn raised(&mut self, in_use: u64) {
+        let before = self.disarmed_at_bytes.take();
+        let flaps = before.is_some_and(|before| in_use.abs_diff(before) < PROGRESS_BYTES);
+        self.wait = if flaps { WAIT_MAX.min(2 * self.wait) } else { WAIT };
+        self.since = None;
+    }
+
+    /// Whether there has been space for long enough. After that, the wait begins again.
+    fn is_over(&mut self, now: Instant, has_space: bool) -> bool {
+        self.since = has_space.then(|| self.since.unwrap_or(now));
+        self.since.take_if(|since| now >= *since + self.wait).is_some()
+    }
+}
+
+pub(crate) async fn run(
+    rounds: Rounds,
+    config: &Config,
+    store: &Arc<Store>,
+    threads: &Threads,
+    proposer: Proposer<'_>,
+) {
+    let paths = config.paths();
+    let was_own = on_thread(threads, &paths, |paths| paths.own_alarm().exists()).await;
+    let mut is_noted = was_own.unwrap_or_default();
+    // A crash or the full disk itself may have prevented the file.
+    let is_active = || proposer.cluster().alarms.contains(&(proposer.member_id(), NOSPACE));
+    if is_noted
+        || is_active()
+            && on_thread(threads, store, |store| disk_has_space(store)).await == Some(false)
+    {
+        store.own_alarm.resume();
+    }
+    // Without the gate the file is still kept up to date, for a later start with the gate.
+    let is_on = config.has(GATE);
+    let (mut countdown, mut was_own) = (Countdown::new(), false);
+    loop {
+        let raised = proposer.alarm_raised();
+        let is_own = store.own_alarm.is_own(is_active(), clock::now());
+        if is_own != is_noted {
+            // After an error, the next round tries again.
+            is_noted ^= note_own(threads, &paths, is_own).await;
+        }
+        if !std::mem::replace(&mut was_own, is_own) && is_own {
+            countdown.raised(store.live_bytes());
+        }
+        if is_on && proposer.has_leader() {
+            disarm_removed(proposer);
+            if is_own {
+                disarm_own(config, store, threads, proposer, &mut countdown).await;
+            }
+        }
+        let _ = tokio::time::timeout_at(rounds.next(), raised).await;
+    }
+}
+
+/// Creates or removes the file that says that the alarm is the member's own. Returns whether that has worked.
+pub(crate) async fn note_own(threads: &Threads, paths: &Paths, is_own: bool) -> bool {
+    matches!(on_thread(threads, paths, move |paths| note(paths, is_own)).await, Some(Ok(())))
+}
+
+fn note(paths: &Paths, is_own: bool) -> io::Result<()> {
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let changed = match is_own {
+        true => {
+            let mut options = std::fs::OpenOptions::new();
+            options.append(true).create(true).mode(0o600).open(paths.own_alarm()).map(drop)
+        }
+        false => std::fs::remove_file(paths.own_alarm()),
+    };
+    match changed {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => std::fs::File::open(&paths.member)?.sync_all(),
+    }
+}
+
+fn disarm_removed(proposer: Proposer<'_>) {
+    let cluster = proposer.cluster();
+    let is_left = |(id, kind): &&(u64, i32)| *kind == NOSPACE && cluster.removed.contains(id);
+    let left = cluster.alarms.iter().find(is_left).copied();
+    drop(cluster);
+    if let Some((id, _)) = left {
+        proposer.disarm_nospace(id);
+    }
+}
+
+async fn disarm_own(
+    config: &Config,
+    store: &Arc<Store>,
+    threads: &Threads,
+    proposer: Proposer<'_>,
+    countdown: &mut Countdown,
+) {
+    let largest = config.max_request_bytes as u64;
+    let margin = |quota: u64| (quota / QUOTA_PART).max(largest.min(quota / 2));
+    let is_near_quota = store.is_near_quota(config.quota_bytes.map_or(0, margin));
+    if !countdown.is_over(clock::now(), !is_near_quota && !store.disk.lacks_space()) {
+        return;
+    }
+    // The measurement may take long, and a person may have changed the alarm in that time.
+    if on_thread(threads, store, |store| disk_has_space(store)).await == Some(true)
+        && store.own_alarm.is_own(true, clock::now())
+    {
+        tracing::info!("quota and disk have space again; disarming NOSPACE");
+        countdown.disarmed_at_bytes = Some(store.live_bytes());
+        proposer.disarm_nospace(proposer.member_id());
+    }
+}
+
+/// This may wait for the disk.
+fn disk_has_space(store: &Store) -> bool {
+    let usable = store.sizes().0.saturating_add(store.storage.available_bytes());
+    let bytes = DISK_BYTES.min(usable / DISK_PART) + store.lease_reserve();
+    store.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_without_space_begins_the_wait_again() {
+        let (mut countdown, now) = (Countdown::new(), Instant::now());
+        assert!(!countdown.is_over(now, true));
+        assert!(!countdown.is_over(now + WAIT, false));
+        assert!(!countdown.is_over(now + 2 * WAIT, true));
+        assert!(countdown.is_over(now + 3 * WAIT, true));
+        assert!(!countdown.is_over(now + 3 * WAIT, true), "one entry is enough");
+    }
+
+    #[test]
+    fn an_alarm_that_returns_at_once_lasts_longer_each_time() {
+        let mut countdown = Countdown::new();
+        let mut wait_after = |grown| {
+            countdown.disarmed_at_bytes = Some(1000);
+            countdown.raised(1000 + grown);
+            countdown.wait
+        };
+        assert_eq!([0, 10].map(&mut wait_after), [2 * WAIT, 4 * WAIT]);
+        assert_eq!([0; 10].map(&mut wait_after)[9], WAIT_MAX);
+        assert_eq!(wait_after(PROGRESS_BYTES), WAIT);
+    }
+}

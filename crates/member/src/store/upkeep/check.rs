@@ -1,0 +1,55 @@
+//! Reads the whole file of the store after a start and once a day, to find damage in data that nobody reads.
+//!
+//! The check pauses between its slices. If it finds damage, the member ends as after any failed read.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use etched_metrics::Metrics;
+
+use super::on_thread;
+use crate::raft::state::event::Event;
+use crate::raft::state::handle::RaftHandle;
+use crate::state::background::{Pace, Threads};
+use crate::store::state::Store;
+
+/// Time between the end of a check and the next one.
+const INTERVAL: Duration = Duration::from_hours(24);
+/// Bytes of one slice. Commits wait while it is read.
+const SLICE_BYTES: usize = 1 << 20;
+/// The shortest pause after a slice. So the check reads at most 50 MiB a second.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+
+pub(crate) async fn run(
+    store: &Arc<Store>,
+    raft: &Arc<RaftHandle>,
+    metrics: &Arc<Metrics>,
+    threads: &Threads,
+) {
+    let handles = (Arc::clone(metrics), Arc::clone(raft), Arc::clone(store));
+    loop {
+        let checking =
+            on_thread(threads, &handles, |(metrics, raft, store)| check(metrics, raft, store));
+        if let Some(Err(error)) = checking.await {
+            return raft.inbox.push(Event::unreadable(error.to_string()));
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+fn check(metrics: &Metrics, raft: &RaftHandle, store: &Store) -> etched_storage::Result<()> {
+    let (mut offset, mut pace) = (0, Pace::new(&raft.status));
+    while !store.flush.is_stopping() {
+        pace.begin_slice();
+        let checked = store.storage.check_pages(offset, SLICE_BYTES)?;
+        metrics.store_check_progress.set(checked.end as f64 / checked.length.max(1) as f64);
+        if checked.end >= checked.length {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            metrics.store_check_completed.set(now.as_secs() as f64);
+            break;
+        }
+        offset = checked.end;
+        std::thread::sleep(pace.rest(&raft.status).max(PAUSE_MIN));
+    }
+    Ok(())
+}

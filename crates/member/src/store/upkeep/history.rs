@@ -1,0 +1,135 @@
+//! Watches a history that grows towards the quota.
+//!
+//! Watchers and backups need old revisions, so by default the member only warns. With a gate, the leader compacts the
+//! oldest ones when the store is nearly full.
+
+use std::time::{Duration, Instant};
+
+use etched_mvcc::Reader;
+use etched_proto::etcdserverpb::CompactionRequest;
+
+use crate::cluster::proposer::Proposer;
+use crate::state::clock::{self, Rounds};
+use crate::state::config::{AutoCompaction, Config};
+use crate::state::gate::Gate;
+use crate::store::state::Store;
+
+const GATE: Gate = Gate::CompactNearQuota;
+/// The leader compacts while less than this part of the quota is free.
+const FREE_PART: u64 = 5;
+/// One compaction removes this part of the revisions.
+const REVISIONS_PART: i64 = 4;
+/// There is a warning at each of so many parts of the quota, except for the first.
+const STEPS: u64 = 8;
+/// For so long after a compaction, somebody is taken to compact regularly.
+const COMPACTED_RECENTLY: Duration = Duration::from_hours(24);
+const WHAT_TO_DO: &str =
+    "set --auto-compaction-retention, for example to 8h, or run etcdctl compact regularly";
+
+/// Decides when to warn.
+#[derive(Debug)]
+struct Growth {
+    /// The time and the bytes in use at the last step of the quota, or at the start.
+    last: (Instant, u64),
+    compact_revision: i64,
+    /// When the compact revision last changed.
+    compacted: Option<Instant>,
+}
+
+impl Growth {
+    fn new(now: Instant, in_use: u64, compact_revision: i64) -> Self {
+        let compacted = (compact_revision > 0).then_some(now);
+        Self { last: (now, in_use), compact_revision, compacted }
+    }
+
+    /// If a warning is due, returns the time until the quota is reached at the recent rate.
+    fn warning(&mut self, now: Instant, in_use: u64, quota: u64, compact: i64) -> Option<Duration> {
+        if std::mem::replace(&mut self.compact_revision, compact) != compact {
+            (self.last, self.compacted) = ((now, in_use), Some(now));
+        }
+        let step = |bytes: u64| bytes / quota.div_ceil(STEPS).max(1);
+        if step(in_use) <= step(self.last.1) {
+            return None;
+        }
+        let (then, before) = std::mem::replace(&mut self.last, (now, in_use));
+        if step(in_use) < 2 || self.compacted.is_some_and(|at| now < at + COMPACTED_RECENTLY) {
+            return None;
+        }
+        let parts = quota.saturating_sub(in_use) as f64 / (in_use - before) as f64;
+        Some(Duration::from_secs((now.duration_since(then).as_secs_f64() * parts) as u64))
+    }
+}
+
+pub(crate) async fn run(
+    rounds: Rounds,
+    config: &Config,
+    store: &Store,
+    reader: &Reader,
+    proposer: Proposer<'_>,
+) {
+    let Some(quota) = config.quota_bytes else { return };
+    let compacts = config.has(GATE);
+    let warns = !compacts && config.auto_compaction == AutoCompaction::Off;
+    let mut growth = Growth::new(clock::now(), store.live_bytes(), reader.compact_revision());
+    if !warns && !compacts {
+        return;
+    }
+    loop {
+        tokio::time::sleep_until(rounds.next()).await;
+        let (in_use, compacted) = (store.live_bytes(), reader.compact_revision());
+        if warns && let Some(left) = growth.warning(clock::now(), in_use, quota, compacted) {
+            tracing::warn!(
+                "size-in-use-bytes" = in_use,
+                "quota-size-bytes" = quota,
+                "time-left" = ?left,
+                "what-to-do" = WHAT_TO_DO,
+                "nobody compacts the store, and it grows towards its quota"
+            );
+        }
+        if compacts && proposer.is_leader() && store.is_near_quota(quota / FREE_PART) {
+            compact_oldest(reader, proposer).await;
+        }
+    }
+}
+
+/// Returns when the records are removed, so that the next look sees the new size.
+async fn compact_oldest(reader: &Reader, proposer: Proposer<'_>) {
+    let compacted = reader.compact_revision().max(1);
+    let revision = compacted + (reader.current_revision() - compacted) / REVISIONS_PART;
+    if revision == compacted {
+        return;
+    }
+    tracing::warn!(revision, "the store is near its quota; compacting the oldest revisions");
+    let request = CompactionRequest { revision, physical: true };
+    if let Err(error) = proposer.compact(request).await {
+        tracing::warn!(revision, error = error.status().1, "failed auto compaction");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The store grows by a hundredth of its quota in each minute. Returns the minutes of the warnings, with the minutes
+    /// that they say are left.
+    fn warnings(compact_revision: impl Fn(u64) -> i64) -> Vec<(u64, u64)> {
+        let start = Instant::now();
+        let mut growth = Growth::new(start, 0, compact_revision(0));
+        let warning = |minute| {
+            let now = start + Duration::from_mins(minute);
+            let left = growth.warning(now, minute * 8, 800, compact_revision(minute))?;
+            Some((minute, left.as_secs().div_ceil(60)))
+        };
+        (1..100).filter_map(warning).collect()
+    }
+
+    #[test]
+    fn a_store_that_nobody_compacts_warns_from_a_quarter_of_its_quota_on() {
+        assert_eq!(warnings(|_| -1), [25, 38, 50, 63, 75, 88].map(|at| (at, 100 - at)));
+    }
+
+    #[test]
+    fn a_store_that_somebody_compacts_does_not_warn() {
+        assert_eq!(warnings(|minute| minute as i64 / 5), []);
+    }
+}

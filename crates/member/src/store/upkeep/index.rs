@@ -1,0 +1,250 @@
+//! Saves the key index of a large store, and saves it again when the store has changed much.
+//!
+//! The index only makes a start faster. So it gives way: to a defragmentation, near the quota, and on a full disk.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_mvcc::Reader;
+use etched_storage::{IndexStatus, IndexWriter};
+
+use super::on_thread;
+use crate::raft::state::handle::RaftHandle;
+use crate::state::background::{Pace, Threads};
+use crate::state::clock::{self, Rounds};
+use crate::store::state::Store;
+
+/// A smaller store is read whole at a start, which is fast enough. An index stays down to half of this size.
+const STORE_BYTES_MIN: u64 = 256 << 20;
+/// The index is saved again when this part of the store has changed.
+const CHANGED_PART: u64 = 16;
+/// An index is given up if it takes more than this part of the store, as it does with long keys and short values.
+const INDEX_PART: u64 = 4;
+/// There is no index while less than this part of the quota is free.
+const QUOTA_PART: u64 = 10;
+/// Usual bytes of a change in the index.
+const CHANGE_BYTES: u64 = 32;
+/// A block and the head of its row fill 16 pages.
+const BLOCK_BYTES: usize = (64 << 10) - 32;
+/// Blocks of one commit. They take some milliseconds.
+const STEP_BLOCKS: usize = 8;
+/// The pause after a save.
+const REST: Duration = Duration::from_secs(10);
+/// The pause after an index was given up. It is repeated until the store has changed, or the disk has more space.
+const RETRY: Duration = Duration::from_mins(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Job {
+    Save,
+    Discard,
+}
+
+/// What is due for a store of `store_bytes` and `records`. `fits` tells whether there is space for so many more bytes.
+fn due(
+    index: IndexStatus,
+    store_bytes: u64,
+    records: u64,
+    fits: impl Fn(u64) -> bool,
+) -> Option<Job> {
+    let discard = (index.bytes > 0).then_some(Job::Discard);
+    match index.changed_bytes {
+        Some(_) if store_bytes < STORE_BYTES_MIN / 2 || !fits(0) => discard,
+        Some(changed) if changed < store_bytes / CHANGED_PART => None,
+        None if store_bytes < STORE_BYTES_MIN => discard,
+        _ if fits(index.bytes.max(CHANGE_BYTES * records)) => Some(Job::Save),
+        _ => discard,
+    }
+}
+
+pub(crate) async fn run(
+    rounds: Rounds,
+    store: &Arc<Store>,
+    reader: &Reader,
+    raft: &Arc<RaftHandle>,
+    threads: &Threads,
+) {
+    let mut has_given_up = false;
+    loop {
+        tokio::time::sleep_until(rounds.next()).await;
+        // A compaction would make a new index stale at once.
+        if store.flush.is_removing() || must_yield(store) {
+            continue;
+        }
+        let (index, store_bytes) = (store.storage.index_status(), store_bytes(store));
+        let records = store.storage.view().counts().records;
+        let fits = |bytes| has_space_for(store, bytes);
+        let Some(job) = due(index, store_bytes, records, fits) else { continue };
+        let (reader, raft) = (reader.clone(), Arc::clone(raft));
+        let paced = move |store: &Arc<Store>| {
+            let mut pace = Pace::new(&raft.status);
+            work(store, &reader, job, BLOCK_BYTES, &mut || pace.pause(&raft.status))
+        };
+        match on_thread(threads, store, paced).await {
+            Some(Ok(true)) => {
+                has_given_up = false;
+                tokio::time::sleep(REST).await;
+                continue;
+            }
+            // After damage, the flusher ends the member.
+            Some(Err(error)) => tracing::warn!(error = %error, "failed to save the key index"),
+            Some(Ok(false)) if !std::mem::replace(&mut has_given_up, true) => {
+                tracing::info!(
+                    "the key index is not saved, because it is too large for the store, its quota or its disk; a start reads all records"
+                );
+            }
+            _ => {}
+        }
+        let (stored, available) = (store.storage.applied(), store.storage.available_bytes());
+        let enough = available.saturating_add(store_bytes / CHANGED_PART);
+        loop {
+            tokio::time::sleep(RETRY).await;
+            if store.storage.applied() != stored || store.storage.available_bytes() > enough {
+                break;
+            }
+        }
+    }
+}
+
+fn store_bytes(store: &Store) -> u64 {
+    store.file_sizes.measured().live_bytes
+}
+
+/// Whether `bytes` fit with a reserve, so that an index does not bring the member to alarm NOSPACE.
+fn has_space_for(store: &Store, bytes: u64) -> bool {
+    let reserve = store.quota_bytes.unwrap_or_default() / QUOTA_PART;
+    !store.is_near_quota(bytes + reserve) && !store.disk.lacks_space()
+}
+
+fn must_yield(store: &Store) -> bool {
+    store.flush.is_stopping() || store.flush.defragmenting().try_lock().is_err()
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Storage(#[from] etched_storage::Error),
+    #[error(transparent)]
+    Records(#[from] etched_mvcc::Error),
+}
+
+/// How a save has ended.
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    Saved,
+    Yielded,
+    TooLarge,
+}
+
+/// Returns false if the index has found no space. Calls `pause` between two commits.
+pub(crate) fn work(
+    store: &Store,
+    reader: &Reader,
+    job: Job,
+    block_bytes: usize,
+    pause: &mut dyn FnMut(),
+) -> Result<bool, Error> {
+    let (mut writer, started) = (store.storage.index_writer(), clock::now());
+    if must_yield(store) {
+        return Ok(true);
+    }
+    // An interrupted save has left its blocks.
+    remove_stale(store, &mut writer, pause)?;
+    let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
+    // The size of a first index is not known, so it is measured before anything is written.
+    let is_first = store.storage.index_status().changed_bytes.is_none();
+    for writes in [false, true] {
+        if outcome == Some(Outcome::Saved) && (writes || is_first) {
+            outcome = Some(save(store, reader, &mut writer, block_bytes, writes, pause)?);
+        }
+    }
+    match outcome {
+        Some(Outcome::Saved) => writer.finish()?,
+        Some(Outcome::Yielded) => return Ok(true),
+        Some(Outcome::TooLarge) | None => writer.discard()?,
+    }
+    remove_stale(store, &mut writer, pause)?;
+    writer.checkpoint(|| store.sync_commit(store.storage.applied().index))?;
+    store.measure_file();
+    if outcome == Some(Outcome::Saved) {
+        let bytes = store.storage.index_status().bytes;
+        tracing::info!(bytes, took = ?clock::since(started), "saved the key index");
+    }
+    Ok(outcome != Some(Outcome::TooLarge))
+}
+
+fn remove_stale(
+    store: &Store,
+    writer: &mut IndexWriter<'_>,
+    pause: &mut dyn FnMut(),
+) -> Result<(), Error> {
+    while !must_yield(store) && writer.remove_stale()? {
+        pause();
+    }
+    Ok(())
+}
+
+/// Unless it `writes`, this only finds out how a save would turn out.
+fn save(
+    store: &Store,
+    reader: &Reader,
+    writer: &mut IndexWriter<'_>,
+    block_bytes: usize,
+    writes: bool,
+    pause: &mut dyn FnMut(),
+) -> Result<Outcome, Error> {
+    let mut encoder = reader.encode_index(writer.begin());
+    let (bytes_max, mut bytes) = (store_bytes(store) / INDEX_PART, 0);
+    while !must_yield(store) {
+        let blocks = std::iter::from_fn(|| encoder.next_block(block_bytes).transpose());
+        let blocks = blocks.take(STEP_BLOCKS).collect::<Result<Vec<_>, _>>()?;
+        if blocks.is_empty() {
+            return Ok(Outcome::Saved);
+        }
+        let step: u64 = blocks.iter().map(|block| block.len() as u64).sum();
+        bytes += step;
+        let unwritten = if writes { step } else { bytes };
+        let needed = step + unwritten + store.lease_reserve();
+        let fits = store.storage.has_space_for(needed, etched_storage::Margin::Data)?;
+        if bytes > bytes_max || !fits || !has_space_for(store, unwritten) {
+            return Ok(Outcome::TooLarge);
+        }
+        if writes {
+            writer.add(&blocks)?;
+            store.measure_file();
+        }
+        pause();
+    }
+    Ok(Outcome::Yielded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LARGE: u64 = STORE_BYTES_MIN;
+    const NONE: IndexStatus = IndexStatus { changed_bytes: None, bytes: 0 };
+
+    const fn changed(bytes: u64) -> IndexStatus {
+        IndexStatus { changed_bytes: Some(bytes), bytes: 1000 }
+    }
+
+    #[test]
+    fn a_large_store_gets_an_index_and_a_new_one_after_many_changes() {
+        assert_eq!(
+            [LARGE - 1, LARGE].map(|bytes| due(NONE, bytes, 1, |_| true)),
+            [None, Some(Job::Save)]
+        );
+        let after = |bytes| due(changed(bytes), LARGE, 1, |_| true);
+        assert_eq!([LARGE / 17, LARGE / 16].map(after), [None, Some(Job::Save)]);
+    }
+
+    #[test]
+    fn an_index_is_removed_from_a_store_that_is_small_again_or_has_no_space_for_the_next_one() {
+        let of = |bytes| due(changed(0), bytes, 1, |_| true);
+        assert_eq!([LARGE / 2, LARGE / 3].map(of), [None, Some(Job::Discard)]);
+        assert_eq!(due(changed(LARGE), LARGE, 1, |bytes| bytes == 0), Some(Job::Discard));
+        assert_eq!(due(changed(0), LARGE, 1, |_| false), Some(Job::Discard));
+        assert_eq!(due(NONE, LARGE, 1, |_| false), None);
+        assert_eq!(due(IndexStatus { bytes: 1000, ..NONE }, 0, 1, |_| true), Some(Job::Discard));
+    }
+}

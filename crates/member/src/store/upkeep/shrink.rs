@@ -1,0 +1,174 @@
+//! Defragments the store's file when much of it is unused, and new data will not need that space soon.
+//!
+//! A compaction frees space on all members at the same time. So each member waits for a turn that follows from its
+//! place in the list of members, and needs no message for that.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_mvcc::Reader;
+
+use super::on_thread;
+use crate::state::background::Threads;
+use crate::state::clock::{self, Rounds};
+use crate::state::config::Config;
+use crate::state::gate::Gate;
+use crate::store::flush::defragment::Error;
+use crate::store::state::Store;
+
+const GATE: Gate = Gate::AutoDefrag;
+/// Less unused space is not worth a copy.
+const UNUSED_BYTES_MIN: u64 = 4 << 20;
+/// The space must stay unused for so long. In that time it shows how fast the store grows.
+const WAIT: Duration = Duration::from_secs(10);
+/// The file stays as it is if the store fills it again within this time. That is two compactions of Kubernetes.
+const REFILL: Duration = Duration::from_secs(600);
+/// A turn takes this time, and a second for each [`COPY_BYTES_A_SECOND`] of the store.
+const TURN: Duration = Duration::from_secs(2);
+/// The speed of a copy that pauses for requests.
+const COPY_BYTES_A_SECOND: u64 = 10 << 20;
+/// The pause after a copy that failed or gained nothing. It gets four times as long with each further one.
+const RETRY: Duration = Duration::from_secs(60);
+const RETRY_MAX: Duration = Duration::from_hours(24);
+
+/// The sizes at one round.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    file_bytes: u64,
+    /// Bytes that a copy needs.
+    live_bytes: u64,
+    quota_bytes: Option<u64>,
+    /// Number of members whose turn comes earlier.
+    rank: u32,
+}
+
+/// Decides when a copy is due.
+#[derive(Debug)]
+struct Schedule {
+    /// Since when enough space is unused, the lowest size of the rows since then, and their highest growth from it.
+    waiting: Option<(Instant, u64, u64)>,
+}
+
+impl Schedule {
+    const fn new() -> Self {
+        Self { waiting: None }
+    }
+
+    fn is_due(&mut self, now: Instant, sample: Sample) -> bool {
+        let Sample { file_bytes, live_bytes, quota_bytes, rank } = sample;
+        let unused = file_bytes.saturating_sub(live_bytes);
+        // Near the quota, a smaller gain is worth a copy.
+        let is_large = quota_bytes.is_some_and(|quota| file_bytes > quota - quota / 10);
+        if unused < UNUSED_BYTES_MIN.max(live_bytes / if is_large { 4 } else { 2 }) {
+            self.waiting = None;
+            return false;
+        }
+        let (since, lowest, grown) = self.waiting.get_or_insert((now, live_bytes, 0));
+        *lowest = live_bytes.min(*lowest);
+        *grown = (live_bytes - *lowest).max(*grown);
+        let (waited, grown) = (now.duration_since(*since), *grown);
+        let turn = TURN + Duration::from_secs(live_bytes / COPY_BYTES_A_SECOND);
+        if waited < WAIT + turn * rank {
+            return false;
+        }
+        self.waiting = None;
+        grown as f64 * REFILL.div_duration_f64(waited) < unused as f64
+    }
+}
+
+/// `rank` counts the members whose turn comes earlier.
+pub(crate) async fn run(
+    rounds: Rounds,
+    config: &Config,
+    store: &Arc<Store>,
+    reader: &Reader,
+    threads: &Threads,
+    rank: impl Fn() -> usize,
+    defragment: impl AsyncFn() -> Result<(), Error>,
+) {
+    let (mut schedule, mut retry, mut has_warned) = (Schedule::new(), RETRY, false);
+    while config.has(GATE) {
+        tokio::time::sleep_until(rounds.next()).await;
+        // A copy would also get the records that a compaction is about to remove.
+        let before = sample(store, reader, rank());
+        let is_due = !store.flush.is_removing() && schedule.is_due(clock::now(), before);
+        if !is_due || store.flush.defragmenting().try_lock().is_err() {
+            continue;
+        }
+        let check = |store: &Arc<Store>| {
+            let checked = store.storage.check_space_for_copy();
+            store.measure_file();
+            checked
+        };
+        if let Some(Err(error)) = on_thread(threads, store, check).await {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(error = %error, "the store's file cannot shrink by a copy");
+            }
+            continue;
+        }
+        has_warned = false;
+        match defragment().await {
+            Ok(())
+                if sample(store, reader, rank()).file_bytes + UNUSED_BYTES_MIN / 2
+                    < before.file_bytes =>
+            {
+                retry = RETRY;
+                continue;
+            }
+            // Some file systems take much more for a file than its pages.
+            Ok(()) => {}
+            Err(Error::Stopped) => return,
+            Err(error) => tracing::warn!(error = %error, "failed to shrink the store's file"),
+        }
+        tokio::time::sleep(retry).await;
+        retry = RETRY_MAX.min(4 * retry);
+    }
+}
+
+fn sample(store: &Store, reader: &Reader, rank: usize) -> Sample {
+    let sizes = store.file_sizes.measured();
+    Sample {
+        file_bytes: sizes.file_bytes,
+        live_bytes: sizes.copy_bytes + reader.memory_bytes() as u64,
+        quota_bytes: store.quota_bytes,
+        rank: rank as u32,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn sizes(file: u64, live: u64) -> Sample {
+        Sample { file_bytes: file * MIB, live_bytes: live * MIB, quota_bytes: None, rank: 0 }
+    }
+
+    /// The first second at which a copy is due.
+    fn due_at(schedule: &mut Schedule, sample: impl Fn(u64) -> Sample) -> Option<u64> {
+        let start = Instant::now();
+        (0..300).find(|at| schedule.is_due(start + Duration::from_secs(*at), sample(*at)))
+    }
+
+    #[test]
+    fn members_copy_a_file_that_is_mostly_unused_one_after_the_other() {
+        let at = |rank| due_at(&mut Schedule::new(), |_| Sample { rank, ..sizes(1000, 100) });
+        assert_eq!([0, 1, 2].map(at), [10, 22, 34].map(Some));
+    }
+
+    #[test]
+    fn a_small_gain_is_worth_a_copy_only_near_the_quota() {
+        assert_eq!(due_at(&mut Schedule::new(), |_| sizes(3, 0)), None);
+        assert_eq!(due_at(&mut Schedule::new(), |_| sizes(140, 100)), None);
+        let near = Sample { quota_bytes: Some(150 * MIB), ..sizes(140, 100) };
+        assert_eq!(due_at(&mut Schedule::new(), |_| near), Some(10));
+    }
+
+    #[test]
+    fn space_that_new_data_needs_soon_stays_in_the_file() {
+        assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at)), None);
+        assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at % 4 * 20)), None);
+        assert_eq!(due_at(&mut Schedule::new(), |at| sizes(500, 100 + at / 5)), Some(10));
+    }
+}

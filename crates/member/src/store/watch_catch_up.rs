@@ -1,0 +1,72 @@
+//! The thread that sends old events to slow and resumed watchers, at a pace that leaves space for requests.
+//!
+//! A round ([`etched_watch::CatchUp`]) reads without a lock. But the network threads send its events, and requests need
+//! these threads too. So the next round begins only after the network threads have sent the events of this one. While
+//! there are writes, a pause follows that is as long as the round. So catching up takes at most half of the time of a
+//! network thread, in pieces of [`Budget::sent`] bytes, and less on a busy machine. It never stops altogether, because
+//! a pause is at most [`PAUSE_MAX`] long.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use etched_watch::{Budget, CatchUp};
+
+use crate::raft::state::status::RaftStatus;
+use crate::state::member::MemberState;
+
+/// The longest wait for the events of a round to be sent, and the longest pause after a round.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// After so much time without a write, there are no pauses.
+const QUIET_AFTER: Duration = Duration::from_millis(100);
+
+/// The store cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("watchers cannot be caught up: {0}")]
+pub struct Unreadable(etched_mvcc::RecordsError);
+
+/// Runs rounds until the hub is closed.
+///
+/// # Errors
+/// The store cannot be read. Then all streams are ended, because a watcher must not miss an event.
+pub fn run(mut catch_up: CatchUp, shared: &MemberState) -> Result<(), Unreadable> {
+    let budget = Budget::default();
+    let mut writes = Writes::new(&shared.raft.status);
+    while catch_up.wait() {
+        loop {
+            let began = Instant::now();
+            let round = catch_up.run(&shared.reader, &budget).map_err(|error| {
+                shared.hub.close();
+                Unreadable(error)
+            })?;
+            shared.wakes.wake_and_wait(round.wakes, PAUSE_MAX);
+            if !round.more {
+                break;
+            }
+            if writes.are_recent(&shared.raft.status) {
+                std::thread::sleep(began.elapsed().min(PAUSE_MAX));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Notices whether there are writes.
+struct Writes {
+    applied: u64,
+    seen: Option<Instant>,
+}
+
+impl Writes {
+    fn new(status: &RaftStatus) -> Self {
+        Self { applied: status.applied.load(Ordering::Acquire), seen: None }
+    }
+
+    /// Whether there was a write within [`QUIET_AFTER`].
+    fn are_recent(&mut self, status: &RaftStatus) -> bool {
+        let applied = status.applied.load(Ordering::Acquire);
+        if applied != self.applied {
+            (self.applied, self.seen) = (applied, Some(Instant::now()));
+        }
+        self.seen.is_some_and(|seen| seen.elapsed() < QUIET_AFTER)
+    }
+}
