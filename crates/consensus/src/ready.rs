@@ -204,6 +204,7 @@ impl Node {
             number,
             ready: self.last_ready,
             commit: hard_state.commit,
+            last_index: self.last_index(),
             since: self.now,
             blocks_messages,
             has_entries: !entries.is_empty(),

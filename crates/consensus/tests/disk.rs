@@ -264,11 +264,9 @@ fn a_leader_whose_disk_hangs_hands_over() {
     group.propose(1, "a");
     group.run();
     let began = group.now;
-    while group.now - began < DISK_STALL_MAX {
+    for _ in 0..19 {
         assert!(group.at(1).node.is_leader(), "after {:?}", group.now - began);
-        for id in [1, 2, 3] {
-            group.tick(id);
-        }
+        group.tick(1);
         group.run();
     }
     for _ in 0..3 {
@@ -282,6 +280,26 @@ fn a_leader_whose_disk_hangs_hands_over() {
 }
 
 #[test]
+fn a_leader_stays_while_all_disks_are_slow() {
+    // Each sync takes two seconds. Those of the followers end so many ticks before the leader's.
+    for ahead in [0, 5, 15, 19] {
+        let mut group = Group::led_by(1, &[1, 2, 3]);
+        for tick in 1..100 {
+            for (id, ahead) in [(1, 0), (2, ahead), (3, ahead)] {
+                group.at(id).disk_works = false;
+                if (tick + ahead) % 20 == 0 {
+                    group.at(id).persist();
+                }
+            }
+            group.propose(1, "a");
+            group.tick(1);
+            group.run();
+            assert!(group.at(1).node.is_leader(), "{ahead} {tick}");
+        }
+    }
+}
+
+#[test]
 fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_follows() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
@@ -289,7 +307,7 @@ fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_f
     group.run();
     for _ in 0..49 {
         group.tick(1);
-        group.run();
+        group.run_holding(|message| message.r#type() == MessageType::MsgTimeoutNow);
     }
     // Who is asked does not hear it.
     for beats in 0..=ELECTION_TICKS {

@@ -49,6 +49,8 @@ pub(crate) struct Unsynced {
     pub(crate) ready: u64,
     /// Its commit index.
     pub(crate) commit: u64,
+    /// The last index of the log with this append.
+    pub(crate) last_index: u64,
     pub(crate) since: Duration,
     /// It has a new term, a vote or a snapshot. Until it is on disk, answers to other members wait.
     pub(crate) blocks_messages: bool,
@@ -224,6 +226,7 @@ impl Node {
         self.tick_failover();
         self.tick_preference();
         self.hand_over_if_useless();
+        self.hand_over_if_overtaken();
         if self.stalls() {
             self.give_up_leading();
         } else if self.is_leader()
@@ -572,6 +575,11 @@ impl Node {
         self.is_leader() && self.is_alone() && self.committed_in_term()
     }
 
+    /// Whether this member is the only voter. There may be learners.
+    pub fn is_sole_voter(&self) -> bool {
+        self.raw.raft.promotable() && self.raw.raft.prs().is_singleton()
+    }
+
     /// Whether this member is the leader, as far as it knows.
     pub fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
@@ -584,8 +592,7 @@ impl Node {
 
     /// Whether this member is the only one, without learners.
     pub(crate) fn is_alone(&self) -> bool {
-        let raft = &self.raw.raft;
-        raft.promotable() && raft.prs().is_singleton() && raft.prs().iter().count() == 1
+        self.is_sole_voter() && self.raw.raft.prs().iter().count() == 1
     }
 
     /// Current term.

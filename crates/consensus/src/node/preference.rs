@@ -67,7 +67,7 @@ impl Node {
         best.filter(|_| !self.is_willing(chosen)).map_or(chosen, |peer| peer.id)
     }
 
-    fn is_willing(&self, peer: u64) -> bool {
+    pub(super) fn is_willing(&self, peer: u64) -> bool {
         !self.preference.avoiding.contains(&peer)
     }
 

@@ -14,6 +14,8 @@ use crate::message;
 
 /// A leader gives up if its oldest append is not on disk after this time.
 pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
+/// An append that takes longer is late.
+const APPEND_LATE: Duration = Duration::from_secs(1);
 
 /// The state of a leader that gives up.
 #[derive(Debug, Default)]
@@ -22,11 +24,13 @@ pub(crate) struct Stall {
     ticks: Option<usize>,
     /// Whether its entries do not reach the other members.
     is_cut_off: bool,
+    /// Consecutive ticks at which the followers had committed all of this leader's late appends.
+    overtaken_ticks: usize,
 }
 
 impl Stall {
     pub(crate) fn clear(&mut self) {
-        *self = Self::default();
+        (self.ticks, self.is_cut_off) = (None, false);
     }
 }
 
@@ -45,6 +49,26 @@ impl Node {
             self.stall.clear();
         }
         stalls
+    }
+
+    /// Transfers the leadership before [`DISK_STALL_MAX`] if, for an election timeout, only this leader's disk has been late.
+    /// If the disks of its followers are slow too, some late append is not committed.
+    pub(super) fn hand_over_if_overtaken(&mut self) {
+        let late = self.unsynced.iter().take_while(|append| self.now >= append.since + APPEND_LATE);
+        let newest = late.filter(|append| append.has_entries).last();
+        let is_overtaken =
+            self.is_leader() && newest.is_some_and(|append| append.last_index <= self.commit());
+        self.stall.overtaken_ticks = if is_overtaken { self.stall.overtaken_ticks + 1 } else { 0 };
+        if self.stall.overtaken_ticks == self.config.election_ticks + 1
+            && !self.is_handing_over()
+            && self.successors().first().is_some_and(|peer| self.is_willing(peer.id))
+        {
+            let waited = self.disk_waits();
+            tracing::error!(
+                "the log's disk has not answered for {waited:?}: another member is to lead"
+            );
+            self.hand_over(0);
+        }
     }
 
     /// Replaces a tick of a leader that stalls. No heartbeats are sent.
@@ -130,7 +154,7 @@ impl Node {
         );
         self.raw.transfer_leader(successor);
         if trouble == Trouble::LosesLargePackets {
-            self.stall = Stall { ticks: Some(0), is_cut_off: true };
+            (self.stall.ticks, self.stall.is_cut_off) = (Some(0), true);
             // A transfer waits until the successor has all entries, which cannot happen. The votes protect the committed ones.
             self.raw.raft.send_timeout_now(successor);
         }
