@@ -79,6 +79,8 @@ errors! {
     LeaderChanged => Unavailable, "etcdserver: leader changed";
     /// The server stops.
     Stopped => Unavailable, "etcdserver: server stopped";
+    // Go's client repeats even a write after this text. So it must never follow a proposal.
+    Redirect => Unavailable, "there is no connection available";
     /// The request timed out.
     Timeout => Unavailable, "etcdserver: request timed out";
     /// The request timed out, and the leader was lost.

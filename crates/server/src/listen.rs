@@ -302,6 +302,7 @@ pub(crate) async fn serve(
             remote,
             requests,
             origins: etched_net::origin::Origins::default(),
+            redirects: v3rpc::Redirects::default(),
             stop,
         })
     };
@@ -502,6 +503,12 @@ where
             }
         };
         return Box::pin(serve_by_hyper(shared, connection, socket, before_body, stop)).await;
+    }
+    if !matches!(connection.service, Service::Http(_)) {
+        tokio::select! {
+            () = Box::pin(connection.info.redirects.delay_handshake(&shared.member().lifecycle)) => {}
+            () = wait_for_stop(stop.clone()) => return Ok(()),
+        }
     }
     let (api, remote) = (Arc::clone(&shared), connection.remote);
     let config = &api.config;

@@ -68,18 +68,18 @@ impl Sender {
     }
 }
 
-/// Runs `work` until it ends, the client leaves or the server stops. An error becomes the status of the stream.
+/// Runs `work` until it ends, the client leaves or `stopped` is ready. An error becomes the status of the stream.
 pub(super) async fn run(
     work: impl AsyncFnOnce(&mut Sender) -> Result<(), Status>,
     mut answers: Sender,
-    connection: super::ConnectionRef,
+    stopped: impl Future<Output = ()>,
 ) {
     let to = answers.sender.clone();
     let end = tokio::select! {
         end = work(&mut answers) => end,
         // The client is gone.
         () = to.closed() => return,
-        () = crate::v3rpc::call::stopped(connection) => Err(Error::Stopped.into()),
+        () = stopped => Err(Error::Stopped.into()),
     };
     if let Err(status) = end {
         // The client may be gone, and needs no status then.

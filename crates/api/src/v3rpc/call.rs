@@ -28,6 +28,10 @@ use crate::turns::CallerId;
 use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
 use etched_net::origin::{Origin, Origins};
 
+pub(super) mod redirect;
+
+use redirect::{Client, Redirects};
+
 /// Answers up to this size are compressed on the network thread.
 const GZIP_INLINE_BYTES: usize = 64 << 10;
 
@@ -48,6 +52,8 @@ pub struct ConnectionInfo {
     pub requests: RequestCount,
     /// Finds the callers of its calls.
     pub origins: Origins,
+    /// The calls that were sent to other members.
+    pub redirects: Redirects,
     /// Becomes true when the server stops.
     pub stop: watch_channel::Receiver<bool>,
 }
@@ -69,6 +75,7 @@ pub(super) struct Call {
     /// When the client gives up.
     pub(super) deadline: Option<Deadline>,
     pub(super) ending: Ending,
+    pub(super) client: Client,
 }
 
 impl Call {
@@ -183,6 +190,10 @@ impl Call {
     {
         // The message uses the memory budget until it is answered, because it waits for its turn and for apply.
         let (body, _intake) = self.only_body(reader).await?;
+        if redirect::applies(self) {
+            // Boxed, because the future of a call should be small.
+            Box::pin(redirect::admit_unary(self, &body)).await?;
+        }
         let request = PendingRequest::begin(body.clone());
         let result = match handler(Arc::clone(&self.shared), body).await {
             Err(status) if status.code() == Code::ResourceExhausted => {

@@ -15,11 +15,11 @@ mod kv;
 mod large_range;
 mod lease;
 mod maintenance;
+mod phase_bound;
 mod pieces;
 mod range_stream;
 mod renewals;
 mod reply;
-mod require_leader;
 mod slow;
 pub(crate) mod slow_reads;
 mod snapshot;
@@ -46,10 +46,11 @@ use etched_net::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Metho
 
 pub use blocking::READ_THREADS;
 use call::Call;
+pub use call::redirect::Redirects;
+use call::redirect::{self, Client};
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
 use concurrency::{election, lock};
 use ending::Ending;
-pub use require_leader::watch_leader;
 
 /// Answers one gRPC request. The headers are read before the future is made, so that the future has only the body.
 /// `common_name` is the one of the client's certificate, if clients must have certificates.
@@ -78,11 +79,17 @@ pub fn serve(
     let sender = || (credentials(), connection.remote);
     let ending = Ending::new(&shared, method, head.wants_leader, &connection.requests, sender);
     let (answer_type, credentials) = (head.answer_type(), credentials());
-    let lacks_leader = head.wants_leader && shared.leader() == 0;
+    let (client, wants_leader) = (Client::new(&head, method, request.headers()), head.wants_leader);
     let answer = move || match begun {
         Ok((encoding, deadline)) => {
             let caller = connection.origins.connection();
-            let call = Call { shared, connection, caller, method, encoding, deadline, ending };
+            let call =
+                Call { shared, connection, caller, method, encoding, deadline, ending, client };
+            let member = call.shared.member();
+            // etcd has no clients before it is published, and Go's client gives a watch up after "no leader".
+            let lacks_leader = wants_leader
+                && member.leader() == 0
+                && (client != Client::Go || member.lifecycle.is_published());
             let dispatch = if lacks_leader { dispatch_with_leader } else { dispatch_for };
             of_type(answer_type, dispatch(call, request, credentials))
         }
@@ -191,8 +198,12 @@ where
             call.unary(request, |shared, m, body| kv::delete_range(shared, m, body, credentials))
         }
         Method::Txn => call.unary_bytes(request, |shared, body| kv::txn(shared, body, credentials)),
-        Method::Watch => at_once(watch::watch(call, request, credentials.into())),
-        Method::LeaseKeepAlive => at_once(renewals::keep_alive(call, request, credentials.into())),
+        Method::Watch => {
+            redirect::stream(call, |call| watch::watch(call, request, credentials.into()))
+        }
+        Method::LeaseKeepAlive => {
+            redirect::stream(call, |call| renewals::keep_alive(call, request, credentials.into()))
+        }
         _ => dispatch_rare(call, request, credentials.into()),
     }
 }

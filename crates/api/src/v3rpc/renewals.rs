@@ -7,6 +7,7 @@
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -15,21 +16,26 @@ use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::leases::stream::{Renewals, Renewed};
+use etched_member::lifecycle::Phase;
 use etched_member::spans;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::answer_stream::{self, Answers, Gone};
-use super::call::{Call, decode_streamed};
+use super::call::redirect::Client;
+use super::call::{Call, ConnectionRef, decode_streamed, stopped};
 use super::intake;
 use crate::state::Api;
 use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
 
 /// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
 const BATCH_MAX: usize = 2048;
+/// At a stop, a stream still takes renewals for this time. Many clients open a stream for each renewal.
+const STOP_GRACE: Duration = Duration::from_millis(300);
 
 pub(super) fn keep_alive(
     call: Call,
@@ -37,13 +43,13 @@ pub(super) fn keep_alive(
     credentials: Credentials,
 ) -> Response<Body> {
     let reader = call.reader(request);
-    let Call { shared, connection, encoding, deadline, ending, .. } = call;
+    let Call { shared, connection, encoding, deadline, ending, client, .. } = call;
     let (sender, answers) = Answers::new(Arc::clone(&shared), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
         let work = async |answers: &mut answer_stream::Sender| {
-            run(&shared, &credentials, reader, answers).await
+            run(&shared, &credentials, reader, answers, &connection, client).await
         };
-        answer_stream::run(work, sender, connection).await;
+        answer_stream::run(work, sender, std::future::pending()).await;
     });
     ending.stream(answers, encoding, deadline)
 }
@@ -54,14 +60,28 @@ async fn run(
     credentials: &Credentials,
     mut reader: MessageReader,
     answers: &mut answer_stream::Sender,
+    connection: &ConnectionRef,
+    client: Client,
 ) -> Result<(), Status> {
     let mut renewals = Renewals::new(Arc::clone(shared.member()));
     let (mut ids, mut renewed, mut end) = (Vec::new(), Vec::new(), None);
     let mut must_catch_up = shared.may_have_auth();
+    let mut stop = pin!(async {
+        stopped(Rc::clone(connection)).await;
+        sleep(STOP_GRACE).await;
+    });
     while end.is_none() || !renewals.is_empty() {
         let most = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
+        let waits_since = renewals.waits_since().filter(|_| client == Client::Go);
         tokio::select! {
             biased;
+            () = &mut stop, if end.is_none() => {
+                // Go's client repeats its renewals. Others get their responses first, as from etcd.
+                if client == Client::Go {
+                    return Err(Error::Stopped.into());
+                }
+                end = Some(Err(Error::Stopped.into()));
+            }
             result = renewals.next(&mut renewed), if !renewals.is_empty() => {
                 result?;
                 reader.pause();
@@ -72,6 +92,7 @@ async fn run(
                     return Ok(());
                 }
             }
+            Some(error) = give_up(shared, waits_since) => return Err(error.into()),
             ended = read(shared, &mut reader, &mut ids, most), if most > 0 => {
                 spans::renew(&ids);
                 if std::mem::take(&mut must_catch_up) {
@@ -88,6 +109,16 @@ async fn run(
         }
     }
     end.unwrap_or(Ok(()))
+}
+
+/// Ends when a renewal has waited for half an election timeout at a member that lacks a quorum. The client gives its lease up
+/// unless another member renews it soon.
+async fn give_up(shared: &Api, waits_since: Option<Instant>) -> Option<Error> {
+    let member = shared.member();
+    let deadline = waits_since? + member.config.election_timeout / 2;
+    member.lifecycle.wait_for(Phase::lacks_quorum).await;
+    sleep_until(deadline).await;
+    member.lifecycle.phase().lacks_quorum().then_some(Error::Redirect)
 }
 
 /// Waits for a request, and takes all others that have arrived too, up to `most`. Returns the end of the stream, if it

@@ -113,6 +113,11 @@ impl Renewals {
         self.waiting.is_empty()
     }
 
+    /// When the oldest renewal without a response arrived.
+    pub fn waits_since(&self) -> Option<Instant> {
+        self.waiting.front().map(|renewal| renewal.arrived)
+    }
+
     /// Adds renewals that have just arrived.
     pub fn add(&mut self, ids: &[i64]) {
         let (shared, arrived, from) =

@@ -5,12 +5,16 @@ mod phase;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch::{Receiver, Sender};
 
 use crate::repair::state::damage::Finding;
 use crate::state::background::Threads;
 use crate::state::clock;
 pub use phase::{Impairment, Impairments, Phase, StopReason, Transition, WaitReason};
+
+/// Without a message of a leader for this time, the quorum may be lost. The operator must then be able to connect.
+const LEADER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Why a thread has ended that the member cannot do without.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +39,8 @@ pub struct Lifecycle {
     pub(crate) started: Instant,
     phase: Sender<Phase>,
     failure: OnceLock<Failure>,
+    /// Until then, the last message of a leader shows that this member is about to be published.
+    joins_until: Mutex<Duration>,
     /// Threads for single jobs. A stop waits for them.
     pub(crate) threads: Threads,
 }
@@ -45,6 +51,7 @@ impl Lifecycle {
             started: clock::now(),
             phase: Sender::new(Phase::Starting.next(Transition::Opened)),
             failure: OnceLock::new(),
+            joins_until: Mutex::default(),
             threads: Threads::default(),
         }
     }
@@ -83,6 +90,18 @@ impl Lifecycle {
 
     pub async fn published(&self) {
         self.wait_for(Phase::is_published).await;
+    }
+
+    /// Called for a leader's heartbeat, and for each chunk of its snapshot.
+    pub(crate) fn heard_leader(&self) {
+        *self.joins_until.lock() = self.now() + LEADER_SILENCE_MAX;
+    }
+
+    /// Waits until the member is published. Gives up after `timeout`, or later while it catches up with a leader.
+    pub async fn wait_while_joining(&self, mut timeout: Duration) {
+        while !timeout.is_zero() && tokio::time::timeout(timeout, self.published()).await.is_err() {
+            timeout = self.joins_until.lock().saturating_sub(self.now());
+        }
     }
 
     /// Stops the member. Later failures follow from the first one, so only that is kept.

@@ -53,6 +53,12 @@ pub enum Impairment {
     NoLeader,
     /// Entries of its log wait, and none was applied for a request timeout.
     Stalled,
+    /// It has had no leader for longer than an election usually takes.
+    Electing,
+    /// It has a leader, but gets no read index from it.
+    CutOff,
+    /// Committed entries wait, and none was applied for an election timeout.
+    Behind,
     /// Only with the gate `StopGRPCServiceOnDefrag`.
     Defragmenting,
 }
@@ -141,6 +147,16 @@ impl Phase {
         matches!(self, Self::Serving | Self::Impaired(_))
     }
 
+    /// Whether this member cannot get a confirmation from a quorum.
+    pub fn lacks_quorum(self) -> bool {
+        self.has(Impairment::Electing) || self.has(Impairment::CutOff)
+    }
+
+    /// Whether calls that need a quorum would wait here, while another member may serve them.
+    pub fn is_unfit(self) -> bool {
+        self.lacks_quorum() || self.has(Impairment::Unpublished) || self.has(Impairment::Behind)
+    }
+
     /// Whether other members can end this phase, so that it needs no person.
     pub fn expects_help(self) -> bool {
         matches!(self, Self::Repairing(_) | Self::Waiting(WaitReason::NeedsPeers))
@@ -195,12 +211,22 @@ impl WaitReason {
 }
 
 impl Impairment {
-    const ALL: [Self; 4] = [Self::Unpublished, Self::NoLeader, Self::Stalled, Self::Defragmenting];
+    const ALL: [Self; 7] = [
+        Self::Unpublished,
+        Self::NoLeader,
+        Self::Stalled,
+        Self::Electing,
+        Self::CutOff,
+        Self::Behind,
+        Self::Defragmenting,
+    ];
 
     const fn describe(self) -> (&'static str, &'static str) {
         match self {
             Self::Unpublished => ("unpublished", "has had no quorum since its start"),
-            Self::NoLeader => ("no_leader", "has no leader"),
+            Self::NoLeader | Self::Electing => ("no_leader", "has no leader"),
+            Self::CutOff => ("cut_off", "gets no responses from its leader"),
+            Self::Behind => ("behind", "does not apply committed writes; check its disk"),
             Self::Stalled => ("stalled", "applies no writes; check the disks of all members"),
             Self::Defragmenting => ("defragmenting", "defragments its store"),
         }

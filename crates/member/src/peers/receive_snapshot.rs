@@ -100,6 +100,7 @@ pub async fn receive(
     shared.lifecycle.threads.spawn("received", work)?;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
     while let Some(piece) = database.chunk().await? {
+        shared.lifecycle.heard_leader();
         if pieces.send(Some(piece)).await.is_err() {
             break;
         }

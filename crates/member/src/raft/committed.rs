@@ -99,7 +99,7 @@ impl<D: Disk> RaftThread<D> {
             self.last_committed
         );
         if applied > self.applied {
-            self.clear_stall();
+            self.waits.on_applied();
         }
         let is_stored = stored != self.stored;
         self.wants_commit &= !is_stored;

@@ -40,6 +40,7 @@ use crate::state::member::MemberState;
 mod committed;
 mod dropped;
 mod held_proposals;
+mod impairments;
 mod lease_expiry;
 pub(crate) mod log;
 mod lost_proposals;
@@ -58,6 +59,7 @@ pub(crate) mod waiters;
 
 use dropped::Dropped;
 use held_proposals::HeldProposals;
+use impairments::Waits;
 use lease_expiry::LeaseExpiry;
 use log::Log;
 use own_removal::OwnRemoval;
@@ -106,6 +108,7 @@ pub struct RaftThread<D: Disk> {
     /// Set while a leader that was paused does not know whether it still leads.
     leadership_check: Option<LeadershipCheck>,
     store_stall: StoreStall,
+    waits: Waits,
     snapshots: SnapshotSender,
     own_removal: OwnRemoval,
     /// Whether the first election timeout may still be shortened.
@@ -157,6 +160,7 @@ impl<D: Disk> RaftThread<D> {
             dropped: Dropped::default(),
             leadership_check: None,
             store_stall: StoreStall::new(now),
+            waits: Waits::default(),
             snapshots: SnapshotSender::default(),
             own_removal: OwnRemoval::default(),
             shortens_election: shared.config.initial_election_tick_advance,
@@ -296,6 +300,7 @@ impl<D: Disk> RaftThread<D> {
             self.advance_with_others()?;
         }
         self.update_status();
+        self.update_impairments();
         self.waiters.count(&self.shared.raft.status);
         self.answers.deliver();
         Ok(())
@@ -312,6 +317,7 @@ impl<D: Disk> RaftThread<D> {
         for state in output.read_states {
             // Later rounds have higher ids.
             self.leadership_check.take_if(|check| state.id >= check.round);
+            self.waits.on_read_index(state.index);
             let readers = self.reads.confirm(state.id);
             self.answer_reads(state.index, readers);
         }
@@ -359,6 +365,7 @@ impl<D: Disk> RaftThread<D> {
         status.leader.store(soft_state.leader, Ordering::Release);
         if soft_state.leader != 0 && soft_state.leader != before {
             self.reads.leader_changed(clock::now());
+            self.waits.on_new_leader();
             self.store_stall = StoreStall::new(clock::now());
             status.led_since.store(self.shared.now().as_nanos() as u64, Ordering::Release);
             self.shared.metrics.leader_changes.inc();

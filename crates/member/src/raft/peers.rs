@@ -39,6 +39,10 @@ impl<D: Disk> RaftThread<D> {
         match message.r#type() {
             kind if kind != MessageType::MsgSnap
                 && self.shared.repair.forks.is_apart(message.from()) => {}
+            MessageType::MsgHeartbeat => {
+                self.shared.lifecycle.heard_leader();
+                self.step_node(message)?;
+            }
             MessageType::MsgProp => self.on_forwarded(message),
             MessageType::MsgApp if !self.takes_entries(&message) => {
                 // The leader sends them again.
@@ -203,7 +207,7 @@ impl<D: Disk> RaftThread<D> {
         if self.node.is_leader() {
             self.hand_over_if_store_hangs(now);
         }
-        self.report_stall();
+        self.tick_impairments();
         self.delay_lease_expiry(now);
         if self.leadership_check.is_some() {
             // The messages of a round can be lost, so there is another one.

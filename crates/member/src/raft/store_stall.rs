@@ -1,4 +1,4 @@
-//! Reports a member that applies nothing, and transfers the leadership when the leader's store hangs.
+//! Transfers the leadership when the leader's store hangs.
 //!
 //! The log of such a leader still works, so nobody starts an election. But it holds writes back when its memory is
 //! nearly full, and answers none while apply waits. It goes on leading until another member takes over, because the
@@ -11,7 +11,7 @@ use etched_wal::disk::Disk;
 
 use super::RaftThread;
 use crate::leases::state::Leases;
-use crate::lifecycle::{Impairment, Lifecycle, Transition};
+use crate::lifecycle::Lifecycle;
 
 /// When apply and the flusher of this leader were last seen to work.
 #[derive(Debug)]
@@ -20,9 +20,6 @@ pub(super) struct StoreStall {
     flusher: Progress,
     /// Transfers that no member has accepted. Each one goes to the next member.
     attempts: usize,
-    /// For how long entries have waited while none was applied. It grows with the ticks, so a pause of the process is not
-    /// counted.
-    waited: Duration,
 }
 
 /// An index, and the last time at which it had changed or had no reason to change.
@@ -41,42 +38,11 @@ impl Progress {
 
 impl StoreStall {
     pub(super) const fn new(now: Instant) -> Self {
-        Self {
-            apply: Progress(0, now),
-            flusher: Progress(0, now),
-            attempts: 0,
-            waited: Duration::ZERO,
-        }
+        Self { apply: Progress(0, now), flusher: Progress(0, now), attempts: 0 }
     }
 }
 
 impl<D: Disk> RaftThread<D> {
-    /// Called at each tick. Reads go on while the disks of a quorum hang, so only the log shows that writes do not.
-    pub(super) fn report_stall(&mut self) {
-        if self.applied >= self.node.last_index() {
-            return self.clear_stall();
-        }
-        self.store_stall.waited += self.shared.config.heartbeat_interval;
-        if self.store_stall.waited >= self.shared.config.request_timeout()
-            && self.shared.lifecycle.advance(Transition::Set(Impairment::Stalled, true))
-        {
-            tracing::warn!(
-                "applied-index" = self.applied,
-                "commit-index" = self.node.commit(),
-                "last-index" = self.node.last_index(),
-                "own-sync-waits" = ?self.node.disk_waits(),
-                "{}", self.shared.lifecycle.phase()
-            );
-        }
-    }
-
-    /// Called when an entry has been applied.
-    pub(super) fn clear_stall(&mut self) {
-        if std::mem::take(&mut self.store_stall.waited) >= self.shared.config.request_timeout() {
-            self.shared.lifecycle.advance(Transition::Set(Impairment::Stalled, false));
-        }
-    }
-
     /// Called at each tick of a leader.
     pub(super) fn hand_over_if_store_hangs(&mut self, now: Instant) {
         let apply = self.store_stall.apply.stalled(self.applied, self.last_committed, now);
@@ -100,11 +66,7 @@ impl<D: Disk> RaftThread<D> {
             tracing::error!(
                 "{what} has made no progress for {waited:?}: another member is to lead"
             );
-            self.store_stall = StoreStall {
-                attempts: attempts + 1,
-                waited: self.store_stall.waited,
-                ..StoreStall::new(now)
-            };
+            self.store_stall = StoreStall { attempts: attempts + 1, ..StoreStall::new(now) };
         }
     }
 }

@@ -55,6 +55,7 @@ gates! {
     HoldClusterVersion, Own, false, "keep the cluster version of an older etcd, so that this etcd can come back";
     ReplaceUselessLeader, Own, true, "transfer the leadership if the leader is starved, or its links lose large packets";
     NonBlockingDefrag, Newer, true, "serve requests during a defragmentation, as etcd 3.8 does; changes nothing here";
+    RedirectClients, Own, false, "send Go's clients to their other endpoints while this member cannot serve";
 }
 
 impl Gate {

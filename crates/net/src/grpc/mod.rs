@@ -32,6 +32,9 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use tokio::time::Instant;
 use tonic::Status;
 
+/// A health check with this header gets "no leader" from a member that cannot serve, whatever the cause. etcd ignores it.
+pub const FITNESS_PROBE: &str = "etched-fitness-probe";
+
 /// An answer that is only a status.
 pub fn error(status: &Status) -> Response<Body> {
     let mut response = Response::new(Body::Empty);

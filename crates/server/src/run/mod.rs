@@ -573,10 +573,6 @@ fn spawn_network<D: Disk>(
                 });
                 tasks::spawn(&local, shared, disk, &stopped);
                 local.spawn_local(memory_limit::watch_keys(Arc::clone(shared), stopped.clone()));
-                local.spawn_local(etched_api::v3rpc::watch_leader(
-                    Arc::clone(shared),
-                    stopped.clone(),
-                ));
             }
             local.block_on(&runtime, serve_connections(api, receiver, stopped));
             runtime.shutdown_timeout(THREADS_TIMEOUT);
@@ -587,8 +583,8 @@ fn spawn_network<D: Disk>(
 
 type AcceptedConnection = (Arc<ListenEndpoint>, AcceptedStream, OwnedSemaphorePermit);
 
-/// Accepts clients as soon as the cluster knows this member. Without a quorum, a member with data accepts them a moment
-/// later, for what needs none. The ports for metrics are open at once.
+/// Accepts clients as soon as the cluster knows this member. A member with data that hears no leader accepts them a moment
+/// later, for what needs no quorum. The ports for metrics are open at once.
 async fn accept_clients(
     shared: &MemberState,
     bound: Vec<Listener>,
@@ -603,7 +599,7 @@ async fn accept_clients(
     let open = async {
         let (lifecycle, may_serve_alone) =
             (&shared.lifecycle, is_restart && publish::may_serve_alone(shared));
-        let _ = tokio::time::timeout(QUORUM_WAIT, lifecycle.published()).await;
+        lifecycle.wait_while_joining(QUORUM_WAIT).await;
         if may_serve_alone && lifecycle.advance(Transition::Set(Impairment::Unpublished, true)) {
             tracing::warn!(
                 "there is no quorum yet; serving serializable reads, status and snapshots"

@@ -134,7 +134,7 @@ pub(crate) async fn observe(
             let mut observer = Observer { shared, name: message.name, last: 0, sender };
             observer.run().await.map_err(|status| refusal(&status))
         };
-        answer_stream::run(observe, sender, connection).await;
+        answer_stream::run(observe, sender, crate::v3rpc::call::stopped(connection)).await;
     });
     ending.stream(answers, encoding, deadline)
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_audit::Outcome;
 use etched_authentication::Credentials;
+use etched_member::lifecycle::{Impairment, Phase};
 use etched_proto::etcdserverpb as pb;
 use etched_watch::Stream;
 use http::Response;
@@ -20,7 +21,7 @@ use prost::Message as _;
 use tokio::time::Instant as Deadline;
 use tonic::{Code, Status};
 
-use super::require_leader;
+use super::phase_bound::end_when;
 use crate::state::{Api, RequestCount};
 use etched_net::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
 
@@ -123,7 +124,9 @@ impl Ending {
         }
         let mut response = grpc::stream(source, encoding, deadline);
         if self.wants_leader {
-            response = require_leader::bind(&self.shared, response);
+            let lacks_leader = |phase: Phase| phase.has(Impairment::NoLeader);
+            response =
+                end_when(&self.shared.member().lifecycle, lacks_leader, Error::NoLeader, response);
         }
         response.map(|body| match body {
             Body::Stream(source) => Body::Stream(Box::pin(Counted { source, ending: self })),
@@ -186,5 +189,9 @@ impl ChunkSource for Counted {
             None => self.ending.code = Code::Ok,
         }
         Poll::Ready(chunk)
+    }
+
+    fn is_inside_message(&self) -> bool {
+        self.source.is_inside_message()
     }
 }

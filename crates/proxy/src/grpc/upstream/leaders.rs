@@ -1,6 +1,7 @@
 //! Finds the endpoints that have no leader, so that calls and streams go to the others.
 //!
-//! A probe is a health check that requires a leader. It needs no login, and etcd refuses it in the same way.
+//! A probe is a health check that requires a leader. It needs no login, and etcd refuses it in the same way. A member of
+//! etched also refuses it while it is cut off or its disk hangs.
 
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -70,6 +71,7 @@ async fn probe(link: Rc<Link>) -> bool {
 async fn has_leader(mut slot: CallSlot) -> Option<bool> {
     let mut headers = own_headers();
     headers.insert("hasleader", HeaderValue::from_static("true"));
+    headers.insert(etched_net::grpc::FITNESS_PROBE, HeaderValue::from_static("true"));
     let (response, mut body) = slot.begin(PATH, &headers).await.ok()?;
     // A server that has refused the call already does not read the message.
     let _ = body.send_data(frame(&[]), true);

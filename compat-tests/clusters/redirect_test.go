@@ -1,0 +1,226 @@
+// A member that cannot serve sends clients with a choice to the others, and serves those without one as well as it can.
+package clusters
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	. "etched.local/compat-tests/harness"
+)
+
+const redirectClients = "--feature-gates=RedirectClients=true"
+
+func clientOfAll(t *testing.T, members []*Server) *clientv3.Client {
+	t.Helper()
+	config := clientv3.Config{DialTimeout: Deadline, Logger: zap.NewNop()}
+	for _, s := range members {
+		config.Endpoints = append(config.Endpoints, s.Client)
+	}
+	c, err := clientv3.New(config)
+	require.NoError(t, err)
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
+func awaitImpairment(t *testing.T, s *Server, reasons ...string) {
+	t.Helper()
+	Within(t, time.Minute, "an impaired member", func() bool {
+		metrics := page(s, "/metrics")
+		for _, reason := range reasons {
+			if strings.Contains(metrics, `reason="`+reason+`",state="impaired"`) {
+				return true
+			}
+		}
+		return false
+	})
+}
+
+// hasRefused reports whether the member has ended a call of this method as unavailable.
+func hasRefused(s *Server, method string) bool {
+	for line := range strings.Lines(page(s, "/metrics")) {
+		if strings.HasPrefix(line, `grpc_server_handled_total{grpc_code="Unavailable",grpc_method="`+method+`"`) {
+			return !strings.HasSuffix(line, " 0\n")
+		}
+	}
+	return false
+}
+
+func isolate(relays map[*Server]*PeerRelay, s *Server, member uint64) {
+	relays[s].Stop()
+	for _, relay := range relays {
+		relay.Refuse(member)
+	}
+}
+
+// writesPass writes until the unfit member has redirected a write. Each write must succeed, and be applied once.
+func writesPass(t *testing.T, c *clientv3.Client, unfit *Server) {
+	t.Helper()
+	var writes int64
+	Within(t, time.Minute, "a redirected write", func() bool {
+		for range 3 {
+			_, err := c.Put(soon(t), "counted", "")
+			require.NoError(t, err)
+			writes++
+		}
+		return hasRefused(unfit, "Put")
+	})
+	for range 3 {
+		response, err := c.Get(soon(t), "counted")
+		require.NoError(t, err)
+		require.Equal(t, writes, response.Kvs[0].Version)
+	}
+}
+
+func TestAMemberThatHasNotJoinedServesOnlyClientsWithoutAChoice(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, threeEtched, 0)
+	lost, lostID := members[2], id(t, members[2])
+	put(t, client(t, lost), "k", "old")
+	lost.Stop(t)
+	isolate(relays, lost, lostID)
+	put(t, client(t, members[0]), "k", "new")
+	get(t, client(t, members[1]), "k", "new")
+	lost.Launch(t)
+	awaitImpairment(t, lost, "unpublished")
+
+	all, single := clientOfAll(t, members), client(t, lost)
+	writesPass(t, all, lost)
+	for c, want := range map[*clientv3.Client]string{all: "new", single: "old"} {
+		for range 3 {
+			response, err := c.Get(soon(t), "k", clientv3.WithSerializable())
+			require.NoError(t, err)
+			require.Equal(t, want, string(response.Kvs[0].Value))
+		}
+	}
+	for range 3 {
+		watcher := clientv3.NewWatcher(all)
+		response := <-watcher.Watch(clientv3.WithRequireLeader(soon(t)), "counted", clientv3.WithRev(1))
+		require.NotEmpty(t, response.Events, response.Err())
+		watcher.Close()
+	}
+	require.True(t, hasRefused(lost, "Watch"))
+}
+
+func TestAMemberWithoutALeaderRedirectsOnlyWithTheGate(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	for _, flags := range [][]string{nil, {redirectClients}} {
+		t.Run(fmt.Sprint(flags), func(t *testing.T) {
+			t.Parallel()
+			members, relays := behindRelays(t, threeEtched, 0, flags...)
+			cut, single := members[2], client(t, members[2])
+			isolate(relays, cut, id(t, cut))
+			awaitImpairment(t, cut, "no_leader")
+			_, err := single.Get(soon(t), "k", clientv3.WithSerializable())
+			require.NoError(t, err)
+			_, err = single.Status(soon(t), cut.Client)
+			require.NoError(t, err)
+			require.False(t, hasRefused(cut, "Range") || hasRefused(cut, "Status"))
+			_, err = single.Delete(clientv3.WithRequireLeader(soon(t)), "k")
+			require.ErrorIs(t, err, rpctypes.ErrNoLeader)
+			if flags != nil {
+				writesPass(t, clientOfAll(t, members), cut)
+			}
+			// A write without a choice waits for a leader.
+			go single.Txn(soon(t)).Then(clientv3.OpPut("k", "v")).Commit()
+			Eventually(t, "a proposal", func() bool { return Metric(t, cut, "etcd_server_proposals_pending") > 0 })
+			require.Equal(t, flags != nil, hasRefused(cut, "Txn"))
+		})
+	}
+}
+
+func TestAMemberWhoseDiskHangsRedirectsCallsAndWatchesButRenewsLeases(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, redirectClients).Members
+	first := leader(t, members)
+	slow := without(members, first)[0]
+	single, moving := client(t, slow), client(t, slow)
+	lease, err := single.Grant(soon(t), 600)
+	require.NoError(t, err)
+	events := moving.Watch(t.Context(), "k", clientv3.WithCreatedNotify())
+	<-events
+	moving.SetEndpoints(slow.Client, first.Client)
+	resume := sync.OnceFunc(hang(t, slow, "log"))
+	defer resume()
+	put(t, client(t, first), "k", "v")
+	awaitImpairment(t, slow, "behind", "stalled")
+	writesPass(t, clientOfAll(t, members), slow)
+	select {
+	case response := <-events:
+		require.NotEmpty(t, response.Events, response.Err())
+	case <-soon(t).Done():
+		t.Fatal("the watch is silent")
+	}
+	_, err = single.KeepAliveOnce(soon(t), lease.ID)
+	require.NoError(t, err)
+
+	// A change of the leader must not leave the impairment behind.
+	awaitImpairment(t, slow, "stalled")
+	others := without(members, slow)
+	lead(t, others, without(others, first)[0])
+	resume()
+	awaitReady(t, slow)
+	put(t, single, "k", "v")
+}
+
+func TestARenewalLeavesALeaderThatIsCutOff(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, threeEtched, 0)
+	c := client(t, members[0])
+	lease, err := c.Grant(soon(t), 600)
+	require.NoError(t, err)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	isolate(relays, members[0], id(t, members[0]))
+	awaitImpairment(t, members[0], "no_leader")
+	stream, err := pb.NewLeaseClient(c.ActiveConnection()).LeaseKeepAlive(ctx)
+	require.NoError(t, err)
+	require.NoError(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease.ID)}))
+	_, err = stream.Recv()
+	require.ErrorContains(t, err, "there is no connection available", "it must not wait for the request timeout")
+}
+
+func TestAStopFailsNoRenewalOfTheGateway(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, _ := behindRelays(t, threeEtched, 50*time.Millisecond)
+	lease, err := client(t, members[0]).Grant(soon(t), 600)
+	require.NoError(t, err)
+	var renewers sync.WaitGroup
+	var renewals atomic.Int64
+	for range 6 {
+		renewers.Go(func() {
+			for {
+				request := strings.NewReader(fmt.Sprintf(`{"ID":"%d"}`, lease.ID))
+				response, err := http.Post("http://"+members[1].Client+"/v3/lease/keepalive", "application/json", request)
+				if err != nil {
+					return
+				}
+				body, _ := io.ReadAll(response.Body)
+				response.Body.Close()
+				assert.NotContains(t, string(body), "error")
+				renewals.Add(1)
+			}
+		})
+	}
+	Eventually(t, "renewals", func() bool { return renewals.Load() > 12 })
+	members[1].Stop(t)
+	renewers.Wait()
+}

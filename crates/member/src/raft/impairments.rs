@@ -1,0 +1,96 @@
+//! Finds out that this member cannot serve, and sets the impairments of its phase.
+//!
+//! Each wait grows with the ticks, so a pause of the process is not counted. Progress ends an impairment at once.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etched_wal::disk::Disk;
+
+use super::RaftThread;
+use crate::lifecycle::{Impairment, Transition};
+
+/// For how long this member has waited for each kind of progress.
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    leader: Duration,
+    /// For a read index, since a client of this follower has needed the leader.
+    confirmation: Duration,
+    /// For the apply of any entry of the log. Reads go on while the disks of a quorum hang, so only this shows that writes
+    /// do not.
+    appended: Duration,
+    /// For the apply of an entry that is committed.
+    committed: Duration,
+    /// The last read index. It shows commits that the own log lacks.
+    read_index: u64,
+    /// Set by a tick, and while an impairment holds.
+    needs_update: bool,
+}
+
+impl Waits {
+    pub(super) const fn on_applied(&mut self) {
+        (self.appended, self.committed) = (Duration::ZERO, Duration::ZERO);
+    }
+
+    pub(super) const fn on_read_index(&mut self, index: u64) {
+        (self.confirmation, self.read_index) = (Duration::ZERO, index);
+    }
+
+    pub(super) const fn on_new_leader(&mut self) {
+        (self.leader, self.confirmation) = (Duration::ZERO, Duration::ZERO);
+    }
+}
+
+impl<D: Disk> RaftThread<D> {
+    pub(super) fn tick_impairments(&mut self) {
+        let (shared, waits) = (&self.shared, &mut self.waits);
+        let count = |wait: &mut Duration, goes_on: bool| {
+            *wait = if goes_on { *wait + shared.config.heartbeat_interval } else { Duration::ZERO };
+        };
+        let is_probing = waits.confirmation >= shared.config.election_timeout;
+        let needs_leader = is_probing
+            || shared.raft.status.pending.load(Ordering::Relaxed) > 0
+            || self.reads.next_attempt().is_some()
+            || shared.leases.renewals.lock().tasks > 0;
+        let is_follower = ![0, shared.member_id].contains(&self.node.leader());
+        count(&mut waits.leader, self.node.leader() == 0);
+        count(&mut waits.confirmation, is_follower && needs_leader);
+        count(&mut waits.appended, self.applied < self.node.last_index());
+        let is_behind = self.applied < self.node.commit().max(waits.read_index);
+        count(&mut waits.committed, is_behind && !self.node.is_sole_voter());
+        if is_probing {
+            // A link that works only towards this member still brings heartbeats and entries.
+            self.node.read_index();
+        }
+        self.waits.needs_update = true;
+    }
+
+    /// Called after each batch of events.
+    pub(super) fn update_impairments(&mut self) {
+        if !std::mem::take(&mut self.waits.needs_update) {
+            return;
+        }
+        let (config, lifecycle) = (&self.shared.config, &self.shared.lifecycle);
+        let election = config.election_timeout;
+        for (impairment, holds) in [
+            // etcd ends the streams that require a leader after two to three election timeouts.
+            (Impairment::NoLeader, self.waits.leader >= 3 * election),
+            (Impairment::Electing, self.waits.leader >= 3 * election / 2),
+            // A follower gives a silent leader up within two election timeouts.
+            (Impairment::CutOff, self.waits.confirmation >= 5 * election / 2),
+            (Impairment::Stalled, self.waits.appended >= config.request_timeout()),
+            (Impairment::Behind, self.waits.committed >= election),
+        ] {
+            self.waits.needs_update |= holds;
+            if lifecycle.advance(Transition::Set(impairment, holds)) && holds {
+                tracing::warn!(
+                    "applied-index" = self.applied,
+                    "commit-index" = self.node.commit(),
+                    "last-index" = self.node.last_index(),
+                    "own-sync-waits" = ?self.node.disk_waits(),
+                    "{}", lifecycle.phase()
+                );
+            }
+        }
+    }
+}
