@@ -137,6 +137,7 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
         days: number(given, &DAYS)?,
         signing_ca: 1,
         other_ca: None,
+        redirects_clients: true,
         members: given.words.iter().map(|word| Member::parse(word)).collect::<Result<_, _>>()?,
         clients: Vec::new(),
     };

@@ -29,6 +29,9 @@ pub(super) struct Plan {
     pub(super) signing_ca: u32,
     /// During a change of the CAs: the number of the next or of the former ones, which are trusted too.
     pub(super) other_ca: Option<u32>,
+    /// Whether the members get the gate `RedirectClients`. A cluster that was made without it keeps its settings.
+    #[serde(default)]
+    pub(super) redirects_clients: bool,
     pub(super) members: Vec<Member>,
     pub(super) clients: Vec<Client>,
 }

@@ -37,6 +37,7 @@ pub(super) fn of_member(plan: &Plan, member: &Member) -> String {
         .into_iter()
         .chain(password)
         .map(|(name, value)| format!("ETCD_{name}={value}\n"))
+        .chain(plan.redirects_clients.then(|| "ETCHED_FEATURE_GATES=RedirectClients=true\n".into()))
         .collect()
 }
 

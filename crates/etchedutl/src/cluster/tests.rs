@@ -38,6 +38,7 @@ fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
         }
     }
     let settings = &last[&path.join("members/b/etched.env")];
+    assert!(settings.contains("ETCHED_FEATURE_GATES=RedirectClients=true"), "{settings}");
     assert!(settings.contains("ETCD_LISTEN_PEER_URLS=https://[2001:db8::2]:2380\n"), "{settings}");
     assert!(
         settings.contains("=a=https://a.example:2380,b=https://b.example:2380\n"),
