@@ -414,7 +414,10 @@ impl Running {
         let deadline = Instant::now() + shared.config.request_timeout();
         shared.tell_raft(Event::Resign(to));
         while [0, shared.member_id].contains(&shared.leader()) {
-            if Instant::now() >= deadline {
+            // When all members are stopped together, nobody is left to lead.
+            if Instant::now() >= deadline
+                || etched_member::peers::longest_connected(shared).is_none()
+            {
                 tracing::warn!("leadership transfer failed");
                 return;
             }
