@@ -47,7 +47,7 @@ impl<D: Disk> RaftThread<D> {
         let count = |wait: &mut Duration, goes_on: bool| {
             *wait = if goes_on { *wait + shared.config.heartbeat_interval } else { Duration::ZERO };
         };
-        let is_probing = waits.confirmation >= shared.config.election_timeout;
+        let is_probing = waits.confirmation >= shared.config.election_timeout / 2;
         let needs_leader = is_probing
             || shared.raft.status.pending.load(Ordering::Relaxed) > 0
             || self.reads.next_attempt().is_some()
@@ -77,7 +77,7 @@ impl<D: Disk> RaftThread<D> {
             (Impairment::NoLeader, self.waits.leader >= 3 * election),
             (Impairment::Electing, self.waits.leader >= 3 * election / 2),
             // A follower gives a silent leader up within two election timeouts.
-            (Impairment::CutOff, self.waits.confirmation >= 5 * election / 2),
+            (Impairment::CutOff, self.waits.confirmation >= 2 * election),
             (Impairment::Stalled, self.waits.appended >= config.request_timeout()),
             (Impairment::Behind, self.waits.committed >= election),
         ] {
