@@ -5,6 +5,7 @@
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
+pub mod log_times;
 mod make;
 mod operation;
 pub mod peers;
@@ -90,6 +91,7 @@ pub struct Metrics {
     /// Time of one write to the write-ahead log, and of one sync.
     pub wal_write: Histogram,
     pub wal_fsync: Histogram,
+    pub log_times: log_times::LogTimes,
     /// Time of one commit of the store.
     pub backend_commit: Histogram,
     /// Time of making and sending a snapshot.
@@ -373,6 +375,7 @@ impl Metrics {
                 0.001,
                 14,
             ),
+            log_times: log_times::LogTimes::default(),
             wal_fsync: histogram(
                 r,
                 "etcd_disk_wal_fsync_duration_seconds",

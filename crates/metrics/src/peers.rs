@@ -60,6 +60,13 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
             family.sample(&between(*id), active);
         }
     }
+    let help = "Another member from which this one cannot open its raft stream, and the cause.";
+    let mut family = Family::new(text, "etched_peer_stream_failed", "gauge", help);
+    for (id, peer) in &peers {
+        if let Some(cause) = *peer.stream_failure.lock() {
+            family.sample(&format!("cause=\"{cause}\",peer=\"{id:x}\""), 1);
+        }
+    }
     let help = "The total number of disconnected peers.";
     let mut family = network(text, "disconnected_peers_total", "counter", help);
     for (id, peer) in &peers {

@@ -51,7 +51,8 @@ pub struct Report {
 }
 
 impl Expiry {
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+    /// None if the certificate does not parse.
+    pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         X509Certificate::from_der(certificate).ok().map(|(_, parsed)| Self::in_parsed(&parsed))
     }
 

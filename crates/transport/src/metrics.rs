@@ -85,6 +85,8 @@ pub struct PeerMetrics {
     pub received_failures: Counter,
     /// `active_peers`, with this member as `Local`.
     pub active: Gauge,
+    /// Why the last attempt to open the stream from this peer has failed. None while the stream is open.
+    pub stream_failure: Mutex<Option<&'static str>>,
     /// `disconnected_peers_total`.
     pub disconnected: Counter,
     /// `peer_round_trip_time_seconds`, smoothed before it is observed, as in etcd.

@@ -49,10 +49,16 @@ impl Status {
         tracing::warn!("peer-id" = id, error, "peer became inactive (message send to peer failed)");
     }
 
+    pub(crate) fn set_stream_failure(&self, cause: Option<&'static str>) {
+        let state = self.state.lock();
+        *self.metrics.stream_failure.lock() = cause.filter(|_| !state.ended);
+    }
+
     /// The peer is no peer any more.
     pub(crate) fn end(&self) {
         let mut state = self.state.lock();
         state.ended = true;
+        *self.metrics.stream_failure.lock() = None;
         if state.since.take().is_some() {
             self.metrics.active.set(0);
         }

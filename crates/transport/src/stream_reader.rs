@@ -41,12 +41,33 @@ pub(crate) async fn run(link: Arc<Link>, kind: StreamType) {
             Ok(()) => {}
             Err(error) => link.failed(&url, kind.name(), "dial", error),
         }
+        if let (Err(error), StreamType::Message) = (&result, kind) {
+            link.status.set_stream_failure(Some(cause(error)));
+        }
         if refusals.show_down(&link, url, &result) && kind == StreamType::Message {
             link.local.raft.report_down(link.id);
         }
         let pause = if quick_attempts > 0 { QUICK_RETRY } else { RETRY };
         quick_attempts = quick_attempts.saturating_sub(1);
         tokio::time::sleep_until(began + pause).await;
+    }
+}
+
+/// The label of an error in the metrics.
+fn cause(error: &Error) -> &'static str {
+    let source = match error {
+        Error::Timeout(_) => return "timeout",
+        Error::Io(source) => Some(source),
+        // TLS 1.3 refuses a client's certificate after the handshake.
+        Error::Http(error) => std::error::Error::source(error).and_then(|it| it.downcast_ref()),
+        _ => None,
+    };
+    match source.map(std::io::Error::kind) {
+        Some(ErrorKind::ConnectionRefused) => "refused",
+        Some(ErrorKind::TimedOut) => "timeout",
+        // Only TLS gives this kind to the errors of a socket.
+        Some(ErrorKind::InvalidData) => "tls",
+        _ => "other",
     }
 }
 
@@ -102,6 +123,9 @@ async fn once(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<(), E
         let _route = (kind == StreamType::Message)
             .then(|| dialer.routes.insert(link.id, url.clone(), address));
         link.status.activate();
+        if kind == StreamType::Message {
+            link.status.set_stream_failure(None);
+        }
         let named = (kind.name(), Hex(local.config.id), Hex(link.id));
         tracing::info!(
             "stream-reader-type" = named.0,

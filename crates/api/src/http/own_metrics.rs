@@ -4,6 +4,9 @@ use std::fmt::Display;
 
 use etched_exposition::Family;
 use etched_member::repair::state::repair_state::{metrics, render_free_space};
+use etched_member::state::clock;
+use etched_member::state::config::AutoCompaction;
+use etched_member::state::gate::Gate;
 
 use crate::state::Api;
 
@@ -14,6 +17,21 @@ pub(super) fn render(text: &mut String, shared: &Api) {
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
+    let waiting = shared.others_waiting().into_iter();
+    let waiting = waiting.map(|(id, reason)| (format!("peer=\"{id:x}\",reason=\"{reason}\""), 1));
+    family(
+        text,
+        "peer_waiting",
+        "gauge",
+        "Another member that waits in standby, and why.",
+        waiting,
+    );
+    shared.metrics.log_times.render(text, clock::now());
+    let compacts = shared.config.auto_compaction != AutoCompaction::Off
+        || shared.config.has(Gate::CompactNearQuota);
+    let help = "Whether the settings of this member compact the history.";
+    Family::new(text, "etched_auto_compaction_enabled", "gauge", help)
+        .sample("", u8::from(compacts));
     render_free_space(text, shared.disk_available_bytes());
     shared.lifecycle.phase().render(text);
     let help = "The bytes of the store that count for its quota.";

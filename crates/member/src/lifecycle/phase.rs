@@ -197,6 +197,17 @@ impl fmt::Display for Phase {
 }
 
 impl WaitReason {
+    /// The label of the metrics.
+    pub const fn name(self) -> &'static str {
+        self.describe().0
+    }
+
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        [Self::NeedsPeers, Self::FullDisk, Self::OlderCopy, Self::OtherHistory, Self::Outvoted]
+            .into_iter()
+            .find(|reason| reason.name() == name)
+    }
+
     const fn describe(self) -> (&'static str, &'static str) {
         match self {
             Self::NeedsPeers => ("needs_peers", "waits for a repair or for its cluster"),

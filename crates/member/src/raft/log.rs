@@ -115,6 +115,7 @@ impl<D: Disk> Log<D> {
     /// Calls [`Node::advance_inline`], which writes on this thread.
     pub(super) fn advance_inline(&self, node: &mut Node) -> Result<Output, Error> {
         let mut locked = self.shared_log.writer.lock();
+        self.shared_log.shared.metrics.log_times.begin_write(clock::now());
         let output =
             node.advance_inline(locked.writer()).map_err(|error| self.shared_log.noted(error))?;
         locked.observe(&self.shared_log.shared);
@@ -253,6 +254,8 @@ impl<D: Disk> SharedLog<D> {
             Job::Append(append) => Some(append),
             Job::End => None,
         });
+        // The flusher may hold the lock while its own sync hangs.
+        self.shared.metrics.log_times.begin_write(clock::now());
         let mut locked = self.writer.lock();
         locked.largest = BATCH_BYTES_MAX;
         let number = locked
@@ -321,6 +324,7 @@ impl<D: Disk> LockedWriter<D> {
         writer.take_times(&mut self.times);
         shared.timings.logged(writer.last_index(), &self.times);
         shared.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
+        shared.metrics.log_times.end_write(clock::now(), &self.times.syncs);
         observe(&self.times, &shared.metrics);
     }
 

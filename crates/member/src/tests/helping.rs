@@ -279,7 +279,7 @@ fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
 fn a_status_is_confirmed_only_by_a_quorum() {
     with_member(&[], async |member| {
         let status = async |confirm| match member
-            .json(STATUS, &StatusRequest { confirm, waiting: Vec::new() })
+            .json(STATUS, &StatusRequest { confirm, ..StatusRequest::default() })
             .await
         {
             Ok(Status::Running(view)) => (view.has_leader, view.is_confirmed),

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::donor::{self, Rows};
 use super::{compare, join, promote};
+use crate::lifecycle::WaitReason;
 use crate::repair::state::history::History;
 use crate::repair::state::protocol::{
     Caller, ClusterView, JOIN, PROMOTE, ROLLING_HASH, RollingRequest, STATUS, STORE, STORE_HASH,
@@ -86,6 +87,12 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
     let (config, repair) = (&shared.config, &shared.repair);
     if let Some(member) = survey::at(&shared.members(), &request.waiting) {
         repair.note_repair_of(member.id);
+    }
+    if let Some((urls, reason)) = &request.standby
+        && let Some(reason) = WaitReason::from_name(reason)
+        && let Some(member) = survey::at(&shared.members(), urls)
+    {
+        repair.note_waiting(member.id, reason.name());
     }
     let read = tokio::time::timeout(config.election_timeout, shared.wait_for_linearizable_read());
     let is_confirmed = request.confirm && shared.leader() != 0 && read.await == Ok(Ok(()));

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
-use crate::lifecycle::Transition;
+use crate::lifecycle::{Phase, Transition};
 use crate::raft::state::lost_entries;
 use crate::repair::corruption;
 use crate::repair::running::monitor;
@@ -246,10 +246,14 @@ fn has_others<D: Disk>(config: &Config, files: &RepairFiles<D>) -> bool {
 async fn ask<D: Disk>(round: &mut Round<'_, D, impl Machine>, is_waiting: bool) -> Survey {
     let (config, others) = (round.config, round.others());
     let waiting = round.pages.phase().expects_help().then(|| config.advertise_peer_urls.clone());
+    let standby = match round.pages.phase() {
+        Phase::Waiting(reason) => Some((round.own_urls().to_vec(), reason.name().to_owned())),
+        _ => None,
+    };
     let (request, wait) = match is_waiting {
         // Connecting, TLS, the request and a read index.
         true => (
-            StatusRequest { confirm: true, waiting: waiting.unwrap_or_default() },
+            StatusRequest { confirm: true, waiting: waiting.unwrap_or_default(), standby },
             3 * config.election_timeout,
         ),
         false => (StatusRequest::default(), config.election_timeout.min(CHECK_WAIT_MAX)),

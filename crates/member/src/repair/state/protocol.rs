@@ -48,6 +48,10 @@ pub struct StatusRequest {
     /// The peer URLs of the sender, if it waits for its repair.
     #[serde(default)]
     pub waiting: Vec<String>,
+    /// The peer URLs of a sender in standby, and the name of its reason. Its own ports for clients are closed, so the
+    /// metrics of the receiver show it. No decision depends on it.
+    #[serde(default)]
+    pub standby: Option<(Vec<String>, String)>,
 }
 
 /// What a process at a peer URL is doing.

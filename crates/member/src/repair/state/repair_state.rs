@@ -53,6 +53,8 @@ pub struct RepairState {
     pub(crate) joining: Semaphore,
     /// When each other member was last known to be under repair.
     others: Mutex<BTreeMap<u64, Instant>>,
+    /// When each other member last said that it waits in standby, and why.
+    waiting: Mutex<BTreeMap<u64, (Instant, &'static str)>>,
     /// One member at a time gets the store.
     pub(crate) sending: Arc<Semaphore>,
     /// One hash of the whole store at a time.
@@ -87,6 +89,7 @@ impl RepairState {
             applied: Mutex::default(),
             joining: Semaphore::new(1),
             others: Mutex::default(),
+            waiting: Mutex::default(),
             sending: Arc::new(Semaphore::new(1)),
             hashing: Arc::new(Semaphore::new(1)),
         }
@@ -94,6 +97,23 @@ impl RepairState {
 
     pub(crate) fn note_repair_of(&self, member_id: u64) {
         self.others.lock().insert(member_id, clock::now());
+    }
+
+    pub(crate) fn note_waiting(&self, member_id: u64, reason: &'static str) {
+        self.waiting.lock().insert(member_id, (clock::now(), reason));
+    }
+
+    /// The other members that have said within `recent` that they wait, and have not connected since.
+    pub(crate) fn others_waiting(
+        &self,
+        recent: Duration,
+        connected_since: impl Fn(u64) -> Option<Instant>,
+    ) -> Vec<(u64, &'static str)> {
+        let mut waiting = self.waiting.lock();
+        waiting.retain(|id, (said, _)| {
+            clock::since(*said) < recent && connected_since(*id).is_none_or(|since| since <= *said)
+        });
+        waiting.iter().map(|(id, (_, reason))| (*id, *reason)).collect()
     }
 
     /// The other members that have lately asked for help. `connected_since` says since when a member is connected.
