@@ -57,7 +57,7 @@ pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, las
     }
     let found = format!("{KNOWN}{commit}, but its raft log ends at {last}");
     tracing::error!(error = found, "this member has an older copy of its data");
-    format!("{found}. {}", advice(member))
+    format!("{found}. {}", advice(member, None))
 }
 
 /// Whether the log in `dir` has lost entries.
@@ -78,7 +78,7 @@ pub(crate) fn check(
 ) -> Result<(), StartError> {
     match is_recorded(disk, dir) {
         true if is_forced => forget(disk, dir),
-        true => Err(StartError::Replay(format!("{}. {}", recorded_in(dir), advice(member)))),
+        true => Err(StartError::Replay(format!("{}. {}", recorded_in(dir), advice(member, None)))),
         false => Ok(()),
     }
 }
@@ -98,11 +98,26 @@ pub(crate) fn recorded_in(dir: &Path) -> String {
     )
 }
 
-pub(crate) fn advice(member: u64) -> String {
+/// `has_quorum` says whether the other members can remove this one. It is None if they were not asked.
+pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
+    let replace = format!(
+        "replace the member: etcdctl member remove {member:x}, delete its data directory, etcdctl member add, and start \
+         it with --initial-cluster-state existing"
+    );
+    let recover = "start those that are stopped. If that gives no quorum, stop all members, and give all their data \
+                   directories to etchedutl recover";
+    let otherwise = match has_quorum {
+        Some(true) => format!("Or {replace}"),
+        Some(false) => {
+            format!("The other members have no quorum to replace this one, so otherwise {recover}")
+        }
+        None => format!(
+            "Or, if the other members have a quorum, {replace}. If they have none, {recover}"
+        ),
+    };
     format!(
         "The data directory is an older copy, or its disk has lost synced writes. The member must not vote again. Put \
-         the right directory back, or replace the member: etcdctl member remove {member:x}, delete its data directory, \
-         etcdctl member add, and start it with --initial-cluster-state existing. During a rollback, go on until all \
-         members have it. If one of them is gone for good or runs another release, delete the file {MARKER} then"
+         the right directory back. {otherwise}. During a rollback, go on until all members have it. If one of them is \
+         gone for good or runs another release, delete the file {MARKER} then"
     )
 }

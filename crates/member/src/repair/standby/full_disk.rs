@@ -27,11 +27,11 @@ pub(super) fn step<D: Disk>(
     {
         return Step::Start;
     }
+    let otherwise = if survey.has_quorum() { "; or replace the member" } else { "" };
     Step::Wait(Wait {
         reason: WaitReason::FullDisk,
         has: format!("a full disk, with {free} free bytes"),
         why: "the other members have space, and go on without this one".to_owned(),
-        advice: "make space on the disk, and this member returns by itself; or replace the member"
-            .to_owned(),
+        advice: format!("make space on the disk, and this member returns by itself{otherwise}"),
     })
 }

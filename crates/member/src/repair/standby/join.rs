@@ -51,7 +51,7 @@ pub(super) async fn step<D: Disk>(
     if damage.is_some()
         && round.saved.as_ref().is_some_and(|saved| helper.contradicts(&saved.history))
     {
-        return Ok(Step::for_history(config, has));
+        return Ok(Step::for_history(config, survey, has));
     }
     etched_datadir::data_below::refuse(&round.files.disk, &config.data_dir)?;
     round.files.check_writable().map_err(io("write to the data directory"))?;

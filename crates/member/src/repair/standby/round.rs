@@ -91,13 +91,15 @@ impl Step {
     }
 
     /// Waits because the others have another history.
-    pub(super) fn for_history(config: &Config, has: &str) -> Self {
+    pub(super) fn for_history(config: &Config, survey: &Survey, has: &str) -> Self {
         let why =
             Finding::OtherHistory { history: History::default(), others: Vec::new() }.to_string();
         let dir = config.data_dir.display();
+        let first =
+            if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
         let advice = format!(
             "during a restore or a rollback, go on until all members have it. Otherwise choose a side. If the others are \
-             right, replace this member: etcdctl member remove, etcdctl member add, move {dir} away, and start it with \
+             right, {first}replace this member: etcdctl member remove, etcdctl member add, move {dir} away, and start it with \
              --initial-cluster-state existing. If this one is right, stop all members, and give {dir} to etchedutl recover"
         );
         Self::Wait(Wait { reason: WaitReason::OtherHistory, has: has.to_owned(), why, advice })

@@ -19,8 +19,9 @@ pub(super) fn step<D: Disk>(
 ) -> Result<Step, StartError> {
     let config = round.config;
     if let Some(Finding::Outvoted(why)) = round.finding.clone() {
+        let first = if survey.has_quorum() { "" } else { "start them until they have a quorum, " };
         let advice = format!(
-            "if the others are right, move {} away and restart this member, which then takes their store. If this one is \
+            "if the others are right, {first}move {} away and restart this member, which then takes their store. If this one is \
              right, stop all members, and give {} to etchedutl recover. To compare again, delete {} and restart",
             round.files.paths.store.display(),
             config.data_dir.display(),
@@ -43,7 +44,7 @@ pub(super) fn step<D: Disk>(
     let (own, has) = (log.caller, log.describe());
     let is_checked = config.has(Gate::SelfRepair);
     if is_checked && survey.leads_other_history(own, round.own_urls(), history) {
-        return Ok(Step::for_history(config, &has));
+        return Ok(Step::for_history(config, survey, &has));
     }
     if survey.has_replaced(own, round.own_urls(), history) && config.has(Gate::AutoJoin) {
         let reason =
@@ -77,7 +78,8 @@ fn older_copy<D: Disk>(
     has: String,
 ) -> Result<Step, StartError> {
     let (disk, dir) = (&round.files.disk, &round.files.paths.wal);
-    let (why, advice) = (lost_entries::recorded_in(dir), lost_entries::advice(own.member_id));
+    let why = lost_entries::recorded_in(dir);
+    let advice = lost_entries::advice(own.member_id, Some(survey.has_quorum()));
     if survey.is_hopeless(|view| view.history.is_some()) {
         return Err(StartError::Bootstrap(format!("{why}. {advice}")));
     }

@@ -35,7 +35,7 @@ pub(super) async fn step<D: Disk>(
         return Err(round.hopeless(damage, survey));
     }
     if survey.leads_other_history(log.caller, round.own_urls(), history) {
-        return Ok(Step::for_history(round.config, &has));
+        return Ok(Step::for_history(round.config, survey, &has));
     }
     // The new store would hide that the log is an older copy.
     let (applied, (last, _)) = (survey.applied_by(log.caller, history), log.last());

@@ -142,7 +142,8 @@ impl Damage {
         let id = member.map_or_else(|| "ID".to_owned(), |id| format!("{id:x}"));
         let (name, urls) = (&config.name, config.advertise_peer_urls.join(","));
         format!(
-            "{reason}. Replace this member: etcdctl member remove {id}, etcdctl member add {name} --peer-urls {urls}, move {dir} \
+            "{reason}. If the other members cannot have a quorum without this one, stop them, and give their data directories to \
+             etchedutl recover. Otherwise replace this member: etcdctl member remove {id}, etcdctl member add {name} --peer-urls {urls}, move {dir} \
              away, and start it with --initial-cluster-state existing{gate}"
         )
     }

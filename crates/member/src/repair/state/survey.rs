@@ -112,6 +112,18 @@ impl Survey {
             || members.iter().any(|member| member.id == own.member_id && member.is_learner)
     }
 
+    /// Whether the others can commit a change of the members. etcd does not tell whether it has a leader.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.views().filter(|view| view.has_leader || view.member_id == 0).any(|view| {
+            let running = self.0.iter().filter(|(urls, status)| {
+                matches!(status, Ok(Status::Running(other)) if other.cluster_id == view.cluster_id)
+                    && at(&view.members, urls).is_some_and(|member| !member.is_learner)
+            });
+            let voters = view.members.iter().filter(|member| !member.is_learner);
+            view.is_confirmed || running.count() > voters.count() / 2
+        })
+    }
+
     /// Whether all others run, and none of them `can` help.
     pub(crate) fn is_hopeless(&self, can: impl Fn(&ClusterView) -> bool) -> bool {
         self.views().filter(|view| !can(view)).count() == self.0.len()
