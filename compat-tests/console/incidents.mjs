@@ -3,10 +3,24 @@
 // PIDS has the processes of the members.
 
 import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { Agent, request } from "node:http";
 import { gzipSync } from "node:zlib";
-import { newPage, picture, prefixOf, routeOf, row, run, show, startConsole, store, value } from "./page.mjs";
+import {
+  etchedutl,
+  newPage,
+  picture,
+  prefixOf,
+  routeOf,
+  row,
+  run,
+  show,
+  startConsole,
+  store,
+  urls,
+  value,
+} from "./page.mjs";
 import { base64, configMap, secret } from "./store.mjs";
 
 const IS_ETCHED = process.env.SERVER === "etched";
@@ -207,34 +221,24 @@ const tests = {
     sleeping.destroy();
   },
 
-  async "members have their ids and their kind, and a repair is shown"({ page }) {
+  async "members have their ids and their kind"({ page }) {
     await tab(page, "Cluster");
     for (const { ID } of (await store.call("/v3/cluster/member/list", {})).members)
       await rows(page, "Members")
         .filter({ hasText: hex(ID) })
         .getByText(process.env.SERVER, { exact: true })
         .waitFor();
-    await page.route("**/api/members", async (route) => {
-      const json = await (await route.fetch()).json();
-      Object.assign(json.members[0].metrics ?? {}, { is_repairing: true });
-      Object.assign(json.members[1].metrics ?? {}, { repairs: { store: 1 } });
-      await route.fulfill({ json });
-    });
-    await health(page)
-      .getByText(/Member m0 .* is under repair/)
-      .waitFor();
-    await health(page)
-      .getByText(/Member m1 .* has repaired itself/)
-      .waitFor();
-    await page.unrouteAll({ behavior: "wait" });
   },
 
   async "incident: a lost quorum"({ page }) {
     const signal = (name, ...members) => members.map((member) => process.kill(PIDS[member], name));
     signal("SIGKILL", 2);
     await health(page)
-      .getByText(/Member m2 .* is away/)
+      .getByText(/Member m2 .* is down/)
       .waitFor();
+    const printed = spawnSync(etchedutl, ["status", "--endpoints", urls, "-w", "json"]).stdout;
+    const { summary, command } = JSON.parse(printed).findings.find(({ id }) => id === "member-down");
+    await health(page).locator("p").filter({ hasText: summary }).getByText(command).waitFor();
     await page.getByRole("list", { name: "Latest values" }).getByText("m2: no answer").waitFor();
     // The console is connected to this member.
     signal("SIGSTOP", 0);
@@ -242,9 +246,7 @@ const tests = {
       await health(page).getByText("The quorum is lost: 1 of 3").waitFor();
       for (const name of ["Keys", "Search", "Load", "Live", "Leases"]) {
         await tab(page, name);
-        await health(page)
-          .getByText(/Start m0 \(\w+\) or m2 \(\w+\) again/)
-          .waitFor();
+        await health(page).getByText("Bring back 1 of m0, m2").waitFor();
       }
       await page.getByRole("alert").getByText("This needs a leader, and the cluster has none.").first().waitFor();
       await show(page, prefixOf("/jobs/"));
@@ -255,7 +257,7 @@ const tests = {
     }
     await health(page).getByText("The quorum is lost").waitFor(GONE);
     await health(page)
-      .getByText(/Member m2 .* is away/)
+      .getByText(/Member m2 .* is down/)
       .waitFor();
   },
 };

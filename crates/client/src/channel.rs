@@ -42,6 +42,8 @@ pub struct Channel {
     origin: Uri,
     command_timeout: Duration,
     pub endpoint: Arc<Endpoint>,
+    /// The expiry of the certificate that the server has shown.
+    pub certificate: Option<Arc<etched_tls::Expiry>>,
     pub token: Option<HeaderValue>,
 }
 
@@ -67,12 +69,16 @@ macro_rules! service {
 }
 
 impl Channel {
-    pub(crate) async fn open(
+    /// Connects without a time limit and without a login.
+    ///
+    /// # Errors
+    /// Those of the socket and of TLS.
+    pub async fn open(
         endpoint: Arc<Endpoint>,
         tls: &etched_tls::Client,
         timeouts: Timeouts,
     ) -> io::Result<Self> {
-        let socket = endpoint.connect(tls).await?;
+        let (socket, certificate) = endpoint.connect_with_expiry(tls).await?;
         let connecting = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(timeouts.keepalive)
@@ -87,7 +93,8 @@ impl Channel {
         let origin = Uri::builder().scheme(scheme).authority(&*endpoint.authority);
         let origin = origin.path_and_query("/").build().map_err(io::Error::other)?;
         let command_timeout = timeouts.command.unwrap_or(COMMAND_TIMEOUT);
-        Ok(Self { sender, origin, command_timeout, endpoint, token: None })
+        let certificate = certificate.map(Arc::new);
+        Ok(Self { sender, origin, command_timeout, endpoint, certificate, token: None })
     }
 
     service!(auth, auth_client::AuthClient);
@@ -109,6 +116,11 @@ impl Channel {
             Ok(answer) => answer.map(tonic::Response::into_inner),
             Err(_) => Err(Status::unavailable(NO_ANSWER)),
         }
+    }
+
+    /// Takes the token of another channel. One that came with TLS is not sent without it.
+    pub fn adopt_login(&mut self, login: &Self) {
+        self.token = login.token.clone().filter(|_| self.endpoint.secure || !login.endpoint.secure);
     }
 
     /// Logs in. Without authentication there is no token, and that is no error.

@@ -157,10 +157,19 @@ impl Client {
     /// [`Error`].
     pub async fn open(&self, endpoint: &Arc<Endpoint>) -> Result<Channel, Error> {
         let mut channel = self.dial(endpoint).await?;
-        if let Some(user) = self.user.clone() {
-            channel.log_in(user).await?;
-        }
+        self.log_in(&mut channel).await?;
         Ok(channel)
+    }
+
+    /// Logs in on this channel, if the client has a user.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn log_in(&self, channel: &mut Channel) -> Result<(), Error> {
+        match self.user.clone() {
+            Some(user) => channel.log_in(user).await,
+            None => Ok(()),
+        }
     }
 
     /// Connects to this endpoint with the login of another channel. A token that came with TLS is not sent without it.
@@ -170,7 +179,7 @@ impl Client {
     /// [`Error::Lost`].
     pub async fn dial_as(&self, login: &Channel, to: &Arc<Endpoint>) -> Result<Channel, Error> {
         let mut channel = self.dial(to).await?;
-        channel.token = login.token.clone().filter(|_| to.secure || !login.endpoint.secure);
+        channel.adopt_login(login);
         Ok(channel)
     }
 
@@ -187,7 +196,11 @@ impl Client {
 
     /// Looks with one more connection whether TLS is why an endpoint has failed. The error of a request does not tell:
     /// TLS 1.3 refuses a client after its handshake. This connection always begins with TLS, and carries no secret.
-    async fn tls_mistake(&self, endpoint: &Endpoint, lost: &str) -> Option<(String, &'static str)> {
+    pub async fn tls_mistake(
+        &self,
+        endpoint: &Endpoint,
+        lost: &str,
+    ) -> Option<(String, &'static str)> {
         // A mistake in TLS closes the connection. A member without a quorum answers, or is silent.
         if lost == NO_ANSWER || lost.starts_with("etcdserver:") || lost.contains("deadline") {
             return None;

@@ -2,10 +2,12 @@
 //!
 //! The scheme of an address decides about TLS; without a scheme, the settings do.
 
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_tls::Expiry;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -91,6 +93,14 @@ impl Endpoint {
     /// # Errors
     /// The operating system refuses the connection, or the TLS handshake fails.
     pub async fn connect(&self, tls: &etched_tls::Client) -> io::Result<Box<dyn AsyncStream>> {
+        Ok(self.connect_with_expiry(tls).await?.0)
+    }
+
+    /// Also returns the expiry of the server's certificate.
+    pub(crate) async fn connect_with_expiry(
+        &self,
+        tls: &etched_tls::Client,
+    ) -> io::Result<(Box<dyn AsyncStream>, Option<Expiry>)> {
         match &self.address {
             Address::Tcp(address) => {
                 let stream = etched_transport::connect_tcp(address).await?;
@@ -106,14 +116,27 @@ impl Endpoint {
         &self,
         tls: &etched_tls::Client,
         stream: impl AsyncStream + 'static,
-    ) -> io::Result<Box<dyn AsyncStream>> {
+    ) -> io::Result<(Box<dyn AsyncStream>, Option<Expiry>)> {
         if !self.secure {
-            return Ok(Box::new(stream));
+            return Ok((Box::new(stream), None));
         }
         let mut config = (*tls.config().map_err(io::Error::other)?).clone();
         config.alpn_protocols = vec![b"h2".to_vec()];
         let name = ServerName::try_from(self.host().to_owned()).map_err(io::Error::other)?;
-        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        let expiry =
+            stream.get_ref().1.peer_certificates().and_then(|chain| Expiry::of(chain.first()?));
+        Ok((Box::new(stream), expiry))
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (scheme, address) = match &self.address {
+            Address::Tcp(address) => ("http", address),
+            Address::Unix(path) => ("unix", path),
+        };
+        write!(out, "{scheme}{}://{address}", if self.secure { "s" } else { "" })
     }
 }
 

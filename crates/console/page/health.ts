@@ -1,11 +1,10 @@
-// The health of the cluster, above every view: what is wrong, and the next step.
+// The health of the cluster, above every view: what is wrong, and the next step. The crate `etched-status` has the rules.
 //
 // The members are read every few seconds. The views of the cluster and of its load use the same samples.
 
 import { ask } from "./api.js";
 import { Age, pause, update } from "./clock.js";
 import { element } from "./element.js";
-import { number } from "./text.js";
 
 export interface Client {
   requests: number;
@@ -18,186 +17,93 @@ export interface Client {
 
 export interface Metrics {
   is_etched: boolean;
-  has_leader: boolean | null;
-  peers: string[];
-  is_repairing: boolean;
-  repairs: Record<string, number>;
   syncs: [string, number][];
   calls: Record<string, number>;
   slow_watchers: number;
   clients: Record<string, Client>;
-  certificates: { port: string; kind: string; name: string; expiry: number }[];
-  failed_reloads: string[];
 }
 
 export interface Member {
   id: string;
   name: string;
   urls: string[];
-  is_learner: boolean;
   is_read: boolean;
-  is_denied: boolean;
-  status: {
-    version: string;
-    is_leader: boolean;
-    has_leader: boolean;
-    revision: number;
-    database_bytes: number;
-    used_bytes: number;
-    quota_bytes: number;
-    applied_index: number;
-    answer_millis: number;
-  } | null;
+  responds: boolean;
   error: string | null;
   metrics: Metrics | null;
 }
 
+/** A member in the report. */
+export interface Row {
+  id: string;
+  role: string | null;
+  state: string;
+  lag: number | null;
+  server: string | null;
+  version: string | null;
+  usedBytes: number | null;
+  quotaBytes: number | null;
+  freeBytes: number | null;
+  syncSeconds: number | null;
+}
+
+interface Finding {
+  severity: "critical" | "warning" | "note";
+  summary: string;
+  evidence: string;
+  advice: string;
+  command: string;
+}
+
+/** The same as the output of `etchedutl status -w json`. */
+interface Report {
+  health: keyof typeof BADGES;
+  summary: string;
+  clusterId: string | null;
+  members: Row[];
+  findings: Finding[];
+  notes: Finding[];
+  unseen: { text: string; isEssential: boolean }[];
+}
+
 export interface Sample {
   at: number;
-  cluster_id: string;
   members: Member[];
-  alarms: { member: string; alarm: string }[];
+  revision: number | null;
+  report: Report;
 }
 
-/** What is wrong, and what to do. A note is about something that is over, or that may be normal. */
-interface Finding {
-  what: string;
-  next: string;
-  isNote?: boolean;
-}
-
-const PAUSE_MILLIS = 2000;
+/** A sample itself takes a second or more. */
+const PAUSE_MILLIS = 1000;
 /** Samples that are kept. */
 const SAMPLES = 6;
-/** A member that has applied so many entries less than another one is behind. etcd refuses proposals from this gap on. */
-const LAG_ENTRIES = 5000;
-/** A certificate is named so long before it expires, as by the alert. */
-const NOTICE_MILLIS = 14 * 86400 * 1000;
+/** The text and the class. */
+const BADGES = {
+  healthy: ["healthy", "good"],
+  degraded: ["not healthy", "bad"],
+  unavailable: ["no writes", "bad"],
+  unknown: ["health unknown", ""],
+} as const;
 
-export const nameOf = ({ name, id }: Member): string => (name ? `${name} (${id})` : id);
-export const answers = (member: Member): boolean => Boolean(member.status || member.metrics || member.is_denied);
-/** None if the member does not say it. */
-const hasLeader = ({ status, metrics }: Member) => status?.has_leader ?? metrics?.has_leader ?? undefined;
-/** The ids of the members that have answered since the page was opened. */
-const haveAnswered = new Set<string>();
+export const answers = (member: Member): boolean => member.responds;
 
-/** Whether a member may run where the console cannot reach it, as behind a tunnel. etcd stays connected to one that hangs. */
-export function isOutOfReach(member: Member, all: Member[]): boolean {
-  return !haveAnswered.has(member.id) && all.some(({ metrics }) => metrics?.peers.includes(member.id));
+function line({ severity, summary, evidence, advice, command }: Finding): HTMLElement {
+  const parts = [element("strong", {}, summary), ` ${evidence} ${advice} `, element("code", {}, command)];
+  return element("p", { class: severity === "critical" ? "fault" : "note" }, ...parts);
 }
 
-export function lagOf({ status }: Member, all: Member[]): number {
-  return status ? Math.max(...all.map((other) => other.status?.applied_index ?? 0)) - status.applied_index : 0;
+function unknown(reason: string): HTMLElement {
+  return element("p", { class: "note" }, element("strong", {}, "The health is not known."), ` ${reason}`);
 }
 
-function ofQuorum(members: Member[]): Finding {
-  const voters = members.filter((member) => !member.is_learner);
-  const missing = voters.filter((member) => !answers(member));
-  const [there, needed] = [voters.length - missing.length, Math.floor(voters.length / 2) + 1];
-  const effect = "Writes fail, and this page shows what one member has, which may be old.";
-  if (there >= needed) {
-    const next =
-      "An election takes a few seconds. If this stays, check the network between the peer URLs, and the disks.";
-    return { what: `The cluster has no leader. ${effect}`, next };
-  }
-  const names = missing.map(nameOf);
-  const which = needed - there === 1 ? names.join(" or ") : `at least ${needed - there} of ${names.join(", ")}`;
-  return {
-    what: `The quorum is lost: ${there} of ${voters.length} voting members can be reached, and ${needed} are needed. ${effect}`,
-    next: `Start ${which} again. If that is not possible, see "The quorum is lost for good" in docs/CLUSTERS.md.`,
-  };
-}
-
-function ofAlarm({ member, alarm }: Sample["alarms"][number], members: Member[]): Finding {
-  const own = members.find(({ id }) => id === member);
-  const what = `Alarm ${alarm} of member ${member}${own?.name ? ` (${own.name})` : ""}`;
-  if (alarm !== "NOSPACE") {
-    const next =
-      "Compare the members with `etcdctl endpoint hashkv --cluster`, replace the one that differs, then run `etcdctl alarm disarm`.";
-    return { what: `${what}: the cluster refuses reads and writes of keys.`, next };
-  }
-  const next = own?.metrics?.is_etched
-    ? "Delete keys and run `etcdctl compact`, free the disk, or raise --quota-backend-bytes. The alarm ends by itself when there is space."
-    : "Run `etcdctl compact` and `etcdctl defrag --cluster`, or raise --quota-backend-bytes. Then run `etcdctl alarm disarm`.";
-  return { what: `${what}: the cluster takes no new data.`, next };
-}
-
-function ofRepairs(member: Member): Finding[] {
-  const repairs = Object.entries(member.metrics?.repairs ?? {}).map(([kind, count]) => `${kind}: ${number(count)}`);
-  if (member.metrics?.is_repairing) {
-    const next = "Leave it running, and do not stop another member until it is done. Its log says what was damaged.";
-    return [{ what: `Member ${nameOf(member)} is under repair.`, next }];
-  }
-  if (repairs.length === 0) return [];
-  const what = `Member ${nameOf(member)} has repaired itself earlier (${repairs.join(", ")}).`;
-  return [{ what, next: "Read in its log what was damaged, and check its disk and memory.", isNote: true }];
-}
-
-function ofCertificates(member: Member): Finding[] {
-  const near = (member.metrics?.certificates ?? []).filter(({ expiry }) => expiry * 1000 < Date.now() + NOTICE_MILLIS);
-  const expiries = near.map(({ port, kind, name, expiry }) => {
-    const own = `The ${port} certificate of member ${nameOf(member)}`;
-    const which = kind === "" ? own : `The certificate of the ${kind === "ca" ? "CA" : port} "${name}"`;
-    const isPast = expiry * 1000 < Date.now();
-    const what = `${which} ${isPast ? "has expired" : "expires"} on ${new Date(expiry * 1000).toUTCString()}.`;
-    return { what, next: "Renew it. New connections fail after that time.", isNote: !isPast || kind !== "" };
-  });
-  const failures = (member.metrics?.failed_reloads ?? []).map((port) => ({
-    what: `Member ${nameOf(member)} refuses a changed TLS file of its ${port} port.`,
-    next: "Its log says why. Correct the file before the member restarts.",
-  }));
-  return [...expiries, ...failures];
-}
-
-/** What is wrong with a member of a cluster that has a leader. */
-function ofMember(member: Member, all: Member[]): Finding[] {
-  const name = `Member ${nameOf(member)}`;
-  const old = member.is_read ? " This page reads from it, so its keys may be old." : "";
-  const remove = `\`etcdctl member remove ${member.id}\``;
-  if (member.metrics?.is_repairing) return [];
-  if (member.urls.length === 0) {
-    const next = `Start it with --initial-cluster-state existing, or run ${remove}.`;
-    return [{ what: `${name} was added, but has not started.`, next }];
-  }
-  if (isOutOfReach(member, all)) return [];
-  if (!answers(member)) {
-    const next = `Start it again, or check the network. If it is lost for good, run ${remove} and add a new one.`;
-    return [{ what: `${name} is away: it does not answer at ${member.urls.join(", ")}.`, next }];
-  }
-  if (hasLeader(member) === false)
-    return [{ what: `${name} is cut off from the leader.${old}`, next: "Check the network between the peer URLs." }];
-  if (lagOf(member, all) >= LAG_ENTRIES)
-    return [{ what: `${name} is far behind.${old}`, next: "If it does not catch up, check its disk and its network." }];
-  return [];
-}
-
-function ofReach(members: Member[]): Finding[] {
-  const hidden = members.filter((member) => isOutOfReach(member, members)).map(nameOf);
-  const what = `The console cannot reach ${hidden.join(" and ")}, but other members have a connection.`;
-  const next = "Behind a tunnel or a load balancer, this is normal. Otherwise check whether the process hangs.";
-  return hidden.length > 0 ? [{ what, next, isNote: true }] : [];
-}
-
-function findings({ members, alarms }: Sample): Finding[] {
-  if (!members.some(answers)) {
-    const next = `Check that ${members.map(nameOf).join(", ")} can be reached from this machine, and start what does not run.`;
-    return [{ what: "No member answers.", next }];
-  }
-  const leaders = members.map(hasLeader);
-  const isLeaderless = leaders.includes(false) && !leaders.includes(true);
-  return [
-    ...(isLeaderless ? [ofQuorum(members)] : members.flatMap((member) => ofMember(member, members))),
-    ...(isLeaderless ? [] : ofReach(members)),
-    ...alarms.map((alarm) => ofAlarm(alarm, members)),
-    ...members.flatMap(ofRepairs),
-    // All members name the same CAs.
-    ...new Map(members.flatMap(ofCertificates).map((finding) => [finding.what, finding])).values(),
-  ];
-}
-
-function line({ what, next, isNote }: Finding): HTMLElement {
-  const parts = next.split("`").map((part, at) => (at % 2 === 1 ? element("code", {}, part) : part));
-  return element("p", { class: isNote ? "note" : "fault" }, element("strong", {}, what), " ", ...parts);
+function lines({ members, report }: Sample): HTMLElement[] {
+  const all = [...report.findings, ...report.notes].map(line);
+  const unseen = report.unseen.filter(({ isEssential }) => isEssential).map(({ text }) => text);
+  if (report.health === "unknown") all.push(unknown(`Not seen: ${unseen.join(" ")}`));
+  const read = report.members[members.findIndex(({ is_read }) => is_read)];
+  if (read && !["serving", "running", "unknown"].includes(read.state))
+    all.push(element("p", { class: "note" }, `This page reads from member ${read.id}, so its keys may be old.`));
+  return all;
 }
 
 class Health {
@@ -225,27 +131,25 @@ class Health {
   async run(list: HTMLElement, state: HTMLElement): Promise<void> {
     const never = new AbortController().signal;
     while (true) {
-      const found = await this.read();
-      const isSick = found.some(({ isNote }) => !isNote);
-      update(list, found.map(line));
-      const isKnown = this.samples.at(-1)?.members.every(({ status }) => status);
-      state.textContent = isSick ? "not healthy" : isKnown ? "healthy" : "no fault seen";
-      state.className = `mode ${isSick ? "bad" : isKnown ? "good" : ""}`;
+      update(list, await this.read());
+      const latest = this.error ? undefined : this.samples.at(-1);
+      const [text, style] = BADGES[latest?.report.health ?? "unknown"];
+      state.textContent = text;
+      state.className = `mode ${style}`;
       for (const listener of this.listeners) listener();
       await pause(PAUSE_MILLIS, never);
     }
   }
 
-  private async read(): Promise<Finding[]> {
+  private async read(): Promise<HTMLElement[]> {
     try {
       const sample = { ...(await ask<Omit<Sample, "at">>("/api/members", {})), at: Date.now() };
       this.error = undefined;
-      for (const { id } of sample.members.filter(answers)) haveAnswered.add(id);
       if (this.samples.push(sample) > SAMPLES) this.samples.shift();
-      return findings(sample);
+      return lines(sample);
     } catch (error) {
       this.error = error;
-      return [{ what: "The health is not known.", next: error instanceof Error ? error.message : String(error) }];
+      return [unknown(error instanceof Error ? error.message : String(error))];
     }
   }
 }

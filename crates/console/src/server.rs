@@ -106,7 +106,7 @@ pub(crate) fn router(shared: Shared) -> Router {
         )
         .route(
             "/api/members",
-            ask(|store, Nothing {}| async move { cluster::members(&store).await }),
+            ask(|store, Nothing {}| async move { Ok(cluster::members(&store).await) }),
         )
         .route(
             "/api/revisions",

@@ -10,10 +10,9 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_client::endpoint::Endpoint;
-use etched_client::metrics_page::metrics_page;
 use etched_client::{Channel, Client, Error};
 use etched_proto::etcdserverpb as pb;
+use etched_status::Observer;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 use tonic::Status;
@@ -30,23 +29,18 @@ fn is_logged_out(status: &Status) -> bool {
 }
 
 pub(crate) struct Store {
-    client: Client,
+    client: Arc<Client>,
+    pub(crate) observer: Observer,
     /// The common name of the client's certificate. A cluster can take it for the name of a user.
     common_name: String,
     connection: Mutex<Connection>,
     /// Woken when the member of the connection hangs. Reads then go to the next endpoint.
     member_hangs: Notify,
-    last: std::sync::Mutex<Last>,
-    /// Held while the members are listed for the health of the cluster.
+    /// Without a quorum, the cluster allows no new login.
+    login: std::sync::Mutex<Option<Channel>>,
+    /// Held while the members are listed, to see whether the member of the connection hangs.
     pub(crate) listing: Arc<Mutex<()>>,
     pub(crate) backup: Option<Backup>,
-}
-
-/// What the cluster has told before. Without a quorum, it allows no new login.
-#[derive(Default)]
-struct Last {
-    login: Option<Channel>,
-    members: Option<pb::MemberListResponse>,
 }
 
 #[derive(Default)]
@@ -58,20 +52,23 @@ struct Connection {
 
 impl Store {
     pub(crate) fn new(client: Client, common_name: String) -> Self {
-        let (connection, member_hangs, last, listing) = Default::default();
-        Self { client, common_name, connection, member_hangs, last, listing, backup: None }
+        let (connection, member_hangs, login, listing) = Default::default();
+        let client = Arc::new(client);
+        let observer = Observer::new(Arc::clone(&client), None);
+        Self {
+            client,
+            observer,
+            common_name,
+            connection,
+            member_hangs,
+            login,
+            listing,
+            backup: None,
+        }
     }
 
-    fn last(&self) -> MutexGuard<'_, Last> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn last_members(&self) -> Option<pb::MemberListResponse> {
-        self.last().members.clone()
-    }
-
-    pub(crate) fn remember_members(&self, members: &pb::MemberListResponse) {
-        self.last().members = Some(members.clone());
+    fn login(&self) -> MutexGuard<'_, Option<Channel>> {
+        self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the reads in progress give up their member.
@@ -102,12 +99,13 @@ impl Store {
         if let Some(channel) = &connection.channel {
             return Ok((channel.clone(), connection.number));
         }
-        let login = self.last().login.clone().filter(|login| login.token.is_some());
+        let login = self.login().clone().filter(|login| login.token.is_some());
         let channel = match login {
             Some(login) => self.client.reconnect_to_any(&login).await?,
             None => self.client.connect_to_any().await?,
         };
-        self.last().login = Some(channel.clone());
+        *self.login() = Some(channel.clone());
+        self.observer.set_login(channel.clone());
         connection.number += 1;
         connection.channel = Some(channel.clone());
         Ok((channel, connection.number))
@@ -118,21 +116,6 @@ impl Store {
         Ok(self.client.open(self.client.current()?).await?)
     }
 
-    /// A connection to a member at its client URL, with the last login.
-    pub(crate) async fn member(&self, url: &str) -> Result<Channel, StoreError> {
-        let login = self.last().login.clone().ok_or(StoreError::NoAnswer)?;
-        Ok(self.client.dial_as(&login, &Arc::new(Endpoint::read(url, false))).await?)
-    }
-
-    /// The metrics of a member, from its client URL. Without a URL, those of the present endpoint.
-    pub(crate) async fn metrics(&self, url: Option<&str>) -> Option<String> {
-        let page = match url {
-            Some(url) => metrics_page(&Endpoint::read(url, false), self.client.tls()).await,
-            None => metrics_page(self.client.current().ok()?, self.client.tls()).await,
-        };
-        page.ok()
-    }
-
     /// Forgets a connection. A member that has not answered is not asked next. Otherwise the login is forgotten.
     async fn drop_channel(&self, number: u64, try_next: bool) {
         let mut connection = self.connection.lock().await;
@@ -141,7 +124,7 @@ impl Store {
         }
         if try_next {
             self.client.fail_over();
-        } else if let Some(login) = &mut self.last().login {
+        } else if let Some(login) = &mut *self.login() {
             login.token = None;
         }
     }

@@ -8,7 +8,7 @@ use etched_cli::go_values::io_reason;
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
-use crate::{about, backup, cluster, console, migrate, offline, recover, restore};
+use crate::{about, backup, cluster, console, migrate, offline, recover, restore, status};
 use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
 use etched_cli::completion::SHELLS;
 use etched_cli::spelling::nearest;
@@ -90,6 +90,13 @@ const RECOVER: Command = Command {
     subcommands: &[],
     valid_arguments: &[],
 };
+const CLUSTER_STATUS: Command = Command {
+    usage_line: "status",
+    about: "Says what is wrong with a running cluster, and what to do",
+    flags: &status::FLAGS,
+    subcommands: &[],
+    valid_arguments: &[],
+};
 const ROOT: Command = Command {
     usage_line: TOOL,
     about: "",
@@ -105,6 +112,7 @@ const ROOT: Command = Command {
         MIGRATE,
         RECOVER,
         SNAPSHOT,
+        CLUSTER_STATUS,
         VERSION,
     ],
     valid_arguments: &[],
@@ -119,7 +127,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     if arguments == ["man"] {
         return Ok(about::manual(&ROOT));
     }
-    let (command, path, rest) = find(arguments)?;
+    let (command, path, mut rest) = find(arguments)?;
+    let is_cluster_status = path == TOOL && command.name() == CLUSTER_STATUS.name();
+    if is_cluster_status {
+        status::complete_wait(&mut rest);
+    }
     if command.name() == MIGRATE.name() && !migrate::is_supported(&rest) {
         return Err(migrate::unsupported());
     }
@@ -156,6 +168,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
         return Err(Failure::Failed(text.to_owned()));
     }
     match command.name() {
+        "status" if is_cluster_status => status::run(&given),
         "status" => status(&given),
         "restore" => restore::run(&given),
         "hashkv" => offline::hash_kv(&given, usage),
@@ -210,6 +223,8 @@ fn first_word(arguments: &[String]) -> Option<usize> {
 
 /// A command by its name or an unambiguous beginning of it.
 fn named(command: &'static Command, word: &str) -> Option<&'static Command> {
+    // For etcdutl, this beginning is unambiguous.
+    let word = if command.name() == TOOL && word == "s" { SNAPSHOT.name() } else { word };
     let exact = command.subcommands.iter().find(|below| below.name() == word);
     let mut begun = command.subcommands.iter().filter(|below| below.name().starts_with(word));
     exact.or_else(|| begun.next().filter(|_| begun.next().is_none()))
@@ -319,6 +334,9 @@ mod tests {
                 1,
                 "Error: unknown flag: --data-dri\nDid you mean --data-dir?\n",
             ),
+            ("s status", 128, "Error: snapshot status requires exactly one argument\n"),
+            ("status --wait 1m", 128, "Error: status takes no argument such as \"1m\""),
+            ("status --wait=-1s", 128, "Error: --wait: it is negative"),
             ("snapshot status", 128, "Error: snapshot status requires exactly one argument\n"),
             ("snapshot status /nope/x", 1, "Error: stat /nope/x: no such file or directory\n"),
             ("snapshot status . -w nope", 4, "Error: unsupported output format\n"),

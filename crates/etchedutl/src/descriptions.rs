@@ -169,6 +169,11 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
         &["snapshot status snapshot.db -w table"],
     ),
     (
+        "status",
+        "Asks all members of a running etcd or etched, and prints each finding with its evidence and the next\ncommand. It changes nothing. The exit code is 0 without a finding, 2 with one, 3 if the cluster takes\nno writes, and 5 if its health is not known. With --wait, it is 0 as soon as all members serve.",
+        &["status --endpoints http://127.0.0.1:2379", "status --wait=2m -w json"],
+    ),
+    (
         "version",
         "Prints the version of etcd whose commands the tool has, and that of etched.",
         &["version"],

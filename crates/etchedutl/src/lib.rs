@@ -5,7 +5,7 @@
 //!                  │    ├──> restore
 //!                  │    ├──> offline (hashkv, defrag)
 //!                  │    ├──> migrate ──> copy
-//!                  │    ├──> console
+//!                  │    ├──> console, status (of a cluster)
 //!                  │    ├──> recover ──> report
 //!                  │    ├──> backup
 //!                  │    ├──> cluster
@@ -28,6 +28,7 @@ mod output;
 mod progress;
 mod recover;
 mod restore;
+mod status;
 mod usage;
 
 use std::process::ExitCode;
@@ -45,7 +46,11 @@ pub fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            eprint!("{failure}");
+            if let Failure::Unhealthy { output, .. } = &failure {
+                let _ = std::io::Write::write_all(&mut std::io::stdout(), output.as_bytes());
+            } else {
+                eprint!("{failure}");
+            }
             ExitCode::from(failure.code())
         }
     }
@@ -74,6 +79,9 @@ pub(crate) enum Failure {
     /// What was attempted failed.
     #[error("Error: {0}\n")]
     Failed(String),
+    /// The report about a cluster that is not known to be healthy. It goes to the standard output.
+    #[error("{output}")]
+    Unhealthy { output: String, code: u8 },
 }
 
 impl Failure {
@@ -83,6 +91,7 @@ impl Failure {
             Self::Arguments { .. } | Self::Command { .. } | Self::Failed(_) => 1,
             Self::Format(_) | Self::Unsupported(_) => 4,
             Self::BadArguments(_) => 128,
+            Self::Unhealthy { code, .. } => *code,
         }
     }
 }

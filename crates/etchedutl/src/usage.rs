@@ -95,6 +95,7 @@ impl Command {
             // The commands that etcdutl lacks do not show a flag that has no effect.
             let is_own = path.ends_with(" backup")
                 || path.ends_with(" cluster")
+                || path == TOOL && name == "status"
                 || matches!(name, "backup" | "cluster" | "console" | "recover");
             let global: &[Flag] = if is_own { &[WRITE_OUT] } else { &GLOBAL };
             text += &format!("\nGlobal Flags:\n{}", list(global, None));

@@ -24,8 +24,9 @@ struct State {
 }
 
 impl LogTimes {
+    /// Called when a write is queued, and when it starts. The earlier time counts.
     pub fn begin_write(&self, now: Instant) {
-        self.0.lock().writing_since = Some(now);
+        self.0.lock().writing_since.get_or_insert(now);
     }
 
     pub fn end_write(&self, now: Instant, syncs: &[Duration]) {

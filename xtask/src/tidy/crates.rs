@@ -156,8 +156,13 @@ const RULES: [CrateRule; 37] = [
         must_not_reach: &[],
     },
     CrateRule {
+        name: "etched-status",
+        may_use: &["etched-proto", "etched-tls", "etched-client"],
+        must_not_reach: &[],
+    },
+    CrateRule {
         name: "etched-console",
-        may_use: &["etched-proto", "etched-tls", "etched-client", "etched-backup"],
+        may_use: &["etched-status", "etched-proto", "etched-tls", "etched-client", "etched-backup"],
         must_not_reach: &[],
     },
     CrateRule {
@@ -281,6 +286,7 @@ const RULES: [CrateRule; 37] = [
             "etched-backup",
             "etched-recover",
             "etched-console",
+            "etched-status",
             "etched-cli",
             "etched-server",
         ],

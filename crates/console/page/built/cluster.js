@@ -1,7 +1,7 @@
 import { ask } from "./api.js";
 import { loading, section, update } from "./clock.js";
 import { element, quiet, share, table } from "./element.js";
-import { answers, health, isOutOfReach, lagOf } from "./health.js";
+import { health } from "./health.js";
 import { latency } from "./latency.js";
 import { leases } from "./leases.js";
 import { range } from "./rights.js";
@@ -12,45 +12,34 @@ export function clusterView(separator, signal) {
     const age = health.listen((sample) => update(list, members(sample)), signal);
     return element("div", { class: "sections" }, element("h1", { class: "unseen" }, "Cluster"), element("section", {}, element("h2", {}, "Members"), age, list), latency(signal), section("Prefixes", () => usage(separator, signal), signal, RARE_MILLIS), section("Leases", () => leases(signal), signal), section("Users and roles", () => users(signal), signal, RARE_MILLIS));
 }
-function roleOf(member, all) {
-    const { status } = member;
-    if (member.metrics?.is_repairing)
-        return "under repair";
-    if (!status)
-        return answers(member) ? "running" : isOutOfReach(member, all) ? "out of reach" : "no answer";
-    if (!status.has_leader)
-        return "no leader";
-    return status.is_leader ? "leader" : member.is_learner ? "learner" : "follower";
-}
-function row(member, all) {
-    const { id, name, urls, status, error, metrics } = member;
-    const role = roleOf(member, all);
-    const isBad = ["no answer", "no leader", "under repair"].includes(role);
-    const title = element("div", {}, element("strong", {}, name || "(not started)"), quiet(urls.join(", ")));
-    const state = element("span", { class: isBad ? "state bad" : role === "leader" ? "state good" : "" }, role);
-    const first = [title, element("code", {}, id), state];
-    const server = !metrics ? "etcd or etched" : metrics.is_etched ? "etched" : "etcd";
-    if (!status) {
-        title.append(element("div", { class: isBad ? "problem" : "quiet" }, error));
-        return [...first, metrics ? server : "", "", "", ""];
-    }
-    const behind = lagOf(member, all);
-    const quota = status.quota_bytes > 0 ? ` of ${size(status.quota_bytes)}` : "";
+function cells(row, member) {
+    const { id, role, state, lag, server, version, usedBytes, quotaBytes, freeBytes, syncSeconds } = row;
+    const isBad = !["serving", "running", "unknown"].includes(state);
+    const name = element("strong", {}, member?.name || "(no name)");
+    const title = element("div", {}, name, quiet(member?.urls.join(", ") ?? ""));
+    if (member?.error)
+        title.append(element("div", { class: isBad ? "problem" : "quiet" }, member.error));
+    const release = quiet(`${server === "etched" ? "as etcd " : ""}${version}`);
+    const quota = quotaBytes === null ? "" : ` of ${size(quotaBytes)}`;
+    const free = quiet(freeBytes === null ? "" : `${size(freeBytes)} free on disk`);
     return [
-        ...first,
-        element("div", {}, element("div", {}, server), quiet(`${metrics?.is_etched ? "as etcd " : ""}${status.version}`)),
-        behind > 0 ? `${number(behind)} ${behind === 1 ? "entry" : "entries"}` : "none",
-        element("div", {}, `${size(status.database_bytes)}${quota}`, quiet(`${size(status.used_bytes)} in use`)),
-        `${number(status.answer_millis)} ms`,
+        title,
+        element("code", {}, id),
+        role ?? "",
+        element("span", { class: isBad ? "state bad" : state === "serving" ? "state good" : "" }, state),
+        version === null ? "" : element("div", {}, element("div", {}, server ?? "etcd or etched"), release),
+        lag === null ? "" : lag > 0 ? `${number(lag)} ${lag === 1 ? "entry" : "entries"}` : "none",
+        usedBytes === null ? "" : element("div", {}, `${size(usedBytes)}${quota}`, free),
+        syncSeconds === null ? "" : `${(syncSeconds * 1000).toFixed(1)} ms`,
     ];
 }
-function members({ members: all, alarms, cluster_id }) {
-    const revision = Math.max(...all.map(({ status }) => status?.revision ?? 0));
-    const facts = revision > 0 ? `, revision ${number(revision)}. ${alarms.length ? "" : "No alarms."}` : ".";
-    const rows = all.map((member) => row(member, all));
+function members({ members: all, revision, report }) {
+    const rows = report.members.map((row, at) => cells(row, all[at]));
+    const facts = revision === null ? "" : ` Cluster ${report.clusterId}, revision ${number(revision)}.`;
     return [
-        table(["Member", "ID", "Role", "Server", "Lag", "Database", "Answered in"], rows, "Members"),
-        quiet(`Cluster ${cluster_id}${facts}`),
+        table(["Member", "ID", "Role", "State", "Server", "Lag", "Database", "Sync"], rows, "Members"),
+        quiet(`${report.summary}${facts}`),
+        ...report.unseen.map(({ text }) => quiet(`Not seen: ${text}`)),
     ];
 }
 async function users(signal) {

@@ -149,6 +149,7 @@ impl<D: Disk> Log<D> {
     /// [`Event::Failed`].
     pub(super) fn append(&self, append: Append) {
         self.shared_log.waiting_bytes.fetch_add(bytes(&append), Ordering::Relaxed);
+        self.shared_log.shared.metrics.log_times.begin_write(clock::now());
         self.shared_log.jobs.push(Job::Append(append));
     }
 

@@ -1,0 +1,250 @@
+package clusters
+
+import (
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	. "etched.local/compat-tests/harness"
+)
+
+type statusFinding struct{ ID, Member, Peer, Evidence, Advice, Command string }
+
+type statusReport struct {
+	CanLose  *int
+	Findings []statusFinding
+	code     int
+	output   string
+}
+
+// statusCommand runs `etchedutl status` with these flags.
+type statusCommand struct {
+	t     *testing.T
+	flags []string
+}
+
+func statusThrough(t *testing.T, s *Server, flags ...string) statusCommand {
+	return statusCommand{t, append(flags, "--endpoints="+s.Client)}
+}
+
+func (c statusCommand) run(flags ...string) (report statusReport) {
+	c.t.Helper()
+	command := exec.CommandContext(c.t.Context(), Binary("etchedutl"), slices.Concat([]string{"status", "-w=json"}, c.flags, flags)...)
+	output, err := command.Output()
+	require.NoError(c.t, json.Unmarshal(output, &report), "%v", err)
+	report.code, report.output = command.ProcessState.ExitCode(), string(output)
+	c.t.Logf("exit code %d: %+v", report.code, report.Findings)
+	return report
+}
+
+func (c statusCommand) await(what string, holds func(statusReport) bool) (report statusReport) {
+	c.t.Helper()
+	Within(c.t, time.Minute, what, func() bool {
+		report = c.run()
+		return holds(report)
+	})
+	return report
+}
+
+// finds waits for a report with this exit code and these findings, each as "ID" or "ID MEMBER". It returns the last one.
+func (c statusCommand) finds(code int, wanted ...string) (found statusFinding) {
+	c.t.Helper()
+	c.await(fmt.Sprint(code, wanted), func(report statusReport) bool {
+		for _, text := range wanted {
+			at := slices.IndexFunc(report.Findings, func(f statusFinding) bool { return text == f.ID || text == f.ID+" "+f.Member })
+			if at < 0 {
+				return false
+			}
+			found = report.Findings[at]
+		}
+		return report.code == code
+	})
+	return found
+}
+
+// healthy waits until nothing is found, except what is true of a busy or full machine.
+func (c statusCommand) healthy() statusReport {
+	c.t.Helper()
+	return c.await("no finding", func(report statusReport) bool {
+		isFault := func(f statusFinding) bool { return !strings.HasSuffix(f.ID, "-slow") && f.ID != "disk-low" }
+		return report.code == min(2, 2*len(report.Findings)) && report.CanLose != nil && !slices.ContainsFunc(report.Findings, isFault)
+	})
+}
+
+// follow runs the command of a finding.
+func (f statusFinding) follow(t *testing.T, at *Server) {
+	t.Helper()
+	Within(t, time.Minute, f.Command, func() bool {
+		command := exec.CommandContext(t.Context(), "sh", "-c", strings.ReplaceAll(f.Command, "etcdctl", `"$0"`), Binary("etcdctl"))
+		command.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+at.Client)
+		return command.Run() == nil
+	})
+}
+
+func forStatusKinds(t *testing.T, kinds []Kind, body func(*testing.T, Kind)) {
+	t.Parallel()
+	NeedsEtched(t)
+	for _, kind := range kinds {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			body(t, kind)
+		})
+	}
+}
+
+func TestStatusNamesADeadAndAFrozenMemberThroughOneEndpoint(t *testing.T) {
+	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+		members := StartCluster(t, []Kind{kind, kind, kind}).Members
+		status := statusThrough(t, members[0])
+		require.Equal(t, 1, *status.healthy().CanLose)
+		members[2].Kill()
+		require.Contains(t, status.finds(2, "member-down m2").Advice, "member remove")
+		require.NotZero(t, status.run("--wait=1s").code)
+		signal(t, members[1], syscall.SIGSTOP)
+		require.NotContains(t, status.finds(3, "no-quorum", "member-hangs m1", "member-down m2").Advice, "member remove")
+		signal(t, members[1], syscall.SIGCONT)
+		members[2].Launch(t)
+		settled := status.run("--wait")
+		require.Zero(t, settled.code)
+		require.Equal(t, 1, *settled.CanLose)
+	})
+}
+
+func TestStatusNamesAMemberThatIsCutOffOrWhoseDiskHangs(t *testing.T) {
+	t.Parallel()
+	members, cutOff := separable(t, threeEtched...)
+	status, reconnect := statusThrough(t, members[2]), cutOff()
+	status.finds(2, "member-cut-off m2")
+	reconnect()
+	status.healthy()
+	lead(t, members, members[0])
+	resume := sync.OnceFunc(hang(t, members[1], "log"))
+	defer resume()
+	put(t, client(t, members[0]), "k", "v")
+	status.finds(2, "disk-hangs m1")
+	resume()
+	status.healthy()
+}
+
+func TestStatusChangesNothingAndItsAdviceCuresAFullStore(t *testing.T) {
+	forStatusKinds(t, []Kind{Etched, Etcd, "etcd-3.5", "etcd-3.6"}, func(t *testing.T, kind Kind) {
+		s := Start(t, kind, "--quota-backend-bytes=4000000")
+		status, c, value := statusThrough(t, s), client(t, s), make([]byte, 100_000)
+		status.healthy()
+		before := committedIndex(t, s)
+		status.healthy()
+		require.Equal(t, before, committedIndex(t, s))
+		Within(t, time.Minute, "a full store", func() bool {
+			rand.Read(value)
+			_, err := c.Put(soon(t), "k", string(value))
+			return err != nil && strings.Contains(err.Error(), "space exceeded")
+		})
+		status.finds(3, "no-compaction", "alarm-nospace").follow(t, s)
+		status.healthy()
+		put(t, c, "k", "v")
+	})
+}
+
+func TestStatusFindsALearnerEvenVotersAndSeparateClusters(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	cluster := StartCluster(t, []Kind{Etched})
+	first, second := cluster.Members[0], cluster.Prepare(t, Etched)
+	status := statusThrough(t, first)
+	addByHand(t, first, second, true)
+	status.finds(2, "member-not-started")
+	cluster.Join(t, second)
+	status.finds(2, "learner m1").follow(t, first)
+	status.finds(2, "even-voters")
+	require.Zero(t, status.run("--wait").code)
+	statusThrough(t, Start(t, Etched), "--endpoints="+Start(t, Etched).Client).finds(2, "separate-clusters")
+}
+
+func TestStatusIsNotHealthyWithoutALoginAndSeesALostQuorumWithoutOne(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
+	gone := id(t, members[1])
+	for _, line := range []string{"user add root:root", "user add plain:secret", "auth enable"} {
+		runTool(t, "etcdctl", append(strings.Fields(line), "--endpoints="+members[0].Client)...)
+	}
+	status := statusThrough(t, members[0], "--user=plain:secret")
+	status.healthy()
+	statusThrough(t, members[0], "--user=plain:wrong").await("the reason", func(report statusReport) bool {
+		require.NotZero(t, report.code)
+		return strings.Contains(report.output, "check --user and --password")
+	})
+	killAll(members[1:]...)
+	status.finds(3, "no-quorum", fmt.Sprintf("member-down %x", gone))
+	members[0].Kill()
+	status.finds(5, "no-answer")
+}
+
+func TestStatusNamesTheMemberWithAWrongOrOldCertificate(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	right, wrong := NewAuthority(t), NewAuthority(t)
+	serving := func(ca *Authority, days int) []string {
+		pair := ca.SignChanged(t, func(c *x509.Certificate) { c.NotAfter = time.Now().AddDate(0, 0, days) })
+		return []string{"--cert-file=" + pair.CertFile, "--key-file=" + pair.KeyFile,
+			"--listen-client-urls=https://<client>", "--advertise-client-urls=https://<client>"}
+	}
+	members := StartCluster(t, threeEtched, append(serving(right, 365), peerCertificate(t, right)...)...).Members
+	status := statusThrough(t, members[0], "--cacert="+right.File)
+	members[2].Kill()
+	members[2].Launch(t, serving(wrong, 365)...)
+	require.Contains(t, status.finds(2, "client-certificate m2").Evidence, "certificate")
+	members[2].Kill()
+	members[2].Launch(t, append(serving(right, 5), peerCertificate(t, wrong)...)...)
+	status.finds(2, "peer-certificate m2", "renewal-missing m2", "certificate-expires m2")
+}
+
+func TestStatusAndTheLogAdviseOlderCopiesOnlyWhatWorksWithTheirQuorum(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	first, status := members[0], statusThrough(t, members[0])
+	var putBack []func()
+	for _, s := range members[1:] {
+		s.Stop(t)
+		putBack = append(putBack, copyData(t, s))
+		s.Restart(t)
+	}
+	setKey(t, first, "newest")
+	for _, s := range members[1:] {
+		awaitKnown(t, s, first)
+	}
+	putBack[0]()
+	members[1].Launch(t)
+	waiting := status.finds(2, "member-waiting m1")
+	require.Contains(t, waiting.Evidence, "older_copy")
+	require.Contains(t, waiting.Command, "member remove")
+	staysOut(t, members[1], waiting.Command)
+
+	putBack[1]()
+	members[2].Launch(t)
+	require.NotContains(t, status.finds(3, "no-quorum", "member-waiting m1", "member-waiting m2").Command, "member remove")
+	staysOut(t, members[2], "no quorum", "etchedutl recover")
+	require.NotContains(t, fmt.Sprint(members[2].Lines(standby)), "member remove")
+
+	killAll(members...)
+	recovered := filepath.Join(t.TempDir(), "data")
+	runTool(t, "etchedutl", "recover", first.DataDir, members[1].DataDir, members[2].DataDir, "--apply", "--data-dir", recovered,
+		"--name=m0", "--initial-cluster=m0="+first.PeerURL(), "--initial-advertise-peer-urls="+first.PeerURL(), "--initial-cluster-token=new")
+	first.DataDir = recovered
+	first.Launch(t)
+	allServe(t, "newest", first)
+	status.healthy()
+}

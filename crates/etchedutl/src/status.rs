@@ -1,0 +1,148 @@
+//! `etchedutl status`: prints the diagnosis of a running cluster. The crate `etched-status` has the rules.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::go_values::GoDuration;
+use etched_client::Client;
+use etched_status::text::{date, millis, size};
+use etched_status::{Finding, Health, Observer, Report, Row, Severity};
+
+use crate::output::Format;
+use crate::usage::{WRITE_OUT, joined};
+use crate::{Failure, access};
+
+const WAIT: Flag = Flag {
+    name: "wait",
+    short: None,
+    kind: Kind::Duration,
+    default: "",
+    help: "wait until all members serve and have caught up: --wait=DURATION, or --wait alone for 5m",
+};
+pub(crate) const FLAGS: [Flag; 15] = joined(&[&[WAIT], &access::FLAGS]);
+
+const HEADS: [&str; 10] = [
+    "MEMBER",
+    "ID",
+    "ROLE",
+    "STATE",
+    "LAG",
+    "VERSION",
+    "SIZE / QUOTA",
+    "FREE",
+    "SYNC",
+    "CERT EXPIRES",
+];
+
+/// Gives `--wait` its value if it has none, as cobra does for a flag with an optional value.
+pub(crate) fn complete_wait(arguments: &mut [String]) {
+    for argument in arguments.iter_mut().filter(|argument| *argument == "--wait") {
+        argument.push_str("=5m");
+    }
+}
+
+/// # Errors
+/// [`Failure::Unhealthy`] with the report, unless its exit code is 0.
+pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
+    if let Some(word) = given.words.first() {
+        return Err(Failure::BadArguments(format!(
+            "status takes no argument such as {word:?}: write --wait=DURATION or --endpoints URLS, or use snapshot status for a file"
+        )));
+    }
+    let format = Format::of(given.text(&WRITE_OUT))?;
+    if format == Format::Fields {
+        return Err(Failure::Format(
+            "only simple, table and json are supported as output format".to_owned(),
+        ));
+    }
+    let wait =
+        GoDuration::parse(given.text(&WAIT)).ok().map(|wait| u64::try_from(wait.0)).transpose();
+    let wait = wait.map_err(|_| Failure::BadArguments("--wait: it is negative".to_owned()))?;
+    let report = observe(given, Duration::from_nanos(wait.unwrap_or(0)))?;
+    let output = match format {
+        Format::Json => serde_json::to_string(&report).expect("a report has no maps") + "\n",
+        _ => render(&report),
+    };
+    let code = match report.health {
+        _ if wait.is_some() && report.is_settled => return Ok(output),
+        Health::Healthy => return Ok(output),
+        Health::Degraded => 2,
+        Health::Unavailable => 3,
+        Health::Unknown => 5,
+    };
+    Err(Failure::Unhealthy { output, code })
+}
+
+fn observe(given: &ParsedArguments, wait: Duration) -> Result<Report, Failure> {
+    let access = access::access(given)?;
+    let client = Client::new(&access).map_err(|error| Failure::Failed(error.to_string()))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::Failed(error.to_string()))?;
+    let report =
+        runtime.block_on(Observer::new(Arc::new(client), access.timeouts.command).wait(wait));
+    // A look-up of a name may still hang.
+    runtime.shutdown_background();
+    Ok(report)
+}
+
+fn render(report: &Report) -> String {
+    let mut parts = vec![format!("{}\n", report.summary)];
+    parts.extend((!report.members.is_empty()).then(|| table(&report.members)));
+    if report.findings.is_empty() {
+        let doubt =
+            if report.health == Health::Healthy { "" } else { ", but the health is not known" };
+        parts.push(format!("No findings{doubt}.\n"));
+    }
+    parts.extend(report.findings.iter().chain(&report.notes).map(paragraph));
+    if !report.unseen.is_empty() {
+        let lines: Vec<_> = report.unseen.iter().map(|unseen| &*unseen.text).collect();
+        parts.push(format!("Not seen:\n  {}\n", lines.join("\n  ")));
+    }
+    parts.join("\n")
+}
+
+fn paragraph(finding: &Finding) -> String {
+    let Finding { id, summary, evidence, advice, command, .. } = finding;
+    let severity = match finding.severity {
+        Severity::Critical => "CRITICAL",
+        Severity::Warning => "WARNING",
+        Severity::Note => "NOTE",
+    };
+    format!("{severity} {id}: {summary}\n  {evidence}\n  {advice}\n  $ {command}\n")
+}
+
+fn table(members: &[Row]) -> String {
+    let rows: Vec<_> =
+        [HEADS.map(str::to_owned)].into_iter().chain(members.iter().map(cells)).collect();
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let line = |row: &[String; 10]| {
+        let padded: Vec<_> =
+            row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at))).collect();
+        padded.join("  ").trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
+}
+
+fn cells(row: &Row) -> [String; 10] {
+    let quota = row.quota_bytes.map_or("-".to_owned(), size);
+    let version = row.version.as_ref().map(|version| match row.server {
+        Some("etched") => format!("etched as {version}"),
+        Some(server) => format!("{server} {version}"),
+        None => version.clone(),
+    });
+    [
+        if row.name == row.id { row.endpoint.clone() } else { Some(row.name.clone()) },
+        Some(row.id.clone()),
+        row.role.map(str::to_owned),
+        Some(row.state.to_owned()),
+        row.lag.map(|lag| lag.to_string()),
+        version,
+        row.used_bytes.map(|used| format!("{} / {quota}", size(used))),
+        row.free_bytes.map(size),
+        row.sync_seconds.map(millis),
+        row.certificate_expiry.and_then(|time| Some(date(time).split_once('T')?.0.to_owned())),
+    ]
+    .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+}

@@ -1,0 +1,246 @@
+//! Assigns the probes to the members, and says what the members report about each other.
+//!
+//! A probe belongs to the member whose id it has returned: through a tunnel, a URL can lead to any server.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use etched_client::endpoint::Endpoint;
+use etched_proto::etcdserverpb as pb;
+
+use crate::probe::{ALL, Failure, HANG, Probe};
+use crate::scrape::{Sample, Scrape};
+use crate::text::printable;
+
+/// Further members are left out, and the report says so.
+pub(crate) const MEMBERS_MAX: usize = 64;
+
+/// The result of one observation.
+#[derive(Debug)]
+pub struct Cluster {
+    pub(crate) id: Option<u64>,
+    /// In the order of their names.
+    pub members: Vec<Member>,
+    /// If not, the members are those that the metrics name.
+    pub(crate) is_listed: bool,
+    pub(crate) probes: Vec<Probe>,
+    pub(crate) duration: Duration,
+    /// Seconds since 1970.
+    pub(crate) now: i64,
+}
+
+#[derive(Debug)]
+pub struct Member {
+    pub listed: pb::Member,
+    /// Empty if no URL was asked.
+    pub(crate) probe: Probe,
+}
+
+/// The list of the member that has applied most, in the cluster of the first endpoint that lists any.
+pub(crate) fn newest_list(probes: &[Probe]) -> Option<&pb::MemberListResponse> {
+    let listing = || probes.iter().filter(|probe| probe.list.is_some() && !probe.is_proxy());
+    let cluster_id = |probe: &Probe| probe.header().map(|header| header.cluster_id);
+    let first = cluster_id(listing().next()?);
+    let same = listing().filter(|probe| cluster_id(probe) == first);
+    same.max_by_key(|probe| (probe.reads.succeed(), probe.applied()))?.list.as_ref()
+}
+
+fn members_from_metrics(probes: &[Probe]) -> Vec<pb::Member> {
+    let mut ids = BTreeSet::new();
+    for probe in probes {
+        let known = probe.positive("etcd_network_known_peers");
+        let peers = known.chain(probe.positive("etcd_network_active_peers"));
+        ids.extend(peers.filter_map(|sample| sample.id("Remote")).chain(probe.member_id()));
+    }
+    let learners =
+        || probes.iter().filter(|probe| probe.value("etcd_server_is_learner") == Some(1.0));
+    let is_learner = |id| learners().any(|probe| probe.member_id() == Some(id));
+    ids.into_iter()
+        .map(|id| pb::Member { id, is_learner: is_learner(id), ..Default::default() })
+        .collect()
+}
+
+impl Member {
+    fn new(listed: pb::Member, cluster_id: Option<u64>, probes: &[Probe]) -> Self {
+        let is_own = |probe: &&Probe| {
+            probe.member_id() == Some(listed.id)
+                && probe.header().zip(cluster_id).is_none_or(|(header, id)| header.cluster_id == id)
+        };
+        let rank = |it: &&Probe| {
+            (it.responds(), !it.is_proxy(), it.status.is_some(), !it.is_balanced, it.is_given)
+        };
+        let own = probes.iter().filter(is_own).max_by_key(rank).cloned();
+        let mut member = Self { listed, probe: Probe::default() };
+        let at_url = || {
+            let probe = probes.iter().find(|probe| member.has_url(&probe.url))?;
+            let failure = Some(Failure::Other("another server responds there".to_owned()));
+            Some(match probe.member_id() {
+                Some(_) => Probe { url: probe.url.clone(), failure, ..Probe::default() },
+                None => probe.clone(),
+            })
+        };
+        member.probe = own.or_else(at_url).unwrap_or_default();
+        member
+    }
+
+    pub(crate) fn has_url(&self, url: &str) -> bool {
+        self.listed
+            .client_ur_ls
+            .iter()
+            .any(|own| printable(&Endpoint::read(own, false).to_string()) == url)
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.listed.id
+    }
+
+    /// Its name, or else its id.
+    pub(crate) fn name(&self) -> String {
+        match &*self.listed.name {
+            "" => format!("{:x}", self.id()),
+            name => printable(name),
+        }
+    }
+
+    /// Its name and its id.
+    pub(crate) fn title(&self) -> String {
+        match &*self.listed.name {
+            "" => self.name(),
+            _ => format!("{} ({:x})", self.name(), self.id()),
+        }
+    }
+
+    pub fn responds(&self) -> bool {
+        self.probe.responds()
+    }
+
+    pub fn status(&self) -> Option<&pb::StatusResponse> {
+        self.probe.status.as_ref().filter(|_| self.responds())
+    }
+
+    pub fn scrape(&self) -> Option<&Scrape> {
+        self.probe.scrape().filter(|_| self.responds())
+    }
+
+    /// Why it has given no status.
+    pub fn error(&self) -> Option<String> {
+        match self.responds() {
+            true => self.probe.login_error.as_ref().map(|error| format!("No status: {error}.")),
+            false => Some(format!("This member does not answer. {}", self.probe.silence())),
+        }
+    }
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        list: Option<&pb::MemberListResponse>,
+        probes: Vec<Probe>,
+        duration: Duration,
+    ) -> Self {
+        let header = list.and_then(|list| list.header.as_ref());
+        let id = header.or_else(|| probes.iter().find_map(Probe::header)).map(|it| it.cluster_id);
+        let listed =
+            list.map_or_else(|| members_from_metrics(&probes), |list| list.members.clone());
+        let mut members: Vec<_> =
+            listed.into_iter().take(MEMBERS_MAX).map(|it| Member::new(it, id, &probes)).collect();
+        members.sort_by_key(|member| (member.name(), member.id()));
+        let now = jiff::Timestamp::now().as_second();
+        Self { id, members, is_listed: list.is_some(), probes, duration, now }
+    }
+
+    pub(crate) fn responding(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.responds())
+    }
+
+    pub(crate) fn voters(&self) -> usize {
+        self.members.iter().filter(|member| !member.listed.is_learner).count()
+    }
+
+    pub(crate) fn quorum(&self) -> usize {
+        self.voters() / 2 + 1
+    }
+
+    /// The leader of the highest term.
+    pub(crate) fn leader(&self) -> Option<u64> {
+        let statuses = self.members.iter().filter_map(Member::status).filter(|it| it.leader != 0);
+        let leads = |it: &&Member| {
+            it.status().is_none() && it.probe.value("etcd_server_is_leader") == Some(1.0)
+        };
+        let told = statuses.max_by_key(|status| status.raft_term).map(|status| status.leader);
+        told.or_else(|| self.responding().find(leads).map(Member::id))
+    }
+
+    /// The given endpoints that do not respond, and are no URL of a known member.
+    pub(crate) fn stray_endpoints(&self) -> impl Iterator<Item = &Probe> {
+        let is_known = |probe: &Probe| self.members.iter().any(|it| it.probe.url == probe.url);
+        self.probes
+            .iter()
+            .filter(move |probe| probe.is_given && !probe.responds() && !is_known(probe))
+    }
+
+    /// The other members that can tell something about this one.
+    pub(crate) fn witnesses(&self, id: u64) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(move |other| other.id() != id && other.scrape().is_some())
+    }
+
+    /// What another member's metric says about this one.
+    pub(crate) fn reported(&self, name: &'static str, label: &str, id: u64) -> Option<&Sample> {
+        self.witnesses(id).find_map(|other| other.probe.about(name, label, id))
+    }
+
+    /// Why `at` gets no raft messages from the member with this id. Only the links of the leader always carry some.
+    pub(crate) fn link_fault(&self, at: &Member, id: u64) -> Option<LinkFault> {
+        at.scrape()?;
+        let probe = &at.probe;
+        if let Some(failed) = probe.about("etched_peer_stream_failed", "peer", id) {
+            return Some(match failed.label("cause") {
+                "refused" => LinkFault::Refused,
+                "tls" => LinkFault::Tls,
+                _ => LinkFault::Disconnected,
+            });
+        }
+        if probe.about("etcd_network_active_peers", "Remote", id).is_none() {
+            return Some(LinkFault::Disconnected);
+        }
+        let is_used = self.leader().is_some_and(|leader| leader == id || leader == at.id())
+            && probe.growth("etcd_server_leader_changes_seen_total", ALL) == 0.0;
+        (is_used && probe.span() >= HANG && !probe.hears(id)).then_some(LinkFault::Silent)
+    }
+
+    /// The faults of the links to the member with this id, as the others see them.
+    pub(crate) fn faults_towards(&self, id: u64) -> Vec<LinkFault> {
+        self.witnesses(id).filter_map(|other| self.link_fault(other, id)).collect()
+    }
+
+    /// The entries that a member has applied less than the most advanced one.
+    pub(crate) fn lag(&self, member: &Member) -> Option<u64> {
+        let most = self.responding().filter_map(|other| other.probe.applied()).max()?;
+        Some(most.saturating_sub(member.probe.applied().filter(|_| member.responds())?))
+    }
+
+    /// The member and the name of each alarm. They come from the statuses, because a request for alarms is an entry of
+    /// the log. A member that is cut off may still have one that has ended.
+    pub(crate) fn alarms(&self) -> BTreeSet<(u64, String)> {
+        let parse = |error: &String| {
+            let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
+            Some((field("memberID:").unwrap_or("0").parse().ok()?, printable(field("alarm:")?)))
+        };
+        let newest =
+            self.members.iter().filter_map(Member::status).max_by_key(|it| it.raft_applied_index);
+        newest
+            .iter()
+            .flat_map(|status| &status.errors)
+            .filter_map(parse)
+            .take(MEMBERS_MAX)
+            .collect()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LinkFault {
+    Refused,
+    Tls,
+    Disconnected,
+    /// The connection is open, but no heartbeat arrives.
+    Silent,
+}

@@ -1,0 +1,126 @@
+//! Starts a prober for each endpoint and for each member that these list, and decides when enough has been seen.
+//!
+//! No step waits for another one, so an endpoint that hangs delays nothing.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_client::endpoint::Endpoint;
+use etched_client::{Channel, Client};
+use etched_proto::etcdserverpb as pb;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{Cluster, newest_list};
+use crate::probe::Probe;
+use crate::prober::Prober;
+use crate::report::Report;
+use crate::rules::{diagnose, is_calm};
+use crate::text::printable;
+
+/// A cluster with any sign of a fault is observed for so long.
+const WINDOW: Duration = Duration::from_millis(3500);
+const TICK: Duration = Duration::from_millis(50);
+/// Each endpoint leaves the login to the previous one for so long.
+const LOGIN_STAGGER: Duration = Duration::from_millis(400);
+/// If no endpoint has listed the members after this time, those of the previous observation are asked.
+const LIST_WAIT: Duration = Duration::from_millis(500);
+/// Further URLs are not asked, and their members count as unseen.
+const PROBERS_MAX: usize = 64;
+
+/// Keeps the login and the list of members between observations, because a cluster without a quorum may give neither.
+pub struct Observer {
+    client: Arc<Client>,
+    /// The time for an endpoint that has neither responded nor failed, if that is more than the window.
+    patience: Duration,
+    login: watch::Sender<Option<Channel>>,
+    list: Mutex<Option<pb::MemberListResponse>>,
+}
+
+impl Observer {
+    pub fn new(client: Arc<Client>, patience: Option<Duration>) -> Self {
+        let patience = patience.unwrap_or_default();
+        Self { client, patience, login: watch::Sender::new(None), list: Mutex::default() }
+    }
+
+    /// Uses the token of this channel from now on.
+    pub fn set_login(&self, login: Channel) {
+        self.login.send_replace(Some(login));
+    }
+
+    /// Observes once, and then again until all members serve and have caught up, or `limit` has passed.
+    pub async fn wait(&self, limit: Duration) -> Report {
+        let began = Instant::now();
+        let mut report = diagnose(&self.observe().await);
+        while !report.is_settled
+            && let Some(left) = limit.checked_sub(began.elapsed())
+            && let Ok(cluster) = timeout(left, self.observe()).await
+        {
+            report = diagnose(&cluster);
+        }
+        report
+    }
+
+    pub async fn observe(&self) -> Cluster {
+        let (began, mut tasks, mut probers) = (Instant::now(), JoinSet::new(), Vec::new());
+        for (endpoint, place) in self.client.endpoints().iter().zip(0_u32..) {
+            probers.push(self.start(&mut tasks, Arc::clone(endpoint), Some(LOGIN_STAGGER * place)));
+        }
+        loop {
+            sleep(TICK).await;
+            let probes: Vec<Probe> =
+                probers.iter().map(|prober| prober.probe.lock().clone()).collect();
+            let previous = || self.list.lock().clone().filter(|_| began.elapsed() >= LIST_WAIT);
+            let list = newest_list(&probes).cloned().or_else(previous);
+            for endpoint in list.iter().flat_map(|list| missing_endpoints(list, &probes)) {
+                if probers.len() < PROBERS_MAX && probers.iter().all(|it| *it.endpoint != endpoint)
+                {
+                    probers.push(self.start(&mut tasks, Arc::new(endpoint), None));
+                }
+            }
+            let is_silent = |probe: &Probe| probe.failure.is_none() && probe.status.is_none();
+            let is_patient = began.elapsed() < self.patience && probes.iter().any(is_silent);
+            let cluster = Cluster::new(list.as_ref(), probes, began.elapsed());
+            if began.elapsed() >= WINDOW && !is_patient || is_calm(&cluster) {
+                self.remember(&cluster, list);
+                return cluster;
+            }
+        }
+    }
+
+    fn remember(&self, cluster: &Cluster, list: Option<pb::MemberListResponse>) {
+        *self.list.lock() = list;
+        // A member forgets its tokens when it restarts.
+        if cluster.probes.iter().any(|probe| probe.login_error.is_some())
+            && cluster.probes.iter().any(|probe| probe.is_given && probe.reads.succeed())
+        {
+            self.login.send_replace(None);
+        }
+    }
+
+    fn start(
+        &self,
+        tasks: &mut JoinSet<()>,
+        endpoint: Arc<Endpoint>,
+        login_delay: Option<Duration>,
+    ) -> Arc<Prober> {
+        let url = printable(&endpoint.to_string());
+        let probe = Mutex::new(Probe { url, is_given: login_delay.is_some(), ..Probe::default() });
+        let (client, login) = (Arc::clone(&self.client), self.login.clone());
+        let prober = Arc::new(Prober { client, endpoint, login, login_delay, probe });
+        tasks.spawn(Arc::clone(&prober).run());
+        prober
+    }
+}
+
+/// The client URLs of the members that have no endpoint of their own yet.
+fn missing_endpoints(list: &pb::MemberListResponse, probes: &[Probe]) -> Vec<Endpoint> {
+    let is_found = |id| {
+        probes.iter().any(|it| it.member_id() == Some(id) && !it.is_balanced && !it.is_proxy())
+    };
+    let missing = list.members.iter().filter(|member| !is_found(member.id));
+    let urls = missing.flat_map(|member| &member.client_ur_ls).take(PROBERS_MAX);
+    urls.map(|url| Endpoint::read(url, false)).collect()
+}

@@ -1,0 +1,217 @@
+//! Asks one endpoint again and again, and records each result in its [`Probe`] at once. The observer ends it.
+//!
+//! `Status` shows whether the process runs. A linearizable `MemberList` shows whether it reaches a quorum and has applied
+//! what is committed, and needs no permission for a key.
+
+use std::future::pending;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etched_client::endpoint::Endpoint;
+use etched_client::metrics_page::metrics_page;
+use etched_client::{Channel, Client, Error};
+use etched_proto::etcdserverpb as pb;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::probe::{Calls, Failure, LOCAL_PAUSE, Probe};
+use crate::scrape::Scrape;
+use crate::text::printable;
+
+const CALL_INTERVAL: Duration = Duration::from_millis(130);
+/// The interval after a call has paused, to see how often that happens.
+const SHORT_INTERVAL: Duration = Duration::from_millis(10);
+const SCRAPE_INTERVAL: Duration = Duration::from_millis(850);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(400);
+
+pub(crate) struct Prober {
+    pub(crate) client: Arc<Client>,
+    pub(crate) endpoint: Arc<Endpoint>,
+    /// The channel whose token all probers use.
+    pub(crate) login: watch::Sender<Option<Channel>>,
+    /// For how long it leaves the login to others. None if it must not send the password to this endpoint.
+    pub(crate) login_delay: Option<Duration>,
+    pub(crate) probe: Mutex<Probe>,
+}
+
+impl Prober {
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.keep_calling(), self.keep_scraping());
+    }
+
+    async fn keep_scraping(&self) {
+        loop {
+            let page = metrics_page(&self.endpoint, self.client.tls()).await;
+            self.update(|probe| match page {
+                Ok(page) => {
+                    let latest = Arc::new(Scrape::parse(&page));
+                    if probe.member_id().is_some_and(|id| Some(id) != latest.member_id()) {
+                        probe.is_balanced = true;
+                        return;
+                    }
+                    let first = probe
+                        .scrapes
+                        .take()
+                        .map_or_else(|| Arc::clone(&latest), |[first, _]| first);
+                    (probe.scrapes, probe.scrape_error) = (Some([first, latest]), None);
+                }
+                Err(error) => probe.scrape_error = Some(printable(&error.to_string())),
+            });
+            sleep(SCRAPE_INTERVAL).await;
+        }
+    }
+
+    async fn keep_calling(&self) {
+        let (tls, timeouts) = (self.client.tls(), self.client.timeouts());
+        loop {
+            let reason = match Channel::open(Arc::clone(&self.endpoint), tls, timeouts).await {
+                Ok(channel) => Some(self.call(channel).await.to_string()),
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => None,
+                Err(error) => Some(error.to_string()),
+            };
+            let failure =
+                reason.as_deref().map_or(Failure::Refused, |it| Failure::Other(printable(it)));
+            self.update(|probe| (probe.failure, probe.has_responded) = (Some(failure), false));
+            if let Some(reason) = reason
+                && let Some((reason, hint)) = self.client.tls_mistake(&self.endpoint, &reason).await
+            {
+                let failure = Failure::Tls(format!("{}; {hint}", printable(&reason)));
+                // Each further attempt would add a warning to the member's log.
+                return self.update(|probe| probe.failure = Some(failure));
+            }
+            sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    /// Returns when the connection is lost.
+    async fn call(&self, mut channel: Channel) -> Error {
+        self.update(|probe| {
+            (probe.is_connected, probe.certificate) = (true, channel.certificate.clone());
+            (probe.local, probe.reads) = Default::default();
+        });
+        if let Err(error) = self.authenticate(&mut channel).await {
+            return error;
+        }
+        tokio::select! {
+            error = self.keep_asking_status(&channel) => error,
+            error = self.keep_reading(&channel) => error,
+        }
+    }
+
+    /// Returns when the member accepts the calls of the channel. A login is an entry of the log, and needs a quorum. So
+    /// there is none if a certificate or an earlier token is enough.
+    async fn authenticate(&self, channel: &mut Channel) -> Result<(), Error> {
+        let (mut logins, has_user) = (self.login.subscribe(), self.client.user_name().is_some());
+        let mut delay = self.login_delay.filter(|_| has_user);
+        loop {
+            if let Some(login) = &*logins.borrow_and_update() {
+                channel.adopt_login(login);
+            }
+            match self.status(channel).await {
+                Err(error @ Error::Lost(_)) => return Err(error),
+                Err(Error::LoggedOut(_)) => {}
+                Err(Error::Denied(_)) if has_user && channel.token.is_none() => {}
+                _ => break,
+            }
+            let reason = match has_user {
+                true => {
+                    "the login has not completed. It needs a quorum; a client certificate does not"
+                }
+                false => "the cluster demands a login. Give --user, or --cert and --key",
+            };
+            self.update(|probe| probe.login_error = Some(reason.to_owned()));
+            tokio::select! {
+                _ = logins.changed() => {}
+                login = self.log_in(channel.clone(), delay.take()) => drop(self.login.send_replace(Some(login))),
+            }
+        }
+        self.update(|probe| probe.login_error = None);
+        Ok(())
+    }
+
+    /// Returns only after a success.
+    async fn log_in(&self, mut channel: Channel, delay: Option<Duration>) -> Channel {
+        if let Some(delay) = delay {
+            sleep(delay).await;
+            channel.token = None;
+            match self.client.log_in(&mut channel).await {
+                Ok(()) => return channel,
+                Err(error) => {
+                    self.update(|probe| probe.login_error = Some(printable(&error.to_string())))
+                }
+            }
+        }
+        pending().await
+    }
+
+    async fn status(&self, channel: &Channel) -> Result<(), Error> {
+        let result = channel.maintenance().status(pb::StatusRequest {}).await.map_err(Error::from);
+        let mut probe = self.probe.lock();
+        if !matches!(result, Err(Error::Lost(_))) {
+            (probe.has_responded, probe.failure) = (true, None);
+        }
+        let status = result?.into_inner();
+        probe.first_applied.get_or_insert(status.raft_applied_index);
+        probe.status = Some(status);
+        if probe.scrape().is_some_and(|scrape| scrape.member_id() != probe.member_id()) {
+            (probe.scrapes, probe.is_balanced) = (None, true);
+        }
+        Ok(())
+    }
+
+    async fn keep_asking_status(&self, channel: &Channel) -> Error {
+        loop {
+            match self.timed(|probe| &mut probe.local, self.status(channel)).await {
+                Ok(()) => {}
+                Err(error @ Error::Lost(_)) => return error,
+                // Some releases of etcd give the status only to root.
+                Err(_) => {
+                    self.update(|probe| probe.local.error = None);
+                    return pending().await;
+                }
+            }
+        }
+    }
+
+    async fn keep_reading(&self, channel: &Channel) -> Error {
+        let list = |linearizable| async move {
+            let list =
+                channel.cluster().member_list(pb::MemberListRequest { linearizable }).await?;
+            self.update(|probe| probe.list = Some(list.into_inner()));
+            Ok::<_, Error>(())
+        };
+        // A learner refuses both kinds. The calls for the status notice a lost connection.
+        if list(false).await.is_ok() {
+            while !self.update(|probe| probe.is_proxy()) {
+                let _ = self.timed(|probe| &mut probe.reads, list(true)).await;
+            }
+        }
+        pending().await
+    }
+
+    /// Records a call, and waits until the next one is due.
+    async fn timed(
+        &self,
+        select: fn(&mut Probe) -> &mut Calls,
+        call: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        let began = Instant::now();
+        self.update(|probe| select(probe).pending_since = Some(began));
+        let result = call.await;
+        let has_paused = self.update(|probe| {
+            let calls = select(probe);
+            calls.pending_since = None;
+            calls.error = result.as_ref().err().map(|error| printable(&error.to_string()));
+            calls.times.extend(result.is_ok().then(|| began.elapsed()));
+            result.is_ok() && calls.times.iter().any(|time| *time >= LOCAL_PAUSE)
+        });
+        sleep(if has_paused { SHORT_INTERVAL } else { CALL_INTERVAL }).await;
+        result
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut Probe) -> T) -> T {
+        change(&mut self.probe.lock())
+    }
+}

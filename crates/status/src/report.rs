@@ -1,0 +1,124 @@
+//! The diagnosis. Its JSON and the ids of its findings are documented for scripts, so they only grow.
+
+use serde::Serialize;
+
+use crate::cluster::Member;
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    pub health: Health,
+    pub summary: String,
+    pub cluster_id: Option<String>,
+    pub takes_writes: Option<bool>,
+    pub can_lose: Option<usize>,
+    /// The cluster takes writes, and all members serve, reach each other and have caught up.
+    pub is_settled: bool,
+    /// In the order of [`Cluster::members`](crate::Cluster::members).
+    pub members: Vec<Row>,
+    /// The worst comes first.
+    pub findings: Vec<Finding>,
+    pub notes: Vec<Finding>,
+    pub unseen: Vec<Unseen>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    Healthy,
+    Degraded,
+    Unavailable,
+    Unknown,
+}
+
+/// One member in the table.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Row {
+    pub id: String,
+    pub name: String,
+    pub endpoint: Option<String>,
+    pub role: Option<&'static str>,
+    pub state: &'static str,
+    pub lag: Option<u64>,
+    pub server: Option<&'static str>,
+    pub version: Option<String>,
+    pub used_bytes: Option<u64>,
+    pub quota_bytes: Option<u64>,
+    pub free_bytes: Option<u64>,
+    pub sync_seconds: Option<f64>,
+    pub certificate_expiry: Option<i64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The cluster or a member does not serve.
+    Critical,
+    Warning,
+    /// It needs no action.
+    Note,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Finding {
+    pub id: &'static str,
+    pub severity: Severity,
+    pub member: Option<String>,
+    pub member_id: Option<String>,
+    /// The member at the other end of a link.
+    pub peer: Option<String>,
+    pub summary: String,
+    pub evidence: String,
+    pub advice: String,
+    /// The next command, for a shell. The advice says if it belongs on the member's machine.
+    pub command: String,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Unseen {
+    pub text: String,
+    /// Whether the health is unknown without it. What a kind of server never tells is not essential.
+    pub is_essential: bool,
+}
+
+impl Finding {
+    pub(crate) fn new(id: &'static str, severity: Severity, summary: impl Into<String>) -> Self {
+        let (member, member_id, peer, evidence, advice, command) = Default::default();
+        Self {
+            id,
+            severity,
+            member,
+            member_id,
+            peer,
+            summary: summary.into(),
+            evidence,
+            advice,
+            command,
+        }
+    }
+
+    /// `predicate` continues a sentence that begins with the member.
+    pub(crate) fn for_member(
+        id: &'static str,
+        severity: Severity,
+        member: &Member,
+        predicate: &str,
+    ) -> Self {
+        Self::new(id, severity, format!("Member {} {predicate}.", member.title())).at(member)
+    }
+
+    pub(crate) fn at(self, member: &Member) -> Self {
+        Self { member: Some(member.name()), member_id: Some(format!("{:x}", member.id())), ..self }
+    }
+
+    pub(crate) fn evidence(self, evidence: impl Into<String>) -> Self {
+        Self { evidence: evidence.into(), ..self }
+    }
+
+    pub(crate) fn advise(self, advice: impl Into<String>, command: impl Into<String>) -> Self {
+        Self { advice: advice.into(), command: command.into(), ..self }
+    }
+}

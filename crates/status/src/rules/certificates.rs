@@ -1,0 +1,172 @@
+//! Rules about certificates that expire, and renewals that have not arrived.
+
+use std::collections::BTreeSet;
+
+use super::facts::{Facts, names};
+use crate::cluster::Member;
+use crate::probe::Probe;
+use crate::report::Finding;
+use crate::report::Severity::{Critical, Note, Warning};
+use crate::text::{date, printable};
+
+const DAY: i64 = 86_400;
+/// As in the alert `EtcdCertificateExpires`.
+const NOTICE: i64 = 14 * DAY;
+/// Certificates of one member. It exports fewer.
+const CERTIFICATES_MAX: usize = 100;
+const INSTALL: &str =
+    "Install the current files on its machine; with etchedutl cluster, run its install.sh again.";
+
+/// A member's own certificate has no kind and no name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Certificate<'p> {
+    expiry: i64,
+    port: &'p str,
+    kind: &'p str,
+    name: &'p str,
+}
+
+/// etcd exports none, but shows one in the handshake.
+fn certificates(probe: &Probe) -> BTreeSet<Certificate<'_>> {
+    let samples =
+        probe.positive("etched_certificate_expiry_timestamp_seconds").take(CERTIFICATES_MAX);
+    let exported = samples.map(|sample| {
+        let [port, kind, name] = ["port", "kind", "name"].map(|label| sample.label(label));
+        Certificate { expiry: sample.value as i64, port, kind, name }
+    });
+    let shown = probe.certificate.iter().filter(|_| !probe.is_etched());
+    exported
+        .chain(shown.map(|it| Certificate { expiry: it.time, port: "client", kind: "", name: "" }))
+        .collect()
+}
+
+/// The first expiry among a member's own certificates and its CAs.
+pub(super) fn next_expiry(probe: &Probe) -> Option<i64> {
+    certificates(probe).iter().find(|it| matches!(it.kind, "" | "ca")).map(|it| it.expiry)
+}
+
+pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
+    let (mut findings, mut named) = (Vec::new(), BTreeSet::new());
+    for member in facts.cluster.responding() {
+        for failed in member.probe.positive("etched_certificate_reload_failed") {
+            let predicate = format!(
+                "refuses a changed TLS file of its {} port",
+                printable(failed.label("port"))
+            );
+            findings.push(
+                Finding::for_member("certificate-refused", Warning, member, &predicate)
+                    .evidence("It still uses the former contents.")
+                    .advise("The log on its machine says why. Correct the file before the member restarts.", facts.log_command(Some(member))),
+            );
+        }
+        let older = || {
+            ["client", "peer"].into_iter().find_map(|port| older_certificate(facts, member, port))
+        };
+        findings.extend(other_authorities(facts, member).or_else(older));
+        for it in certificates(&member.probe)
+            .into_iter()
+            .filter(|it| it.expiry < facts.cluster.now + NOTICE)
+        {
+            // All members name the same CAs and callers.
+            if it.kind.is_empty() || named.insert((it.name, it.expiry)) {
+                findings.push(expires(facts, member, it));
+            }
+        }
+    }
+    findings
+}
+
+fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> Finding {
+    let Certificate { expiry, port, kind, name } = certificate;
+    let (port, name, now) = (printable(port), printable(name), facts.cluster.now);
+    let subject = match kind {
+        "" => format!("The {port} certificate of member {}", member.title()),
+        "ca" => format!("The certificate of the CA \"{name}\""),
+        _ => format!("The certificate of the {port} \"{name}\""),
+    };
+    // A program renews a certificate that lasts only hours. Only the handshake shows for how long one was issued.
+    let is_short_lived = member.probe.certificate.as_ref().is_some_and(|shown| {
+        !shown.is_near() && shown.time < now + NOTICE && expiry - now > (shown.time - now) / 2
+    });
+    let severity = match kind {
+        "" if expiry < now => Critical,
+        "" if is_short_lived => Note,
+        _ => Warning,
+    };
+    let verb = if expiry < now { "has expired" } else { "expires" };
+    let command =
+        if kind == "ca" { "etchedutl cluster change-ca --help" } else { "etchedutl cluster renew" };
+    Finding::new("certificate-expires", severity, format!("{subject} {verb} on {}.", date(expiry)))
+        .at(member)
+        .evidence(format!(
+            "It is in use at the {port} port of {}. New connections fail after that time.",
+            member.name()
+        ))
+        .advise("Renew it with the tool that has issued it, and install the new file.", command)
+}
+
+/// A member that was added later has a newer certificate too. So this is a warning only if most members were renewed
+/// together.
+fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<Finding> {
+    /// The certificates of one command differ by no more seconds.
+    const SAME_COMMAND: i64 = 2;
+    let expiry = |it: &Member| {
+        Some(
+            certificates(&it.probe).iter().find(|it| it.kind.is_empty() && it.port == port)?.expiry,
+        )
+    };
+    let (own, newest) = (expiry(member)?, facts.cluster.responding().filter_map(expiry).max()?);
+    let gap = newest.saturating_sub(own);
+    let since = newest - if gap > DAY { DAY } else { SAME_COMMAND };
+    let renewed: Vec<_> =
+        facts.cluster.responding().filter(|it| expiry(it) >= Some(since)).collect();
+    let are_most = 2 * renewed.len() > facts.cluster.members.len();
+    let severity = if are_most && gap > DAY { Warning } else { Note };
+    (gap > SAME_COMMAND && (are_most || gap > DAY) && newest > facts.cluster.now + NOTICE).then(
+        || {
+            Finding::for_member(
+                "renewal-missing",
+                severity,
+                member,
+                &format!("has an older {port} certificate than {}", names(&renewed)),
+            )
+            .evidence(format!(
+                "It lasts until {}, and the newest until {}.",
+                date(own),
+                date(newest)
+            ))
+            .advise(INSTALL, "etchedutl cluster list")
+        },
+    )
+}
+
+fn authorities(member: &Member) -> Vec<Certificate<'_>> {
+    certificates(&member.probe).into_iter().filter(|it| it.kind == "ca").collect()
+}
+
+fn other_authorities(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let own = Some(authorities(member)).filter(|own| !own.is_empty())?;
+    let others =
+        || facts.cluster.responding().map(authorities).filter(|it| !it.is_empty() && *it != own);
+    let usual = others()
+        .find(|one| 2 * others().filter(|it| it == one).count() > facts.cluster.members.len())?;
+    let describe = |all: &[Certificate<'_>], except: &[Certificate<'_>]| {
+        let first = all.iter().find(|it| !except.contains(it))?;
+        Some(format!("\"{}\", which lasts until {}.", printable(first.name), date(first.expiry)))
+    };
+    let lacks = describe(&usual, &own).map(|ca| format!("It lacks {ca}"));
+    let evidence = lacks.or_else(|| Some(format!("It also trusts {}", describe(&own, &usual)?)))?;
+    Some(
+        Finding::for_member(
+            "renewal-missing",
+            Warning,
+            member,
+            "trusts other CAs than most members",
+        )
+        .evidence(evidence)
+        .advise(
+            "Install the current files on all members before the next step of a change of CAs.",
+            "etchedutl cluster list",
+        ),
+    )
+}

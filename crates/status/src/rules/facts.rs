@@ -1,0 +1,90 @@
+//! What all rules build on: the state of each member, and whether the cluster commits entries.
+
+use crate::cluster::{Cluster, LinkFault, Member};
+use crate::state::State;
+
+pub(super) const WAIT: &str = "etchedutl status --wait";
+pub(super) const DISK_LOAD: &str = "iostat -x 1 5";
+
+pub(super) struct Facts<'c> {
+    pub(super) cluster: &'c Cluster,
+    pub(super) states: Vec<(&'c Member, State<'c>)>,
+}
+
+impl<'c> Facts<'c> {
+    pub(super) fn new(cluster: &'c Cluster) -> Self {
+        Self {
+            cluster,
+            states: cluster.members.iter().map(|it| (it, State::new(cluster, it))).collect(),
+        }
+    }
+
+    pub(super) fn members(&self, matches: impl Fn(State<'c>) -> bool) -> Vec<&'c Member> {
+        self.states.iter().filter(|(_, state)| matches(*state)).map(|(member, _)| *member).collect()
+    }
+
+    pub(super) fn voters(&self, matches: impl Fn(State<'c>) -> bool) -> Vec<&'c Member> {
+        self.members(matches).into_iter().filter(|member| !member.listed.is_learner).collect()
+    }
+
+    pub(super) fn lacks_quorum(&self) -> bool {
+        self.voters(|state| !state.is_out()).len() < self.cluster.quorum()
+    }
+
+    /// None if it is not known. A read proves a quorum of processes, but not of disks.
+    pub(super) fn commits(&self) -> Option<bool> {
+        self.cluster.responding().next()?;
+        let count = |wanted| self.voters(|state| state == wanted).len();
+        if self.lacks_quorum() && (self.cluster.is_listed || self.cluster.leader().is_none()) {
+            Some(false)
+        } else if count(State::Serving) > 0 {
+            Some(true)
+        } else {
+            let unknown = self.voters(State::is_unknown).len();
+            (count(State::Running) == 0 && unknown < self.cluster.quorum()).then_some(false)
+        }
+    }
+
+    /// The usual name of a member's systemd unit. A silent member is taken to be like the others.
+    pub(super) fn unit(&self, member: Option<&Member>) -> &'static str {
+        let any = || self.cluster.members.iter().find_map(Member::scrape);
+        if member.and_then(Member::scrape).or_else(any).is_none_or(|it| it.is_etched()) {
+            "etched"
+        } else {
+            "etcd"
+        }
+    }
+
+    pub(super) fn log_command(&self, member: Option<&Member>) -> String {
+        format!("journalctl -u {} -n 50", self.unit(member))
+    }
+
+    /// The faults of the link between two members, each with a sentence.
+    pub(super) fn link(&self, one: &Member, other: &Member) -> Vec<(LinkFault, String)> {
+        let describe = |(at, from): (&Member, &Member)| {
+            let fault = self.cluster.link_fault(at, from.id())?;
+            let verb = match fault {
+                LinkFault::Refused => "is refused at the peer port of",
+                LinkFault::Tls => "fails in the TLS handshake with",
+                LinkFault::Disconnected => "has no connection to",
+                LinkFault::Silent => "gets no messages from",
+            };
+            Some((fault, format!("{} {verb} {}.", at.name(), from.name())))
+        };
+        [(one, other), (other, one)].into_iter().filter_map(describe).collect()
+    }
+
+    /// The faults of all links of a member.
+    pub(super) fn links(&self, member: &Member) -> Vec<(LinkFault, String)> {
+        let others = self.cluster.members.iter().filter(|other| other.id() != member.id());
+        others.flat_map(|other| self.link(member, other)).collect()
+    }
+}
+
+pub(super) fn names(members: &[&Member]) -> String {
+    members.iter().map(|member| member.name()).collect::<Vec<_>>().join(", ")
+}
+
+pub(super) fn sentences(all: impl IntoIterator<Item = String>) -> String {
+    all.into_iter().collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,112 @@
+//! Makes the report of an observation. Each module below has the rules of one subject.
+
+mod certificates;
+mod facts;
+mod links;
+mod members;
+mod quorum;
+mod space;
+mod speed;
+mod unseen;
+
+use crate::cluster::{Cluster, Member};
+use crate::probe::{LOCAL_PAUSE, Probe, READ_PAUSE};
+use crate::report::{Finding, Health, Report, Row, Severity};
+use crate::state::State;
+use crate::text::printable;
+use facts::Facts;
+
+pub fn diagnose(cluster: &Cluster) -> Report {
+    let facts = Facts::new(cluster);
+    let outages = [quorum::outages, space::alarms, members::faults, links::faults];
+    let mut all: Vec<Finding> = outages.iter().flat_map(|rule| rule(&facts)).collect();
+    let takes_writes = if cluster.alarms().is_empty() { facts.commits() } else { Some(false) };
+    let is_settled = all.is_empty()
+        && takes_writes == Some(true)
+        && facts.members(|state| state != State::Serving).is_empty();
+    let risks =
+        [speed::findings, space::findings, certificates::findings, quorum::risks, members::repairs];
+    all.extend(risks.iter().flat_map(|rule| rule(&facts)));
+    all.sort_by_key(|finding| finding.severity);
+    let (notes, findings): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|it| it.severity == Severity::Note);
+    let unseen = unseen::list(&facts);
+    let health = match takes_writes {
+        Some(false) => Health::Unavailable,
+        _ if !findings.is_empty() && cluster.responding().next().is_some() => Health::Degraded,
+        Some(true) if !unseen.iter().any(|it| it.is_essential) => Health::Healthy,
+        _ => Health::Unknown,
+    };
+    let spare =
+        facts.voters(|state| state == State::Serving).len().saturating_sub(cluster.quorum());
+    let can_lose =
+        facts.commits().filter(|_| facts.voters(State::is_unknown).is_empty()).map(|_| spare);
+    Report {
+        health,
+        summary: summary(takes_writes, can_lose),
+        cluster_id: cluster.id.map(|id| format!("{id:x}")),
+        takes_writes,
+        can_lose,
+        is_settled,
+        members: facts.states.iter().map(|(member, state)| row(cluster, member, *state)).collect(),
+        findings,
+        notes,
+        unseen,
+    }
+}
+
+/// Whether a longer observation would show nothing more.
+pub(crate) fn is_calm(cluster: &Cluster) -> bool {
+    let is_quiet = |member: &Member| {
+        let probe = &member.probe;
+        !probe.span().is_zero()
+            && probe.local.pauses(LOCAL_PAUSE).is_empty()
+            && probe.reads.pauses(READ_PAUSE).is_empty()
+            && !speed::may_have_slow_disk(probe)
+            && !probe.has_stuck_proposals()
+            && cluster.leader().is_some_and(|id| id == member.id() || probe.hears(id))
+    };
+    cluster.members.iter().all(is_quiet)
+        && cluster.stray_endpoints().next().is_none()
+        && diagnose(cluster).is_settled
+}
+
+fn summary(takes_writes: Option<bool>, can_lose: Option<usize>) -> String {
+    let rest = match (takes_writes, can_lose) {
+        (None, _) => return "It is not known whether the cluster takes writes.".to_owned(),
+        (Some(false), _) => return "The cluster takes no writes.".to_owned(),
+        (_, None) => "but it is not known how many members it can lose".to_owned(),
+        (_, Some(0)) => "but cannot lose a member".to_owned(),
+        (_, Some(1)) => "and can lose 1 more member".to_owned(),
+        (_, Some(count)) => format!("and can lose {count} more members"),
+    };
+    format!("The cluster takes writes, {rest}.")
+}
+
+fn row(cluster: &Cluster, member: &Member, state: State<'_>) -> Row {
+    let nothing = Probe::default();
+    let probe = if member.responds() { &member.probe } else { &nothing };
+    let version = probe.status.as_ref().map(|status| &*status.version);
+    let exported = || Some(probe.positive("etcd_server_version").next()?.label("server_version"));
+    let role = match cluster.leader() {
+        _ if member.listed.is_learner => Some("learner"),
+        Some(id) if id == member.id() => Some("leader"),
+        _ if probe.has_leader() == Some(true) => Some("follower"),
+        _ => cluster.is_listed.then_some("voter"),
+    };
+    Row {
+        id: format!("{:x}", member.id()),
+        name: member.name(),
+        endpoint: Some(member.probe.url.clone()).filter(|url| !url.is_empty()),
+        role,
+        state: state.name(),
+        lag: cluster.lag(member),
+        server: probe.scrape().map(|scrape| if scrape.is_etched() { "etched" } else { "etcd" }),
+        version: version.or_else(exported).map(printable),
+        used_bytes: probe.used_bytes(),
+        quota_bytes: probe.quota_bytes(),
+        free_bytes: probe.free_bytes(),
+        sync_seconds: probe.sync_seconds(),
+        certificate_expiry: certificates::next_expiry(probe),
+    }
+}

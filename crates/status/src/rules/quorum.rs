@@ -1,0 +1,171 @@
+//! Rules about the cluster as a whole: its endpoints, its quorum and its list of members.
+
+use std::collections::BTreeSet;
+
+use super::facts::{DISK_LOAD, Facts, WAIT, names, sentences};
+use crate::probe::{Failure, Probe};
+use crate::report::Finding;
+use crate::report::Severity::{Critical, Warning};
+use crate::state::State;
+use crate::text::printable;
+
+pub(super) fn outages(facts: &Facts<'_>) -> Vec<Finding> {
+    let outage = if !facts.cluster.probes.iter().any(Probe::responds) {
+        Some(no_answer(facts))
+    } else if facts.commits() == Some(false) && facts.lacks_quorum() {
+        Some(no_quorum(facts))
+    } else {
+        no_progress(facts)
+    };
+    separate_clusters(facts).into_iter().chain(outage).collect()
+}
+
+/// Says why an endpoint is of no use. The port for metrics tells the state of a member in standby.
+fn describe(probe: &Probe) -> String {
+    let Some(state) = probe.positive("etched_member_state").next() else { return probe.silence() };
+    let state = printable(&format!("{} {}", state.label("state"), state.label("reason")));
+    format!("{} has given only metrics, with the state \"{}\".", probe.url, state.trim())
+}
+
+fn no_answer(facts: &Facts<'_>) -> Finding {
+    let probes = &facts.cluster.probes;
+    let finding = Finding::new("no-answer", Critical, "No member answers.")
+        .evidence(sentences(probes.iter().map(describe)));
+    if probes.iter().any(|probe| matches!(probe.failure, Some(Failure::Tls(_)))) {
+        return finding.advise(
+            "Correct the flags or variables for TLS, or the certificates of the members.",
+            "etchedutl status --help",
+        );
+    }
+    finding.advise(
+        "Check --endpoints, and name all members there. A member that has stopped or waits says why in the log on its machine.",
+        facts.log_command(None),
+    )
+}
+
+fn no_quorum(facts: &Facts<'_>) -> Finding {
+    let (voters, quorum) = (facts.cluster.voters(), facts.cluster.quorum());
+    let out = facts.voters(State::is_out);
+    let left = voters - out.len();
+    let summary = format!(
+        "The quorum is lost: {left} of {voters} voting members can work, and it takes {quorum}."
+    );
+    let advice = format!(
+        "Bring back {} of {}, as their findings say. No member can be removed or added until then. If that is not possible, \
+         stop all members, and give their data directories to etchedutl recover.",
+        quorum - left,
+        names(&out)
+    );
+    let states =
+        facts.states.iter().map(|(member, state)| format!("{}: {}.", member.name(), state.name()));
+    Finding::new("no-quorum", Critical, summary).evidence(sentences(states)).advise(advice, WAIT)
+}
+
+fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
+    let leaderless = facts.members(|state| state == State::NoLeader);
+    if !leaderless.is_empty() {
+        let links: BTreeSet<_> =
+            leaderless.iter().flat_map(|it| facts.links(it)).map(|(_, text)| text).collect();
+        let asked = format!("No leader is known to {}.", names(&leaderless));
+        let finding = Finding::new("no-leader", Critical, "No member that answers has a leader.");
+        return Some(finding.evidence(sentences([asked].into_iter().chain(links))).advise(
+            "An election takes a few seconds. If this stays, check that the members run, the network between their peer URLs, \
+             and their disks.",
+            WAIT,
+        ));
+    }
+    (facts.commits() == Some(false)).then(|| {
+        Finding::new(
+            "writes-stalled",
+            Critical,
+            "The cluster has a leader, but completes no requests.",
+        )
+        .evidence(format!(
+            "Writes or linearizable reads wait at {}.",
+            names(&facts.voters(|it| !it.is_out()))
+        ))
+        .advise(
+            "Check the disks on the machines of all members, and then the network between them.",
+            DISK_LOAD,
+        )
+    })
+}
+
+/// Members that were each started alone with the default peer URL have the same ids, so their URLs are compared too.
+fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
+    let given = facts.cluster.probes.iter().filter(|probe| probe.is_given && !probe.is_proxy());
+    let lists: Vec<_> = given
+        .filter_map(|it| Some((&it.url, it.header()?.cluster_id, &it.list.as_ref()?.members)))
+        .collect();
+    let (_, first_id, first) = lists.first()?;
+    let differ = lists.iter().any(|(_, id, list)| {
+        id != first_id || list.len() == 1 && first.len() == 1 && list != first
+    });
+    let evidence = lists
+        .iter()
+        .map(|(url, id, list)| format!("{url} is in cluster {id:x}, of size {}.", list.len()));
+    differ.then(|| {
+        Finding::new("separate-clusters", Critical, "The endpoints belong to separate clusters, with separate data. This report is about one of them.")
+            .evidence(sentences(evidence))
+            .advise(
+                "Correct the endpoints. If these should be one cluster, save a snapshot of each and keep one. Add each other \
+                 member to it with etcdctl member add, and start that with an empty data directory.",
+                "etcdctl endpoint status -w table",
+            )
+    })
+}
+
+pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
+    let (cluster, mut findings) = (facts.cluster, Vec::new());
+    for probe in cluster.stray_endpoints().filter(|_| cluster.responding().next().is_some()) {
+        let finding = Finding::new(
+            "endpoint-unreachable",
+            Warning,
+            format!("The endpoint {} does not answer.", probe.url),
+        );
+        findings.push(finding.evidence(describe(probe)).advise(
+            "Start the member behind it, or remove it from the endpoints of all clients.",
+            "etcdctl member list -w table",
+        ));
+    }
+    if !cluster.is_listed || facts.commits() != Some(true) {
+        return findings;
+    }
+    for learner in
+        facts.members(|state| state == State::Serving).into_iter().filter(|it| it.listed.is_learner)
+    {
+        findings.push(
+            Finding::for_member(
+                "learner",
+                Warning,
+                learner,
+                "has caught up, but is still a learner",
+            )
+            .evidence("It has no vote, and refuses most calls.")
+            .advise(
+                "Promote it, or remove it. With users, send this to the leader.",
+                format!("etcdctl member promote {:x}", learner.id()),
+            ),
+        );
+    }
+    let voters = cluster.voters();
+    if voters.is_multiple_of(2) {
+        findings.push(
+            Finding::new(
+                "even-voters",
+                Warning,
+                format!("The cluster has an even number of voters, {voters}."),
+            )
+            .evidence(format!(
+                "It needs {} of them, so it survives no more failures than a cluster of {}.",
+                cluster.quorum(),
+                voters - 1
+            ))
+            .advise(
+                "Add or promote one more member, or remove one.",
+                "etcdctl member list -w table",
+            ),
+        );
+    }
+    findings
+}

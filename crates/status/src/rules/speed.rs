@@ -1,0 +1,174 @@
+//! Rules about members that serve, but slowly: their disks, processors, links and clients.
+//!
+//! A distant member is evenly slow, and that is no fault. So these rules count pauses beyond the quickest call.
+
+use std::time::Duration;
+
+use super::facts::{DISK_LOAD, Facts};
+use crate::cluster::Member;
+use crate::probe::{ALL, Calls, LOCAL_PAUSE, Probe, READ_PAUSE};
+use crate::report::Finding;
+use crate::report::Severity::{Note, Warning};
+use crate::state::State;
+use crate::text::{millis, printable, size};
+
+/// As in the alert `EtcdSlowDisk`.
+const SLOW_SYNC_SECONDS: f64 = 0.1;
+/// Fewer pauses may be one election or one compaction.
+const PAUSES_MIN: usize = 3;
+/// A client is busy from so many requests, or bytes, in a second.
+const BUSY_REQUESTS: f64 = 1000.0;
+const BUSY_BYTES: f64 = 50e6;
+/// So many proposals at one member are a queue.
+const QUEUED_PROPOSALS: f64 = 200.0;
+
+pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
+    let members = facts.members(|state| {
+        matches!(state, State::Serving | State::Running | State::CatchingUp | State::Stalled)
+    });
+    let members: Vec<_> = members.into_iter().filter(|member| member.responds()).collect();
+    let mut findings: Vec<_> =
+        members.iter().filter_map(|it| starved(facts, it).or_else(|| slow_disk(it))).collect();
+    // A slow member delays the reads of the others too, and so does a flood.
+    let is_explained = !findings.is_empty();
+    findings.extend(members.iter().filter_map(|member| flood(facts, member, is_explained)));
+    if findings.iter().all(|finding| finding.severity == Note) {
+        findings.extend(slow_links(facts, &members));
+    }
+    findings
+}
+
+pub(super) fn may_have_slow_disk(probe: &Probe) -> bool {
+    let syncs = probe.growth("etcd_disk_wal_fsync_duration_seconds_count", ALL);
+    probe.growth("etcd_disk_wal_fsync_duration_seconds_sum", ALL) > syncs * SLOW_SYNC_SECONDS
+        || probe.write_pending_seconds().max(probe.sync_seconds().unwrap_or(0.0))
+            > SLOW_SYNC_SECONDS
+}
+
+fn slow_disk(member: &Member) -> Option<Finding> {
+    let seconds = member.probe.sync_seconds().filter(|seconds| *seconds > SLOW_SYNC_SECONDS)?;
+    Some(
+        Finding::for_member("disk-slow", Warning, member, "has a slow disk")
+            .evidence(format!("A sync of its log takes {}. A good disk needs less than 10 ms.", millis(seconds)))
+            .advise("On its machine, stop other programs that use this disk, or move the log to a faster one (--wal-dir).", DISK_LOAD),
+    )
+}
+
+/// Describes the pauses of these calls, if they fill half of the observation.
+fn pauses(facts: &Facts<'_>, calls: &Calls, margin: Duration) -> Option<String> {
+    let pauses = calls.pauses(margin);
+    let (sum, all) = (pauses.iter().sum::<Duration>(), facts.cluster.duration);
+    (pauses.len() >= PAUSES_MIN && sum >= all / 2).then(|| {
+        format!(
+            "paused {} times, for {:.1} of {:.1} s",
+            pauses.len(),
+            sum.as_secs_f64(),
+            all.as_secs_f64()
+        )
+    })
+}
+
+fn starved(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let evidence = pauses(facts, &member.probe.local, LOCAL_PAUSE)?;
+    Some(
+        Finding::for_member("member-slow", Warning, member, "responds slowly")
+            .evidence(format!("Calls that need neither its disk nor another member {evidence}."))
+            .advise("On its machine, look for a CPU limit, other busy programs, swapping and packet loss.", "vmstat 1 5"),
+    )
+}
+
+fn slow_links(facts: &Facts<'_>, members: &[&Member]) -> Vec<Finding> {
+    let leader = members.iter().find(|member| facts.cluster.leader() == Some(member.id()));
+    let followers = members.iter().filter(|member| facts.cluster.leader() != Some(member.id()));
+    let slow: Vec<_> = followers
+        .filter_map(|it| Some((*it, pauses(facts, &it.probe.reads, READ_PAUSE)?)))
+        .collect();
+    let finding = |member, at: &str, evidence: &str| {
+        Finding::for_member(
+            "link-slow",
+            Warning,
+            member,
+            "exchanges messages with the others slowly",
+        )
+        .evidence(format!("Linearizable reads at {at} {evidence}, but local calls did not."))
+        .advise(
+            "On its machine, look for lost packets, a saturated link and slow requests in its log.",
+            "ss -ti",
+        )
+    };
+    let mut voters = members
+        .iter()
+        .filter(|it| !it.listed.is_learner && facts.cluster.leader() != Some(it.id()));
+    match (leader, slow.first()) {
+        // The leader is the common end of all these links.
+        (Some(leader), Some((first, evidence)))
+            if members.len() > 2
+                && voters.all(|it| it.probe.reads.pauses(READ_PAUSE).len() >= PAUSES_MIN) =>
+        {
+            vec![finding(
+                leader,
+                &format!("each follower are slow. Those at {}", first.name()),
+                evidence,
+            )]
+        }
+        _ => {
+            slow.iter().map(|(member, evidence)| finding(member, "this member", evidence)).collect()
+        }
+    }
+}
+
+/// The address, requests and bytes in a second of the busiest client. etcd counts only all clients together.
+fn busiest(probe: &Probe) -> Option<(String, f64, f64)> {
+    /// A member counts 200 addresses.
+    const CLIENTS_MAX: usize = 256;
+    let seconds = Some(probe.span().as_secs_f64()).filter(|seconds| *seconds > 0.0)?;
+    if !probe.is_etched() {
+        let rate = |name| probe.growth(name, ALL) / seconds;
+        let bytes = rate("etcd_network_client_grpc_received_bytes_total")
+            + rate("etcd_network_client_grpc_sent_bytes_total");
+        return Some(("its clients".to_owned(), rate("grpc_server_started_total"), bytes));
+    }
+    let loads = probe.positive("etched_client_requests_total").take(CLIENTS_MAX).map(|sample| {
+        let rate = |name| probe.growth(name, ("client", sample.label("client"))) / seconds;
+        let bytes =
+            rate("etched_client_received_bytes_total") + rate("etched_client_sent_bytes_total");
+        (
+            format!("the client {}", printable(sample.label("client"))),
+            rate("etched_client_requests_total"),
+            bytes,
+        )
+    });
+    loads.max_by(|a, b| load(a).total_cmp(&load(b)))
+}
+
+/// 1 or more for a busy client.
+fn load((_, requests, bytes): &(String, f64, f64)) -> f64 {
+    (requests / BUSY_REQUESTS).max(bytes / BUSY_BYTES)
+}
+
+/// `is_explained` says that a slow member accounts for waiting requests.
+fn flood(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Finding> {
+    let probe = &member.probe;
+    let (who, requests, bytes) = busiest(probe).filter(|client| load(client) >= 1.0)?;
+    let queued = probe.lasting("etcd_server_proposals_pending");
+    let harm =
+        pauses(facts, &probe.reads, LOCAL_PAUSE).map(|pauses| format!(" Other reads {pauses}."));
+    let harm =
+        harm.or_else(|| (queued >= QUEUED_PROPOSALS).then(|| format!(" {queued} proposals wait.")));
+    let severity = if harm.is_some() && !is_explained { Warning } else { Note };
+    let methods =
+        probe.positive("grpc_server_started_total").take(100).map(|it| it.label("grpc_method"));
+    let method = methods
+        .max_by_key(|it| probe.growth("grpc_server_started_total", ("grpc_method", it)) as u64);
+    let method = method.map(|name| format!(" The most frequent call is {}.", printable(name)));
+    let evidence = format!("It is {requests:.0} requests and {} a second.", size(bytes as u64));
+    Some(
+        Finding::for_member("client-flood", severity, member, &format!("has a heavy load from {who}"))
+            .evidence([Some(evidence), method, harm].into_iter().flatten().collect::<String>())
+            .advise(
+                "If this load is not intended, stop or throttle the client. The console shows the most written keys, and the \
+                 member's log has the address and the range of each slow request.",
+                "etchedutl console",
+            ),
+    )
+}

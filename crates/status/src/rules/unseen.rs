@@ -1,0 +1,72 @@
+//! Lists what an observation has not shown.
+
+use super::facts::{Facts, names};
+use crate::cluster::{MEMBERS_MAX, Member};
+use crate::probe::Probe;
+use crate::report::Unseen;
+use crate::state::State;
+
+pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
+    let cluster = facts.cluster;
+    let mut essential: Vec<_> =
+        facts.states.iter().filter_map(|(member, state)| missing(member, *state)).collect();
+    if !cluster.is_listed {
+        let login = cluster.probes.iter().find_map(|probe| probe.login_error.as_deref());
+        let reason = match cluster.probes.iter().any(Probe::is_proxy) {
+            true => "a gRPC proxy hides them. Give the URL of a member in --endpoints",
+            false => login.unwrap_or("no voting member has listed them"),
+        };
+        essential.insert(0, format!("The names and URLs of the members: {reason}."));
+    }
+    if cluster.members.len() == MEMBERS_MAX {
+        essential.push(format!("Members beyond the first {MEMBERS_MAX}."));
+    }
+    let optional = |matches: fn(&Probe) -> bool, what: &str, why: &str| {
+        let members: Vec<_> =
+            cluster.responding().filter(|it| it.scrape().is_some() && matches(&it.probe)).collect();
+        let text = format!("{what} of {}: {why}.", names(&members));
+        (!members.is_empty()).then_some(Unseen { text, is_essential: false })
+    };
+    let optional = [
+        optional(
+            |it| !it.is_etched(),
+            "The free space, peer certificates and single clients",
+            "etcd does not tell them",
+        ),
+        optional(
+            |it| it.is_etched() && it.free_bytes().is_none(),
+            "The free space",
+            "the volume reports no size",
+        ),
+        optional(
+            |it| it.sync_seconds().is_none(),
+            "The present speed of the disk",
+            "there were too few syncs",
+        ),
+    ];
+    let essential = essential.into_iter().map(|text| Unseen { text, is_essential: true });
+    essential.chain(optional.into_iter().flatten()).collect()
+}
+
+fn missing(member: &Member, state: State<'_>) -> Option<String> {
+    let (name, probe) = (member.name(), &member.probe);
+    if state == State::Unseen {
+        Some(format!("Whether {name} serves. {}", probe.silence()))
+    } else if !member.responds() {
+        Some(format!("The store, disk and certificates of {name}: it does not answer."))
+    } else if probe.status.is_none() {
+        Some(format!(
+            "The status and alarms of {name}: {}.",
+            probe.login_error.as_deref().unwrap_or("it has not given them to this user")
+        ))
+    } else if probe.scrape().is_none() {
+        let reason = probe.scrape_error.as_deref().unwrap_or("no response in time");
+        Some(format!(
+            "The disk, links and certificates of {name}: {} has given no metrics ({reason}).",
+            probe.url
+        ))
+    } else {
+        (state == State::Running)
+            .then(|| format!("Whether {name} serves: no linearizable read has shown it."))
+    }
+}

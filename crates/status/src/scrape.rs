@@ -1,0 +1,78 @@
+//! Reads the text format of Prometheus. The labels that are used here have no commas or quotes in their values.
+
+use std::time::Instant;
+
+/// Samples of one page. Further ones are dropped; etcd has about 2,000.
+const SAMPLES_MAX: usize = 50_000;
+
+/// The metrics of a member at one moment.
+#[derive(Debug)]
+pub struct Scrape {
+    pub(crate) at: Instant,
+    pub samples: Vec<Sample>,
+}
+
+#[derive(Debug)]
+pub struct Sample {
+    pub name: String,
+    labels: String,
+    pub value: f64,
+}
+
+impl Sample {
+    fn parse(line: &str) -> Option<Self> {
+        let (series, value) = line.rsplit_once(' ')?;
+        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+        let value = value.parse().ok().filter(|value: &f64| value.is_finite())?;
+        Some(Self { name: name.to_owned(), labels: labels.to_owned(), value })
+    }
+
+    /// Empty if there is no such label.
+    pub fn label(&self, name: &str) -> &str {
+        let value =
+            self.labels.split(',').find_map(|one| one.strip_prefix(name)?.strip_prefix("=\""));
+        value.and_then(|value| value.split('"').next()).unwrap_or_default()
+    }
+
+    pub(crate) fn id(&self, label: &str) -> Option<u64> {
+        u64::from_str_radix(self.label(label), 16).ok()
+    }
+}
+
+impl Scrape {
+    /// Skips lines that it does not understand, and the many series of gRPC's result codes.
+    pub fn parse(page: &str) -> Self {
+        let lines = page
+            .lines()
+            .filter(|line| !line.starts_with('#') && !line.starts_with("grpc_server_handl"));
+        Self {
+            at: Instant::now(),
+            samples: lines.filter_map(Sample::parse).take(SAMPLES_MAX).collect(),
+        }
+    }
+
+    pub fn is_etched(&self) -> bool {
+        self.samples.iter().any(|sample| sample.name.starts_with("etched_"))
+    }
+
+    /// The samples of a metric that are above zero.
+    pub(crate) fn positive(&self, name: &'static str) -> impl Iterator<Item = &Sample> {
+        self.samples.iter().filter(move |sample| sample.name == name && sample.value > 0.0)
+    }
+
+    pub(crate) fn value(&self, name: &str) -> Option<f64> {
+        self.samples.iter().find(|sample| sample.name == name).map(|sample| sample.value)
+    }
+
+    /// The sum of the samples whose label has this value.
+    pub(crate) fn sum(&self, name: &'static str, (label, value): (&str, &str)) -> f64 {
+        self.positive(name)
+            .filter(|sample| sample.label(label) == value)
+            .map(|sample| sample.value)
+            .sum()
+    }
+
+    pub(crate) fn member_id(&self) -> Option<u64> {
+        self.positive("etcd_server_id").next()?.id("server_id")
+    }
+}

@@ -1,0 +1,152 @@
+//! Decides in which state a member is: from its own responses, or else from what the others report about it.
+
+use crate::cluster::{Cluster, LinkFault, Member};
+use crate::probe::{Failure, HANG};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State<'c> {
+    /// A linearizable read has succeeded, or it is a learner that has caught up.
+    Serving,
+    /// It responds and shows no fault, but no read has proved that it serves.
+    Running,
+    /// It does not respond here, and the others report no fault.
+    Unseen,
+    TlsFails,
+    CatchingUp,
+    /// No member has a leader.
+    NoLeader,
+    CutOff,
+    Stalled,
+    DiskHangs,
+    NotStarted,
+    Down,
+    Hangs,
+    Repairing,
+    /// In standby, with the label of its reason.
+    Waiting(&'c str),
+}
+
+impl<'c> State<'c> {
+    pub(crate) fn new(cluster: &'c Cluster, member: &Member) -> Self {
+        if member.responds() {
+            Self::from_responses(cluster, member)
+        } else {
+            Self::from_witnesses(cluster, member)
+        }
+    }
+
+    fn from_responses(cluster: &Cluster, member: &Member) -> Self {
+        let probe = &member.probe;
+        let reason =
+            probe.positive("etched_member_state").next().map(|state| state.label("reason"));
+        let is_stuck = probe.span() >= HANG && probe.has_stuck_proposals();
+        let earlier = cluster.responding().filter_map(|other| other.probe.first_applied).max();
+        let is_behind = probe.status.is_some() && probe.applied() < earlier;
+        let is_cut_off = cluster.leader().is_some_and(|leader| {
+            leader != member.id() && cluster.link_fault(member, leader).is_some()
+        });
+        if probe.write_pending_seconds() >= HANG.as_secs_f64() {
+            Self::DiskHangs
+        } else if probe.has_leader() == Some(false) {
+            if cluster.leader().is_some() { Self::CutOff } else { Self::NoLeader }
+        } else if is_cut_off && !probe.reads.succeed() {
+            Self::CutOff
+        } else if is_behind && probe.applied() > probe.first_applied
+            || reason == Some("unpublished")
+        {
+            Self::CatchingUp
+        } else if probe.reads.fail() || is_stuck || is_behind || reason == Some("stalled") {
+            Self::Stalled
+        } else if probe.reads.succeed() || member.listed.is_learner && probe.status.is_some() {
+            Self::Serving
+        } else {
+            Self::Running
+        }
+    }
+
+    fn from_witnesses(cluster: &'c Cluster, member: &Member) -> Self {
+        let (id, probe) = (member.id(), &member.probe);
+        let faults = cluster.faults_towards(id);
+        let is_heard = cluster.witnesses(id).any(|other| other.probe.hears(id));
+        let has_exited = faults.contains(&LinkFault::Refused);
+        let reported = |name| cluster.reported(name, "peer", id).filter(|_| !has_exited);
+        let waiting = reported("etched_peer_waiting").map(|sample| sample.label("reason"));
+        let is_repairing = reported("etched_peer_repair_in_progress").is_some();
+        let is_linked = faults.is_empty() && cluster.witnesses(id).next().is_some();
+        // The only witness may be the one that is cut off.
+        let is_doubtful = probe.url.is_empty()
+            && cluster.leader().is_none()
+            && cluster.stray_endpoints().next().is_none();
+        match (&probe.failure, waiting) {
+            (Some(Failure::Tls(_)), _) => Self::TlsFails,
+            (_, Some(reason)) if reason != "needs_peers" || cluster.leader().is_none() => {
+                Self::Waiting(reason)
+            }
+            _ if is_repairing => Self::Repairing,
+            _ if cluster
+                .reported("etcd_network_snapshot_send_inflights_total", "To", id)
+                .is_some()
+                && is_linked =>
+            {
+                Self::CatchingUp
+            }
+            _ if cluster.is_listed && member.listed.client_ur_ls.is_empty() => {
+                if is_heard {
+                    Self::CatchingUp
+                } else {
+                    Self::NotStarted
+                }
+            }
+            (Some(Failure::Refused), _) if is_linked && cluster.leader() == Some(id) => {
+                Self::Unseen
+            }
+            (Some(Failure::Refused), _) if is_linked => Self::CatchingUp,
+            (Some(Failure::Refused), _) => Self::Down,
+            (None, _) if probe.is_connected && is_heard && !probe.has_responded => Self::CatchingUp,
+            (None, _) if probe.is_connected => Self::Hangs,
+            _ if has_exited => Self::Down,
+            _ if is_heard || is_doubtful => Self::Unseen,
+            (None, _) if probe.is_given => Self::Hangs,
+            _ if faults.is_empty() => Self::Unseen,
+            (None, _) if !probe.url.is_empty() => Self::Hangs,
+            _ => Self::Down,
+        }
+    }
+
+    /// Whether the member certainly acknowledges no entry, whatever the others do.
+    pub(crate) fn is_out(self) -> bool {
+        matches!(
+            self,
+            Self::DiskHangs
+                | Self::NotStarted
+                | Self::Down
+                | Self::Hangs
+                | Self::Repairing
+                | Self::Waiting(_)
+        )
+    }
+
+    /// Whether it is not known if the member does its part in raft.
+    pub(crate) fn is_unknown(self) -> bool {
+        matches!(self, Self::Running | Self::Unseen | Self::TlsFails)
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Serving => "serving",
+            Self::Running => "running",
+            Self::Unseen => "unknown",
+            Self::TlsFails => "TLS fails",
+            Self::CatchingUp => "catching up",
+            Self::NoLeader => "no leader",
+            Self::CutOff => "cut off",
+            Self::Stalled => "stalled",
+            Self::DiskHangs => "disk hangs",
+            Self::NotStarted => "not started",
+            Self::Down => "down",
+            Self::Hangs => "no answer",
+            Self::Repairing => "repairing",
+            Self::Waiting(_) => "waiting",
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The rules on observations that real processes do not give at will. `compat-tests/clusters` has the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_proto::etcdserverpb as pb;
+
+use crate::probe::{Calls, Failure, Probe};
+use crate::{Cluster, Health, Report, Scrape, diagnose};
+
+const SPAN: Duration = Duration::from_secs(3);
+
+fn calls(millis: &[u64]) -> Calls {
+    Calls { times: millis.iter().copied().map(Duration::from_millis).collect(), ..Calls::default() }
+}
+
+/// A member that serves under the leader 1. `metrics` come before the usual ones; a line with `+` counts up from 0.
+fn serving(id: u64, metrics: &str) -> Probe {
+    let mut page = format!("{metrics}\netched_repair_in_progress 0\n");
+    for peer in 1..=3 {
+        page += &format!("etcd_network_active_peers{{Remote=\"{peer}\"}} 1\n");
+        page += &format!("etcd_network_peer_received_bytes_total{{From=\"{peer}\"}} +9\n");
+    }
+    let gauges: Vec<_> = page.lines().filter(|line| !line.contains('+')).collect();
+    let (mut first, latest) = (Scrape::parse(&gauges.join("\n")), Scrape::parse(&page));
+    first.at = latest.at - SPAN;
+    let header = Some(pb::ResponseHeader { member_id: id, revision: 1000, ..Default::default() });
+    Probe {
+        url: format!("http://m{id}:1"),
+        has_responded: true,
+        status: Some(pb::StatusResponse { header, leader: 1, ..Default::default() }),
+        local: calls(&[1]),
+        reads: calls(&[1]),
+        scrapes: Some([first, latest].map(Arc::new)),
+        ..Probe::default()
+    }
+}
+
+fn report(name: &str, probes: [Probe; 3]) -> Report {
+    let member = |id| pb::Member {
+        id,
+        name: format!("{name}{id}"),
+        client_ur_ls: vec![format!("http://m{id}:1")],
+        ..Default::default()
+    };
+    let list = pb::MemberListResponse { header: None, members: (1..=3).map(member).collect() };
+    diagnose(&Cluster::new(Some(&list), probes.into(), SPAN))
+}
+
+fn with_third(third: Probe) -> Report {
+    report("m", [serving(1, ""), serving(2, ""), third])
+}
+
+fn found(report: &Report) -> String {
+    let all = report.findings.iter().map(|it| format!("{} {}", it.id, it.member.as_deref().unwrap_or("-")));
+    all.collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
+    let used = |bytes, more| format!("etcd_server_quota_backend_bytes 100\netched_quota_used_bytes {bytes}\n{more}");
+    let syncs = |sign| format!("etcd_disk_wal_fsync_duration_seconds_sum {sign}2\netcd_disk_wal_fsync_duration_seconds_count {sign}5");
+    let busy = "etched_client_requests_total{client=\"a\"} +9000\netcd_server_proposals_applied_total +9000";
+    for (metrics, wanted) in [
+        (&*used(79, ""), ""),
+        (&used(99, ""), "quota-near m3"),
+        (&used(30, "etcd_debugging_mvcc_keys_total 1"), "no-compaction -"),
+        (&used(30, "etcd_debugging_mvcc_keys_total 900"), ""),
+        (&used(30, "etcd_debugging_mvcc_keys_total 1\netched_auto_compaction_enabled 1"), ""),
+        (&syncs("+"), "disk-slow m3"),
+        (&syncs(""), ""),
+        ("etched_wal_recent_sync_seconds 0.4", "disk-slow m3"),
+        ("etched_disk_available_bytes 0", "disk-low m3"),
+        ("etched_certificate_reload_failed{port=\"peer\"} 1", "certificate-refused m3"),
+        ("etched_certificate_reload_failed{port=\"peer\"} 0", ""),
+        ("etched_peer_stream_failed{cause=\"timeout\",peer=\"2\"} 1", "link-broken m3"),
+        ("etched_member_state{reason=\"cut_off\",state=\"impaired\"} 1", "member-cut-off m3"),
+        (busy, ""),
+        (&format!("{busy}\netcd_server_proposals_pending 900"), "client-flood m3"),
+    ] {
+        let report = with_third(serving(3, metrics));
+        assert_eq!(found(&report), wanted, "{metrics}");
+        assert_eq!(report.health == Health::Healthy, wanted.is_empty());
+    }
+}
+
+#[test]
+fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
+    const PAUSES: &[u64] = &[1, 400, 400, 400, 400];
+    let timed = |id, local: &[u64], reads: &[u64]| Probe { local: calls(local), reads: calls(reads), ..serving(id, "") };
+    assert_eq!(found(&with_third(timed(3, &[150; 20], &[450; 7]))), "");
+    assert_eq!(found(&with_third(timed(3, &[1, 1900], &[1, 1900]))), "");
+    assert_eq!(found(&with_third(timed(3, PAUSES, PAUSES))), "member-slow m3");
+    assert_eq!(found(&with_third(timed(3, &[1], PAUSES))), "link-slow m3");
+    assert_eq!(found(&report("m", [1, 2, 3].map(|id| timed(id, &[1], PAUSES)))), "link-slow m1");
+}
+
+#[test]
+fn what_was_not_seen_is_not_healthy() {
+    let unreachable = Probe { url: "http://m3:1".to_owned(), ..Probe::default() };
+    let other_server = Probe { url: unreachable.url.clone(), ..serving(9, "") };
+    let unproven = Probe { reads: Calls::default(), ..serving(3, "") };
+    for third in [unreachable, other_server, unproven] {
+        let report = with_third(third);
+        assert_eq!((report.health, report.can_lose, report.is_settled), (Health::Unknown, None, false));
+    }
+    assert_eq!(with_third(Probe { scrapes: None, ..serving(3, "") }).health, Health::Unknown);
+}
+
+#[test]
+fn reads_prove_no_writes_while_the_disks_of_a_quorum_hang() {
+    let hangs = |id| serving(id, "etched_wal_write_pending_seconds 5");
+    let report = report("m", [serving(1, ""), hangs(2), hangs(3)]);
+    assert_eq!(found(&report), "no-quorum -, disk-hangs m2, disk-hangs m3");
+    assert_eq!(report.health, Health::Unavailable);
+}
+
+#[test]
+fn the_others_tell_why_a_client_port_is_closed() {
+    let full = "etched_peer_waiting{peer=\"3\",reason=\"full_disk\"} 1";
+    for (metrics, wanted) in [
+        ("", "member-catching-up m3"),
+        ("etched_peer_repair_in_progress{peer=\"3\"} 1", "member-repairing m3"),
+        (full, "disk-full m3"),
+        (&format!("{full}\netched_peer_stream_failed{{cause=\"refused\",peer=\"3\"}} 1"), "member-down m3"),
+    ] {
+        let closed = Probe { url: "http://m3:1".to_owned(), failure: Some(Failure::Refused), ..Probe::default() };
+        assert_eq!(found(&report("m", [serving(1, metrics), serving(2, ""), closed])), wanted);
+    }
+}
+
+#[test]
+fn a_name_cannot_control_a_terminal() {
+    let report = report("ä\x1b[2J\n\u{9b}\u{202e}", [1, 2, 3].map(|id| serving(id, "etched_disk_available_bytes 0")));
+    let shown = r"ä\u{1b}[2J\n\u{9b}\u{202e}1";
+    assert_eq!(report.members[0].name, shown);
+    assert!(report.findings[0].summary.contains(shown));
+}

@@ -1,0 +1,30 @@
+//! Writes names, sizes and times for a person.
+
+/// Characters of a text from a cluster. The rest is cut off.
+const CHARACTERS_MAX: usize = 300;
+
+/// Escapes what could control a terminal, begin a line, or change the direction of the text.
+pub(crate) fn printable(text: &str) -> String {
+    let escape = |letter: char| match letter {
+        '"' | '\'' => letter.to_string(),
+        _ => letter.escape_debug().to_string(),
+    };
+    text.chars().take(CHARACTERS_MAX).map(escape).collect()
+}
+
+pub fn size(bytes: u64) -> String {
+    let power = bytes.max(1).ilog(1024).min(4);
+    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power as usize];
+    let value = bytes as f64 / 1024_u64.pow(power) as f64;
+    format!("{value:.*} {unit}", usize::from(power > 0 && value < 100.0))
+}
+
+pub fn millis(seconds: f64) -> String {
+    format!("{:.*} ms", usize::from(seconds < 0.01), seconds * 1000.0)
+}
+
+/// Writes seconds since 1970 as a time in UTC.
+pub fn date(seconds: i64) -> String {
+    jiff::Timestamp::from_second(seconds)
+        .map_or_else(|_| seconds.to_string(), |time| time.to_string())
+}
