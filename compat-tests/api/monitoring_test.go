@@ -78,6 +78,8 @@ func TestBothServersHaveTheMetricsOfOurDashboardAndAlerts(t *testing.T) {
 			}
 		}
 	}
+	// It exists only while a link is broken. The tests of `etchedutl status` depend on it.
+	delete(names, "etched_peer_stream_failed")
 	require.Greater(t, len(names), 10)
 	OnBoth(t, func(c *Case) {
 		c.Put("a", "1")

@@ -304,3 +304,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{alertname="EtcdNotWatched"}', value: 1}]
+
+  - name: a link stays broken while its cause changes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x30}
+      - {series: 'etched_peer_stream_failed{job="etcd", instance="a", peer="2f", cause="timeout"}', values: 1x6 stale}
+      - {series: 'etched_peer_stream_failed{job="etcd", instance="a", peer="2f", cause="tls"}', values: _x7 1x7 stale}
+    promql_expr_test:
+      - expr: count by (alertname, peer) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="EtcdLinkBroken", peer="2f"}', value: 1}]
+      - {expr: ALERTS, eval_time: 20m, exp_samples: []}

@@ -42,6 +42,16 @@ groups:
           description: The labels of etched_member_state give the reason, and the member's log says what to do.
           runbook: docs/OPERATIONS.md#the-state-of-a-member
 
+      # Clients notice nothing of a broken link between two followers, until the leader fails.
+      - alert: EtcdLinkBroken
+        expr: max without (cause) (etched_peer_stream_failed) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} cannot connect to member {{ $labels.peer }}.
+          description: The next election may fail. `etchedutl status` names the cause.
+          runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
+
       - alert: EtcdMemberMissing
         expr: >-
           count by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"})
