@@ -51,8 +51,10 @@ func (c statusCommand) run(flags ...string) (report statusReport) {
 
 func (c statusCommand) await(what string, holds func(statusReport) bool) (report statusReport) {
 	c.t.Helper()
-	Within(c.t, time.Minute, what, func() bool {
-		report = c.run()
+	began := time.Now()
+	Within(c.t, 2*time.Minute, what, func() bool {
+		// On a busy machine, each attempt gives the members more time.
+		report = c.run(fmt.Sprint("--command-timeout=", (time.Since(began) / 2).Round(time.Second)))
 		return holds(report)
 	})
 	return report
@@ -116,7 +118,7 @@ func TestStatusNamesADeadAndAFrozenMemberThroughOneEndpoint(t *testing.T) {
 		require.NotContains(t, status.finds(3, "no-quorum", "member-hangs m1", "member-down m2").Advice, "member remove")
 		signal(t, members[1], syscall.SIGCONT)
 		members[2].Launch(t)
-		settled := status.run("--wait")
+		settled := status.run("--wait", "--command-timeout=20s")
 		require.Zero(t, settled.code)
 		require.Equal(t, 1, *settled.CanLose)
 	})
@@ -143,6 +145,7 @@ func TestStatusChangesNothingAndItsAdviceCuresAFullStore(t *testing.T) {
 		s := Start(t, kind, "--quota-backend-bytes=4000000")
 		status, c, value := statusThrough(t, s), client(t, s), make([]byte, 100_000)
 		status.healthy()
+		put(t, c, "k", "v")
 		before := committedIndex(t, s)
 		status.healthy()
 		require.Equal(t, before, committedIndex(t, s))
@@ -168,7 +171,7 @@ func TestStatusFindsALearnerEvenVotersAndSeparateClusters(t *testing.T) {
 	cluster.Join(t, second)
 	status.finds(2, "learner m1").follow(t, first)
 	status.finds(2, "even-voters")
-	require.Zero(t, status.run("--wait").code)
+	require.Zero(t, status.run("--wait", "--command-timeout=20s").code)
 	statusThrough(t, Start(t, Etched), "--endpoints="+Start(t, Etched).Client).finds(2, "separate-clusters")
 }
 
@@ -178,7 +181,7 @@ func TestStatusIsNotHealthyWithoutALoginAndSeesALostQuorumWithoutOne(t *testing.
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
 	gone := id(t, members[1])
 	for _, line := range []string{"user add root:root", "user add plain:secret", "auth enable"} {
-		runTool(t, "etcdctl", append(strings.Fields(line), "--endpoints="+members[0].Client)...)
+		runTool(t, "etcdctl", append(strings.Fields(line), "--command-timeout=1m", "--endpoints="+members[0].Client)...)
 	}
 	status := statusThrough(t, members[0], "--user=plain:secret")
 	status.healthy()

@@ -3,7 +3,6 @@
 //! A probe belongs to the member whose id it has returned: through a tunnel, a URL can lead to any server.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use etched_client::endpoint::Endpoint;
 use etched_proto::etcdserverpb as pb;
@@ -24,7 +23,6 @@ pub struct Cluster {
     /// If not, the members are those that the metrics name.
     pub(crate) is_listed: bool,
     pub(crate) probes: Vec<Probe>,
-    pub(crate) duration: Duration,
     /// Seconds since 1970.
     pub(crate) now: i64,
 }
@@ -132,11 +130,7 @@ impl Member {
 }
 
 impl Cluster {
-    pub(crate) fn new(
-        list: Option<&pb::MemberListResponse>,
-        probes: Vec<Probe>,
-        duration: Duration,
-    ) -> Self {
+    pub(crate) fn new(list: Option<&pb::MemberListResponse>, probes: Vec<Probe>) -> Self {
         let header = list.and_then(|list| list.header.as_ref());
         let id = header.or_else(|| probes.iter().find_map(Probe::header)).map(|it| it.cluster_id);
         let listed =
@@ -145,7 +139,7 @@ impl Cluster {
             listed.into_iter().take(MEMBERS_MAX).map(|it| Member::new(it, id, &probes)).collect();
         members.sort_by_key(|member| (member.name(), member.id()));
         let now = jiff::Timestamp::now().as_second();
-        Self { id, members, is_listed: list.is_some(), probes, duration, now }
+        Self { id, members, is_listed: list.is_some(), probes, now }
     }
 
     pub(crate) fn responding(&self) -> impl Iterator<Item = &Member> {

@@ -8,7 +8,8 @@
 //! - An observation ends at its deadline, with whatever has arrived. What is missing never counts as healthy.
 //! - A rule uses the present value of a gauge, or the growth of a counter during the observation. So a finding ends
 //!   with its cause.
-//! - The texts of a report have no control characters, and its commands have no text from the cluster.
+//! - The texts of a report have no control characters, and its commands take only numbers and checked host names from the
+//!   cluster.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -33,7 +33,7 @@ const PROBERS_MAX: usize = 64;
 /// Keeps the login and the list of members between observations, because a cluster without a quorum may give neither.
 pub struct Observer {
     client: Arc<Client>,
-    /// The time for an endpoint that has neither responded nor failed, if that is more than the window.
+    /// The time for first responses, if that is more than the window.
     patience: Duration,
     login: watch::Sender<Option<Channel>>,
     list: Mutex<Option<pb::MemberListResponse>>,
@@ -69,7 +69,7 @@ impl Observer {
             probers.push(self.start(&mut tasks, Arc::clone(endpoint), Some(LOGIN_STAGGER * place)));
         }
         loop {
-            sleep(TICK).await;
+            tick(&probers).await;
             let probes: Vec<Probe> =
                 probers.iter().map(|prober| prober.probe.lock().clone()).collect();
             let previous = || self.list.lock().clone().filter(|_| began.elapsed() >= LIST_WAIT);
@@ -80,9 +80,9 @@ impl Observer {
                     probers.push(self.start(&mut tasks, Arc::new(endpoint), None));
                 }
             }
-            let is_silent = |probe: &Probe| probe.failure.is_none() && probe.status.is_none();
-            let is_patient = began.elapsed() < self.patience && probes.iter().any(is_silent);
-            let cluster = Cluster::new(list.as_ref(), probes, began.elapsed());
+            let is_patient =
+                began.elapsed() < self.patience && probes.iter().any(Probe::is_incomplete);
+            let cluster = Cluster::new(list.as_ref(), probes);
             if began.elapsed() >= WINDOW && !is_patient || is_calm(&cluster) {
                 self.remember(&cluster, list);
                 return cluster;
@@ -112,6 +112,18 @@ impl Observer {
         let prober = Arc::new(Prober { client, endpoint, login, login_delay, probe });
         tasks.spawn(Arc::clone(&prober).run());
         prober
+    }
+}
+
+/// Waits, and notes how late this process has woken up.
+async fn tick(probers: &[Arc<Prober>]) {
+    let began = Instant::now();
+    sleep(TICK).await;
+    let delay = began.elapsed().saturating_sub(TICK);
+    for prober in probers {
+        let mut probe = prober.probe.lock();
+        probe.age += TICK;
+        probe.own_delay += delay;
     }
 }
 

@@ -64,6 +64,10 @@ pub(crate) struct Probe {
     pub(crate) url: String,
     /// Whether the user has named this endpoint.
     pub(crate) is_given: bool,
+    /// For how long it has been asked, without the time in which this process was delayed.
+    pub(crate) age: Duration,
+    /// For how long this process was delayed meanwhile. Calls pause then, whatever the member does.
+    pub(crate) own_delay: Duration,
     pub(crate) is_connected: bool,
     /// Whether gRPC has responded on the present connection, even with a refusal.
     pub(crate) has_responded: bool,
@@ -101,6 +105,15 @@ impl Probe {
     pub(crate) fn responds(&self) -> bool {
         let is_fresh = self.scrape().is_some_and(|scrape| scrape.at.elapsed() < HANG);
         self.failure.is_none() && (self.has_responded && !self.local.fail() || is_fresh)
+    }
+
+    /// Whether more time may bring a first status, a first read or a second scrape.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        let awaits_read = self.reads.times.is_empty()
+            && self.reads.pending_since.is_some()
+            && self.has_leader() == Some(true);
+        let awaits_scrape = self.span().is_zero() && self.scrape_error.is_none();
+        self.failure.is_none() && (self.status.is_none() || awaits_read || awaits_scrape)
     }
 
     /// Says why it does not respond.

@@ -16,15 +16,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::probe::{Calls, Failure, LOCAL_PAUSE, Probe};
+use crate::probe::{Calls, Failure, Probe};
 use crate::scrape::Scrape;
 use crate::text::printable;
 
-const CALL_INTERVAL: Duration = Duration::from_millis(130);
-/// The interval after a call has paused, to see how often that happens.
-const SHORT_INTERVAL: Duration = Duration::from_millis(10);
+/// The intervals between calls, in turn. They differ, because a throttled process would delay regular calls all alike,
+/// which looks like distance.
+const CALL_INTERVALS_MILLIS: [u64; 6] = [10, 10, 110, 10, 10, 40];
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(850);
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(400);
+const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 
 pub(crate) struct Prober {
     pub(crate) client: Arc<Client>,
@@ -81,7 +81,7 @@ impl Prober {
                 // Each further attempt would add a warning to the member's log.
                 return self.update(|probe| probe.failure = Some(failure));
             }
-            sleep(RECONNECT_INTERVAL).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -200,14 +200,14 @@ impl Prober {
         let began = Instant::now();
         self.update(|probe| select(probe).pending_since = Some(began));
         let result = call.await;
-        let has_paused = self.update(|probe| {
+        let interval = self.update(|probe| {
             let calls = select(probe);
             calls.pending_since = None;
             calls.error = result.as_ref().err().map(|error| printable(&error.to_string()));
             calls.times.extend(result.is_ok().then(|| began.elapsed()));
-            result.is_ok() && calls.times.iter().any(|time| *time >= LOCAL_PAUSE)
+            CALL_INTERVALS_MILLIS[calls.times.len() % CALL_INTERVALS_MILLIS.len()]
         });
-        sleep(if has_paused { SHORT_INTERVAL } else { CALL_INTERVAL }).await;
+        sleep(if result.is_ok() { Duration::from_millis(interval) } else { RETRY_INTERVAL }).await;
         result
     }
 

@@ -40,11 +40,14 @@ impl Sample {
 }
 
 impl Scrape {
-    /// Skips lines that it does not understand, and the many series of gRPC's result codes.
+    /// Skips lines that it does not understand, and the largest families, which nobody reads.
     pub fn parse(page: &str) -> Self {
-        let lines = page
-            .lines()
-            .filter(|line| !line.starts_with('#') && !line.starts_with("grpc_server_handl"));
+        let is_skipped = |line: &str| {
+            ["#", "grpc_server_handl", "grpc_server_msg", "go_"]
+                .iter()
+                .any(|it| line.starts_with(it))
+        };
+        let lines = page.lines().filter(|line| !is_skipped(line));
         Self {
             at: Instant::now(),
             samples: lines.filter_map(Sample::parse).take(SAMPLES_MAX).collect(),

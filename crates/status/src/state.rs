@@ -12,6 +12,8 @@ pub(crate) enum State<'c> {
     /// It does not respond here, and the others report no fault.
     Unseen,
     TlsFails,
+    /// It does not respond here in time, but the others hear it.
+    Slow,
     CatchingUp,
     /// No member has a leader.
     NoLeader,
@@ -41,7 +43,9 @@ impl<'c> State<'c> {
             probe.positive("etched_member_state").next().map(|state| state.label("reason"));
         let is_stuck = probe.span() >= HANG && probe.has_stuck_proposals();
         let earlier = cluster.responding().filter_map(|other| other.probe.first_applied).max();
-        let is_behind = probe.status.is_some() && probe.applied() < earlier;
+        // A read proves more than indexes, which are of different moments.
+        let is_behind =
+            probe.status.is_some() && !probe.reads.succeed() && probe.applied() < earlier;
         let is_cut_off = cluster.leader().is_some_and(|leader| {
             leader != member.id() && cluster.link_fault(member, leader).is_some()
         });
@@ -49,15 +53,23 @@ impl<'c> State<'c> {
             Self::DiskHangs
         } else if probe.has_leader() == Some(false) {
             if cluster.leader().is_some() { Self::CutOff } else { Self::NoLeader }
-        } else if is_cut_off && !probe.reads.succeed() {
+        } else if gets_snapshot(cluster, member) {
+            Self::CatchingUp
+        } else if is_cut_off && !probe.reads.succeed() || reason == Some("cut_off") {
             Self::CutOff
         } else if is_behind && probe.applied() > probe.first_applied
             || reason == Some("unpublished")
         {
             Self::CatchingUp
-        } else if probe.reads.fail() || is_stuck || is_behind || reason == Some("stalled") {
+        } else if probe.reads.fail()
+            || is_stuck
+            || is_behind && probe.age >= HANG
+            || reason.is_some_and(|it| !it.is_empty())
+        {
             Self::Stalled
-        } else if probe.reads.succeed() || member.listed.is_learner && probe.status.is_some() {
+        } else if probe.reads.succeed()
+            || member.listed.is_learner && probe.status.is_some() && !is_behind
+        {
             Self::Serving
         } else {
             Self::Running
@@ -72,24 +84,21 @@ impl<'c> State<'c> {
         let reported = |name| cluster.reported(name, "peer", id).filter(|_| !has_exited);
         let waiting = reported("etched_peer_waiting").map(|sample| sample.label("reason"));
         let is_repairing = reported("etched_peer_repair_in_progress").is_some();
-        let is_linked = faults.is_empty() && cluster.witnesses(id).next().is_some();
+        let is_linked =
+            is_heard && !has_exited || faults.is_empty() && cluster.witnesses(id).next().is_some();
         // The only witness may be the one that is cut off.
         let is_doubtful = probe.url.is_empty()
             && cluster.leader().is_none()
             && cluster.stray_endpoints().next().is_none();
         match (&probe.failure, waiting) {
-            (Some(Failure::Tls(_)), _) => Self::TlsFails,
-            (_, Some(reason)) if reason != "needs_peers" || cluster.leader().is_none() => {
-                Self::Waiting(reason)
+            (_, Some("needs_peers")) if is_repairing && cluster.leader().is_some() => {
+                Self::Repairing
             }
+            (_, Some(reason)) => Self::Waiting(reason),
             _ if is_repairing => Self::Repairing,
-            _ if cluster
-                .reported("etcd_network_snapshot_send_inflights_total", "To", id)
-                .is_some()
-                && is_linked =>
-            {
-                Self::CatchingUp
-            }
+            // A forwarded port without a server behind it ends a handshake too.
+            (Some(Failure::Tls(_)), _) if !has_exited => Self::TlsFails,
+            _ if gets_snapshot(cluster, member) => Self::CatchingUp,
             _ if cluster.is_listed && member.listed.client_ur_ls.is_empty() => {
                 if is_heard {
                     Self::CatchingUp
@@ -102,11 +111,14 @@ impl<'c> State<'c> {
             }
             (Some(Failure::Refused), _) if is_linked => Self::CatchingUp,
             (Some(Failure::Refused), _) => Self::Down,
-            (None, _) if probe.is_connected && is_heard && !probe.has_responded => Self::CatchingUp,
-            (None, _) if probe.is_connected => Self::Hangs,
             _ if has_exited => Self::Down,
+            (None, _) if !probe.url.is_empty() && probe.age < HANG => Self::Unseen,
+            (None, _) if probe.is_connected && is_heard => Self::Slow,
             _ if is_heard || is_doubtful => Self::Unseen,
-            (None, _) if probe.is_given => Self::Hangs,
+            // Without a leader no link carries heartbeats, and etcd stays connected to a frozen member.
+            (None, _) if (probe.is_connected || probe.is_given) && cluster.leader().is_none() => {
+                Self::Hangs
+            }
             _ if faults.is_empty() => Self::Unseen,
             (None, _) if !probe.url.is_empty() => Self::Hangs,
             _ => Self::Down,
@@ -128,7 +140,7 @@ impl<'c> State<'c> {
 
     /// Whether it is not known if the member does its part in raft.
     pub(crate) fn is_unknown(self) -> bool {
-        matches!(self, Self::Running | Self::Unseen | Self::TlsFails)
+        matches!(self, Self::Running | Self::Unseen | Self::Slow | Self::TlsFails)
     }
 
     pub(crate) fn name(self) -> &'static str {
@@ -137,6 +149,7 @@ impl<'c> State<'c> {
             Self::Running => "running",
             Self::Unseen => "unknown",
             Self::TlsFails => "TLS fails",
+            Self::Slow => "slow",
             Self::CatchingUp => "catching up",
             Self::NoLeader => "no leader",
             Self::CutOff => "cut off",
@@ -149,4 +162,12 @@ impl<'c> State<'c> {
             Self::Waiting(_) => "waiting",
         }
     }
+}
+
+/// A transfer to a member that has gone counts as in flight until it times out.
+pub(crate) fn gets_snapshot(cluster: &Cluster, member: &Member) -> bool {
+    cluster.reported("etcd_network_snapshot_send_inflights_total", "To", member.id()).is_some()
+        && cluster
+            .witnesses(member.id())
+            .any(|other| cluster.link_fault(other, member.id()).is_none())
 }

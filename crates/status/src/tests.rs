@@ -27,6 +27,7 @@ fn serving(id: u64, metrics: &str) -> Probe {
     let header = Some(pb::ResponseHeader { member_id: id, revision: 1000, ..Default::default() });
     Probe {
         url: format!("http://m{id}:1"),
+        age: SPAN,
         has_responded: true,
         status: Some(pb::StatusResponse { header, leader: 1, ..Default::default() }),
         local: calls(&[1]),
@@ -44,7 +45,7 @@ fn report(name: &str, probes: [Probe; 3]) -> Report {
         ..Default::default()
     };
     let list = pb::MemberListResponse { header: None, members: (1..=3).map(member).collect() };
-    diagnose(&Cluster::new(Some(&list), probes.into(), SPAN))
+    diagnose(&Cluster::new(Some(&list), probes.into()))
 }
 
 fn with_third(third: Probe) -> Report {
@@ -52,14 +53,23 @@ fn with_third(third: Probe) -> Report {
 }
 
 fn found(report: &Report) -> String {
-    let all = report.findings.iter().map(|it| format!("{} {}", it.id, it.member.as_deref().unwrap_or("-")));
+    let all = report
+        .findings
+        .iter()
+        .map(|it| format!("{} {}", it.id, it.member.as_deref().unwrap_or("-")));
     all.collect::<Vec<_>>().join(", ")
 }
 
 #[test]
 fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
-    let used = |bytes, more| format!("etcd_server_quota_backend_bytes 100\netched_quota_used_bytes {bytes}\n{more}");
-    let syncs = |sign| format!("etcd_disk_wal_fsync_duration_seconds_sum {sign}2\netcd_disk_wal_fsync_duration_seconds_count {sign}5");
+    let used = |bytes, more| {
+        format!("etcd_server_quota_backend_bytes 100\netched_quota_used_bytes {bytes}\n{more}")
+    };
+    let syncs = |sign| {
+        format!(
+            "etcd_disk_wal_fsync_duration_seconds_sum {sign}2\netcd_disk_wal_fsync_duration_seconds_count {sign}5"
+        )
+    };
     let busy = "etched_client_requests_total{client=\"a\"} +9000\netcd_server_proposals_applied_total +9000";
     for (metrics, wanted) in [
         (&*used(79, ""), ""),
@@ -87,9 +97,14 @@ fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
 #[test]
 fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
     const PAUSES: &[u64] = &[1, 400, 400, 400, 400];
-    let timed = |id, local: &[u64], reads: &[u64]| Probe { local: calls(local), reads: calls(reads), ..serving(id, "") };
+    let timed = |id, local: &[u64], reads: &[u64]| Probe {
+        local: calls(local),
+        reads: calls(reads),
+        ..serving(id, "")
+    };
     assert_eq!(found(&with_third(timed(3, &[150; 20], &[450; 7]))), "");
     assert_eq!(found(&with_third(timed(3, &[1, 1900], &[1, 1900]))), "");
+    assert_eq!(found(&with_third(Probe { own_delay: SPAN / 2, ..timed(3, PAUSES, PAUSES) })), "");
     assert_eq!(found(&with_third(timed(3, PAUSES, PAUSES))), "member-slow m3");
     assert_eq!(found(&with_third(timed(3, &[1], PAUSES))), "link-slow m3");
     assert_eq!(found(&report("m", [1, 2, 3].map(|id| timed(id, &[1], PAUSES)))), "link-slow m1");
@@ -99,10 +114,14 @@ fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
 fn what_was_not_seen_is_not_healthy() {
     let unreachable = Probe { url: "http://m3:1".to_owned(), ..Probe::default() };
     let other_server = Probe { url: unreachable.url.clone(), ..serving(9, "") };
+    let asked_late = Probe { is_connected: true, ..unreachable.clone() };
     let unproven = Probe { reads: Calls::default(), ..serving(3, "") };
-    for third in [unreachable, other_server, unproven] {
+    for third in [unreachable, other_server, unproven, asked_late] {
         let report = with_third(third);
-        assert_eq!((report.health, report.can_lose, report.is_settled), (Health::Unknown, None, false));
+        assert_eq!(
+            (report.health, report.can_lose, report.is_settled),
+            (Health::Unknown, None, false)
+        );
     }
     assert_eq!(with_third(Probe { scrapes: None, ..serving(3, "") }).health, Health::Unknown);
 }
@@ -122,16 +141,26 @@ fn the_others_tell_why_a_client_port_is_closed() {
         ("", "member-catching-up m3"),
         ("etched_peer_repair_in_progress{peer=\"3\"} 1", "member-repairing m3"),
         (full, "disk-full m3"),
-        (&format!("{full}\netched_peer_stream_failed{{cause=\"refused\",peer=\"3\"}} 1"), "member-down m3"),
+        (
+            &format!("{full}\netched_peer_stream_failed{{cause=\"refused\",peer=\"3\"}} 1"),
+            "member-down m3",
+        ),
     ] {
-        let closed = Probe { url: "http://m3:1".to_owned(), failure: Some(Failure::Refused), ..Probe::default() };
+        let closed = Probe {
+            url: "http://m3:1".to_owned(),
+            failure: Some(Failure::Refused),
+            ..Probe::default()
+        };
         assert_eq!(found(&report("m", [serving(1, metrics), serving(2, ""), closed])), wanted);
     }
 }
 
 #[test]
 fn a_name_cannot_control_a_terminal() {
-    let report = report("ä\x1b[2J\n\u{9b}\u{202e}", [1, 2, 3].map(|id| serving(id, "etched_disk_available_bytes 0")));
+    let report = report(
+        "ä\x1b[2J\n\u{9b}\u{202e}",
+        [1, 2, 3].map(|id| serving(id, "etched_disk_available_bytes 0")),
+    );
     let shown = r"ä\u{1b}[2J\n\u{9b}\u{202e}1";
     assert_eq!(report.members[0].name, shown);
     assert!(report.findings[0].summary.contains(shown));

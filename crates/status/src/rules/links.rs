@@ -10,7 +10,10 @@ use crate::text::printable;
 pub(super) fn cut_off(facts: &Facts<'_>, member: &Member) -> Finding {
     let finding =
         Finding::for_member("member-cut-off", Critical, member, "is cut off from the leader");
-    explain(facts, member, finding, facts.links(member))
+    let others = facts.cluster.members.iter().filter(|other| other.id() != member.id());
+    let broken: Vec<_> = others.filter(|other| !facts.link(member, other).is_empty()).collect();
+    let peer = if let [only] = broken[..] { Some(only.name()) } else { None };
+    explain(facts, member, Finding { peer, ..finding }, facts.links(member))
 }
 
 /// The broken links between members that have no finding of their own. The end with more of them is named first.
@@ -26,10 +29,12 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
             if !faults.is_empty() {
                 let predicate = format!("has a broken link with {}", peer.title());
                 let finding = Finding::for_member("link-broken", Warning, member, &predicate);
-                findings.push(Finding {
-                    peer: Some(peer.name()),
-                    ..explain(facts, member, finding, faults)
-                });
+                findings.push(explain(
+                    facts,
+                    member,
+                    Finding { peer: Some(peer.name()), ..finding },
+                    faults,
+                ));
             }
         }
     }
@@ -47,9 +52,10 @@ fn explain(
         "Install the current peer certificate and CAs on its machine. Its log there says which one is refused.".to_owned()
     } else {
         let urls = printable(&member.listed.peer_ur_ls.join(", "));
+        let others = finding.peer.as_deref().unwrap_or("the other members");
         let place = if urls.is_empty() { "its peer URL" } else { &urls };
         format!(
-            "Check the firewalls, routes and peer certificates between {place} and the other members, in both directions. \
+            "Check the firewalls, routes and peer certificates between {place} and {others}, in both directions. \
              The log on its machine has the errors."
         )
     };

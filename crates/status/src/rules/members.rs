@@ -1,11 +1,11 @@
 //! One finding for each member that does not serve. No advice changes the members unless there is a quorum for that.
 
 use super::facts::{DISK_LOAD, Facts, WAIT, sentences};
-use super::links;
+use super::{links, speed};
 use crate::cluster::{LinkFault, Member};
 use crate::report::Finding;
 use crate::report::Severity::{Critical, Note, Warning};
-use crate::state::State;
+use crate::state::{State, gets_snapshot};
 use crate::text::{date, printable};
 
 /// A repair is mentioned for so many seconds.
@@ -28,6 +28,7 @@ fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding
         State::CutOff => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted if is_distrusted => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted => absent(facts, member, state),
+        State::Slow => speed::slow_member(member, format!("The other members hear it. {}", member.probe.silence())),
         State::Stalled => stalled(facts, member),
         State::CatchingUp => catching_up(facts, member),
         State::Waiting(reason) => waiting(facts, member, reason),
@@ -58,7 +59,7 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         State::Hangs => (
             "member-hangs",
             "does not answer",
-            "Check its machine, its disk and the network. Unless its log shows that it is starting, restart it there.",
+            "Check its machine, its CPU limit, its disk and the network. Unless its log shows that it is starting, restart it there.",
             "restart",
         ),
         _ => (
@@ -79,8 +80,21 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         .evidence(sentences([member.probe.silence()].into_iter().chain(links)))
         .advise(
             format!("{advice}{removal}"),
-            format!("systemctl {verb} {}", facts.unit(Some(member))),
+            format!("ssh {} systemctl {verb} {}", host(member), facts.unit(Some(member))),
         )
+}
+
+/// The member's machine. A restart on the operator's own machine could stop a second member.
+fn host(member: &Member) -> &str {
+    let is_plain = |host: &&str| {
+        host.starts_with(|letter: char| letter != '-')
+            && host.chars().all(|letter| letter.is_ascii_alphanumeric() || ".:_-".contains(letter))
+    };
+    let urls = member.listed.peer_ur_ls.iter();
+    let mut hosts = urls.filter_map(|url| {
+        Some(url.split_once("://")?.1.rsplit_once(':')?.0.trim_matches(['[', ']']))
+    });
+    hosts.find(is_plain).unwrap_or("HOST")
 }
 
 fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
@@ -110,10 +124,8 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
 }
 
 fn catching_up(facts: &Facts<'_>, member: &Member) -> Finding {
-    let snapshot =
-        facts.cluster.reported("etcd_network_snapshot_send_inflights_total", "To", member.id());
     let evidence = match facts.cluster.lag(member) {
-        _ if snapshot.is_some() => "The leader sends it a snapshot.".to_owned(),
+        _ if gets_snapshot(facts.cluster, member) => "The leader sends it a snapshot.".to_owned(),
         Some(lag) => format!("It is {lag} entries behind."),
         None => format!("The other members are connected to it. {}", member.probe.silence()),
     };

@@ -60,6 +60,7 @@ pub(crate) fn is_calm(cluster: &Cluster) -> bool {
     let is_quiet = |member: &Member| {
         let probe = &member.probe;
         !probe.span().is_zero()
+            && probe.local.times.iter().all(|time| *time < LOCAL_PAUSE)
             && probe.local.pauses(LOCAL_PAUSE).is_empty()
             && probe.reads.pauses(READ_PAUSE).is_empty()
             && !speed::may_have_slow_disk(probe)

@@ -35,13 +35,15 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
 }
 
 fn no_space(finding: Finding, probe: &Probe) -> Finding {
-    let (advice, command) = match probe.free_bytes() {
-        Some(free) if free < FREE_BYTES_MIN && share(probe) < QUOTA_SHARE_MAX => {
-            ("Free or enlarge the volume on its machine.", "df -h".to_owned())
-        }
-        _ => shrink(probe),
+    let is_below_quota = probe.quota_bytes().is_some() && share(probe) < QUOTA_SHARE_MAX;
+    let (advice, command) = match is_below_quota {
+        true => (
+            "The store is well below this quota. Check the free space and the quota on that member's machine.",
+            "df -h".to_owned(),
+        ),
+        false => shrink(probe),
     };
-    let finding = finding.evidence(usage(probe));
+    let finding = finding.evidence(format!("{} This is reported by {}.", usage(probe), probe.url));
     match probe.is_etched() {
         true => finding
             .advise(format!("{advice} The alarm ends by itself when there is space."), command),

@@ -28,12 +28,12 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     });
     let members: Vec<_> = members.into_iter().filter(|member| member.responds()).collect();
     let mut findings: Vec<_> =
-        members.iter().filter_map(|it| starved(facts, it).or_else(|| slow_disk(it))).collect();
+        members.iter().filter_map(|it| starved(it).or_else(|| slow_disk(it))).collect();
     // A slow member delays the reads of the others too, and so does a flood.
     let is_explained = !findings.is_empty();
-    findings.extend(members.iter().filter_map(|member| flood(facts, member, is_explained)));
+    findings.extend(members.iter().filter_map(|member| flood(member, is_explained)));
     if findings.iter().all(|finding| finding.severity == Note) {
-        findings.extend(slow_links(facts, &members));
+        findings.extend(slow_links(facts));
     }
     findings
 }
@@ -54,11 +54,11 @@ fn slow_disk(member: &Member) -> Option<Finding> {
     )
 }
 
-/// Describes the pauses of these calls, if they fill half of the observation.
-fn pauses(facts: &Facts<'_>, calls: &Calls, margin: Duration) -> Option<String> {
+/// Describes the pauses of these calls, if they fill one of so many `parts` of the observation.
+fn pauses(probe: &Probe, calls: &Calls, margin: Duration, parts: u32) -> Option<String> {
     let pauses = calls.pauses(margin);
-    let (sum, all) = (pauses.iter().sum::<Duration>(), facts.cluster.duration);
-    (pauses.len() >= PAUSES_MIN && sum >= all / 2).then(|| {
+    let (sum, all) = (pauses.iter().sum::<Duration>(), probe.age + probe.own_delay);
+    (pauses.len() >= PAUSES_MIN && sum >= probe.own_delay + all / parts).then(|| {
         format!(
             "paused {} times, for {:.1} of {:.1} s",
             pauses.len(),
@@ -68,53 +68,51 @@ fn pauses(facts: &Facts<'_>, calls: &Calls, margin: Duration) -> Option<String> 
     })
 }
 
-fn starved(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
-    let evidence = pauses(facts, &member.probe.local, LOCAL_PAUSE)?;
-    Some(
-        Finding::for_member("member-slow", Warning, member, "responds slowly")
-            .evidence(format!("Calls that need neither its disk nor another member {evidence}."))
-            .advise("On its machine, look for a CPU limit, other busy programs, swapping and packet loss.", "vmstat 1 5"),
-    )
+fn starved(member: &Member) -> Option<Finding> {
+    let pauses = pauses(&member.probe, &member.probe.local, LOCAL_PAUSE, 2)?;
+    Some(slow_member(
+        member,
+        format!("Calls that need neither its disk nor another member {pauses}."),
+    ))
 }
 
-fn slow_links(facts: &Facts<'_>, members: &[&Member]) -> Vec<Finding> {
-    let leader = members.iter().find(|member| facts.cluster.leader() == Some(member.id()));
-    let followers = members.iter().filter(|member| facts.cluster.leader() != Some(member.id()));
-    let slow: Vec<_> = followers
-        .filter_map(|it| Some((*it, pauses(facts, &it.probe.reads, READ_PAUSE)?)))
-        .collect();
-    let finding = |member, at: &str, evidence: &str| {
-        Finding::for_member(
-            "link-slow",
-            Warning,
-            member,
-            "exchanges messages with the others slowly",
-        )
-        .evidence(format!("Linearizable reads at {at} {evidence}, but local calls did not."))
+pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {
+    Finding::for_member("member-slow", Warning, member, "responds slowly")
+        .evidence(evidence)
         .advise(
-            "On its machine, look for lost packets, a saturated link and slow requests in its log.",
-            "ss -ti",
+            "On its machine, look for a CPU limit, other busy programs, swapping and packet loss.",
+            "vmstat 1 5",
         )
-    };
-    let mut voters = members
-        .iter()
-        .filter(|it| !it.listed.is_learner && facts.cluster.leader() != Some(it.id()));
-    match (leader, slow.first()) {
-        // The leader is the common end of all these links.
-        (Some(leader), Some((first, evidence)))
-            if members.len() > 2
-                && voters.all(|it| it.probe.reads.pauses(READ_PAUSE).len() >= PAUSES_MIN) =>
-        {
-            vec![finding(
-                leader,
-                &format!("each follower are slow. Those at {}", first.name()),
-                evidence,
-            )]
-        }
-        _ => {
-            slow.iter().map(|(member, evidence)| finding(member, "this member", evidence)).collect()
-        }
+}
+
+fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
+    let serving = facts.voters(|state| state == State::Serving).into_iter();
+    let (leader, followers): (Vec<_>, Vec<_>) =
+        serving.partition(|it| facts.cluster.leader() == Some(it.id()));
+    // With one follower, nothing shows which end of its link is slow.
+    if followers.len() < 2 {
+        return Vec::new();
     }
+    let count = |member: &Member| {
+        let Probe { reads, local, .. } = &member.probe;
+        reads.pauses(READ_PAUSE).len().saturating_sub(local.pauses(READ_PAUSE).len())
+    };
+    let fewest = followers.iter().chain(&leader).map(|it| count(it)).min().unwrap_or(0);
+    // The leader is the common end of all links.
+    let are_all_slow = followers.iter().all(|it| count(it) >= PAUSES_MIN);
+    let common = leader.first().copied().filter(|_| are_all_slow);
+    let findings = followers.iter().copied().filter(|it| count(it) >= PAUSES_MIN).filter_map(|member| {
+        // A load delays all members alike, so fewer pauses are enough if another member has hardly any.
+        let parts = if 4 * fewest <= count(member) { 8 } else { 2 };
+        let pauses = pauses(&member.probe, &member.probe.reads, READ_PAUSE, parts)?;
+        let others = if are_all_slow { " They pause at each follower." } else { "" };
+        Some(
+            Finding::for_member("link-slow", Warning, common.unwrap_or(member), "exchanges messages with the others slowly")
+                .evidence(format!("Linearizable reads at {} {pauses}, but local calls did not.{others}", member.name()))
+                .advise("On its machine, look for lost packets, a saturated link and slow requests in its log.", "ss -ti"),
+        )
+    });
+    findings.take(if common.is_some() { 1 } else { followers.len() }).collect()
 }
 
 /// The address, requests and bytes in a second of the busiest client. etcd counts only all clients together.
@@ -147,12 +145,12 @@ fn load((_, requests, bytes): &(String, f64, f64)) -> f64 {
 }
 
 /// `is_explained` says that a slow member accounts for waiting requests.
-fn flood(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Finding> {
+fn flood(member: &Member, is_explained: bool) -> Option<Finding> {
     let probe = &member.probe;
     let (who, requests, bytes) = busiest(probe).filter(|client| load(client) >= 1.0)?;
     let queued = probe.lasting("etcd_server_proposals_pending");
     let harm =
-        pauses(facts, &probe.reads, LOCAL_PAUSE).map(|pauses| format!(" Other reads {pauses}."));
+        pauses(probe, &probe.reads, LOCAL_PAUSE, 2).map(|pauses| format!(" Other reads {pauses}."));
     let harm =
         harm.or_else(|| (queued >= QUEUED_PROPOSALS).then(|| format!(" {queued} proposals wait.")));
     let severity = if harm.is_some() && !is_explained { Warning } else { Note };

@@ -57,7 +57,10 @@ fn missing(member: &Member, state: State<'_>) -> Option<String> {
     } else if probe.status.is_none() {
         Some(format!(
             "The status and alarms of {name}: {}.",
-            probe.login_error.as_deref().unwrap_or("it has not given them to this user")
+            probe
+                .login_error
+                .as_deref()
+                .unwrap_or("they came too late, or this user may not see them")
         ))
     } else if probe.scrape().is_none() {
         let reason = probe.scrape_error.as_deref().unwrap_or("no response in time");
