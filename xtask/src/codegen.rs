@@ -1,16 +1,20 @@
-//! Generates the Rust types of `proto/` into `crates/proto/src/generated`.
+//! Generates the Rust types of `proto/` into `crates/proto/src/generated`, and tonic's services into
+//! `crates/api/src/generated`.
 //!
 //! ```text
 //! proto/*/*.proto ──protox──> descriptors ──prost──> <package>.rs
+//!                                  ├── tonic ──> <package>.rs with the services
 //!                                  └── without comments ──> descriptors.binpb
 //! ```
 //! The result is committed: a build of the server then needs neither `protoc` nor a compiler in its
 //! place. The tests here regenerate it and compare; `compat-tests/descriptors` compares
 //! `descriptors.binpb` with the descriptors that etcd's own modules carry.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use tonic_prost_build::FileDescriptorSet;
 
 /// The compiled descriptors, among the generated sources.
 const DESCRIPTORS: &str = "descriptors.binpb";
@@ -18,22 +22,27 @@ const DESCRIPTORS: &str = "descriptors.binpb";
 /// It only imports other files, for users who know etcd's layout. Nothing is generated from it.
 const RPC: &str = "etcdserverpb/rpc.proto";
 
-/// Writes the generated sources next to the proto crate.
+/// The directories of the messages with their clients, and of the services.
+const DIRECTORIES: [&str; 2] = ["crates/proto/src/generated", "crates/api/src/generated"];
+
+/// Services and methods that the server serves without tonic (`docs/decisions/0001-own-grpc-framing.md`).
+const WITHOUT_TONIC: [&str; 4] = ["KV", "Watch", "Lease", "Snapshot"];
+
+/// Writes the generated sources into their crates.
 pub(crate) fn run() -> Result<(), String> {
-    generate(&generated())
+    generate(&crate::root())
 }
 
-fn generated() -> PathBuf {
-    crate::root().join("crates/proto/src/generated")
-}
-
-fn generate(out: &Path) -> Result<(), String> {
+fn generate(root: &Path) -> Result<(), String> {
+    let [out, services] = &DIRECTORIES.map(|directory| root.join(directory));
     let protos = crate::root().join("proto");
     let mut files = proto_files(&protos)?;
     files.retain(|file| !file.ends_with(RPC));
     let mut descriptors =
         protox::compile(&files, [&protos]).map_err(|error| format!("proto files: {error}"))?;
-    std::fs::create_dir_all(out).map_err(|error| format!("{}: {error}", out.display()))?;
+    for path in [out, services] {
+        std::fs::create_dir_all(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    }
     tonic_prost_build::configure()
         .build_server(false)
         .build_client(true)
@@ -43,12 +52,36 @@ fn generate(out: &Path) -> Result<(), String> {
         .emit_rerun_if_changed(false)
         .out_dir(out)
         .compile_fds(descriptors.clone())
+        .and_then(|()| generate_services(descriptors.clone(), services))
         .map_err(|error| format!("code generation: {error}"))?;
     // A comment is no part of the interface: a change of one must not change this file.
     descriptors.file.iter_mut().for_each(|file| file.source_code_info = None);
     let path = out.join(DESCRIPTORS);
     std::fs::write(&path, descriptors.encode_to_vec())
         .map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// The services are not in the proto crate, because nearly all other crates wait for its compilation.
+fn generate_services(mut descriptors: FileDescriptorSet, out: &Path) -> std::io::Result<()> {
+    let mut packages = BTreeSet::new();
+    for file in &mut descriptors.file {
+        packages.insert(file.package().to_owned());
+        // Comments are found by position, which changes here.
+        file.source_code_info = None;
+        file.service.retain(|service| !WITHOUT_TONIC.contains(&service.name()));
+        for service in &mut file.service {
+            service.method.retain(|method| !WITHOUT_TONIC.contains(&method.name()));
+        }
+    }
+    let builder = packages.iter().fold(tonic_prost_build::configure(), |builder, package| {
+        builder.extern_path(format!(".{package}"), format!("::etched_proto::{package}"))
+    });
+    builder
+        .build_client(false)
+        .codec_path("super::SmallCodec")
+        .emit_rerun_if_changed(false)
+        .out_dir(out)
+        .compile_fds(descriptors)
 }
 
 fn proto_files(protos: &Path) -> Result<Vec<PathBuf>, String> {
@@ -86,11 +119,15 @@ mod tests {
     fn committed_sources_are_what_the_proto_files_give() {
         let fresh = tempfile::tempdir().expect("a temporary folder");
         generate(fresh.path()).expect("the proto files compile");
-        let (fresh, committed) = (contents(fresh.path()), contents(&generated()));
-        let names = |files: &BTreeMap<String, Vec<u8>>| files.keys().cloned().collect::<Vec<_>>();
-        assert_eq!(names(&fresh), names(&committed), "run `cargo codegen`");
-        for (name, bytes) in fresh {
-            assert!(committed[&name] == bytes, "{name} is stale: run `cargo codegen`");
+        for directory in DIRECTORIES {
+            let fresh = contents(&fresh.path().join(directory));
+            let committed = contents(&crate::root().join(directory));
+            let names =
+                |files: &BTreeMap<String, Vec<u8>>| files.keys().cloned().collect::<Vec<_>>();
+            assert_eq!(names(&fresh), names(&committed), "run `cargo codegen`");
+            for (name, bytes) in fresh {
+                assert!(committed[&name] == bytes, "{name} is stale: run `cargo codegen`");
+            }
         }
     }
 

@@ -12,7 +12,7 @@
 //! cargo xtask compat   the tables of docs/COMPAT.md from docs/compat.tsv
 //! cargo xtask tidy     the rules that no compiler holds
 //! cargo xtask etcd-version   the number of the etcd release that etched speaks as, in every file that names it
-//! cargo xtask codegen  crates/proto/src/generated from proto/
+//! cargo xtask codegen  the messages and services of proto/
 //! ```
 //! This is a library with an example that runs it, because `cargo install --git` refuses a repository in which several
 //! packages have programs.
