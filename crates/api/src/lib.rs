@@ -9,6 +9,7 @@
 
 pub mod gateway;
 pub mod http;
+mod services;
 mod spill;
 pub mod state;
 mod turns;

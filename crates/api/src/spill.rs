@@ -60,7 +60,7 @@ impl Overflow for SpillFile {
     ) -> io::Result<Box<dyn Overflowed>> {
         let member =
             self.member.upgrade().ok_or_else(|| io::Error::other("the member has stopped"))?;
-        let path = member.config.paths().member.join(format!("answer-{:x}", member.next_id()));
+        let path = member.config.paths().member.join(format!("answer-{:x}", member.raft.next_id()));
         Ok(Box::new(self.open(&path)?.write(member.disk_available_bytes(), bytes, part)?))
     }
 }

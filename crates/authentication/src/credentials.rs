@@ -68,8 +68,8 @@ impl Credentials {
     }
 
     /// The token, for a request to another member.
-    pub fn into_token(self) -> Option<HeaderValue> {
-        self.0.and_then(|said| said.token)
+    pub fn token(&self) -> Option<HeaderValue> {
+        self.0.as_ref()?.token.clone()
     }
 
     /// The credentials of a call. A token in its metadata counts before the common name of its certificate.

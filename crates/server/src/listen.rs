@@ -315,11 +315,11 @@ pub(crate) async fn serve(
                 let _ = probe(&stream);
                 #[cfg(target_os = "linux")]
                 if endpoint.service != Service::Http(PortKind::Peer) {
-                    crate::memory_limit::limit_socket(&stream, shared.budgets().limit);
+                    crate::memory_limit::limit_socket(&stream, shared.member.raft.budgets.limit);
                 }
                 let remote = stream.peer_addr().ok().map(tcp::canonical);
                 // Only spans use this address.
-                let local = shared.tracer().and_then(|_| stream.local_addr().ok());
+                let local = shared.member.tracer.as_ref().and_then(|_| stream.local_addr().ok());
                 let info = info(local.map(tcp::canonical), remote);
                 accept_tls(shared, endpoint, stream, info).await
             }
@@ -450,7 +450,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     if connection.is_peers() {
-        let stream = Idle::for_writes(stream, shared.config.raft_write_timeout);
+        let stream = Idle::for_writes(stream, shared.member.config.raft_write_timeout);
         return Box::pin(serve_stream(shared, connection, stream, None, stop)).await;
     }
     serve_stream(shared, connection, stream, Some(socket_of), stop).await
@@ -489,7 +489,7 @@ where
         Service::Everything | Service::Http(_) => begins_http2,
     };
     if !is_http2 {
-        let limited = client_socket.zip(shared.budgets().limit);
+        let limited = client_socket.zip(shared.member.raft.budgets.limit);
         if limited.is_some() {
             socket.shorten_reads();
         }
@@ -506,17 +506,17 @@ where
     }
     if !matches!(connection.service, Service::Http(_)) {
         tokio::select! {
-            () = Box::pin(connection.info.redirects.delay_handshake(&shared.member().lifecycle)) => {}
+            () = Box::pin(connection.info.redirects.delay_handshake(&shared.member.lifecycle)) => {}
             () = wait_for_stop(stop.clone()) => return Ok(()),
         }
     }
     let (api, remote) = (Arc::clone(&shared), connection.remote);
-    let config = &api.config;
+    let config = &api.member.config;
     let keepalive = config.keepalive_interval.map(|interval| (interval, config.keepalive_timeout));
     let settings = http2::Settings {
         max_streams: config.max_concurrent_streams,
         keepalive,
-        memory_limit: api.budgets().limit,
+        memory_limit: api.member.raft.budgets.limit,
     };
     let answer = move |request| answer(Arc::clone(&shared), &connection, request);
     let mut connection = http2::Connection::new(socket.handle(), remote, settings, answer);
@@ -548,7 +548,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let (ending, is_peers) = (Arc::clone(&shared), connection.is_peers());
-    let builder = builder(&shared.config, &connection);
+    let builder = builder(&shared.member.config, &connection);
     let upgraded = connection.upgraded.clone();
     let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
         before_body(&request);
@@ -581,9 +581,9 @@ where
 /// other members do not, and neither do requests to a member that restarts on a snapshot, because no client is served
 /// until the restart.
 fn drain_timeout(shared: &Api, is_peers: bool) -> Duration {
-    match is_peers || shared.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
+    match is_peers || shared.member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
         true => SHORT_DRAIN_TIMEOUT,
-        false => shared.config.request_timeout(),
+        false => shared.member.config.request_timeout(),
     }
 }
 
@@ -646,7 +646,7 @@ fn answer(
     let name = connection.common_name.as_deref();
     let info = Rc::clone(&connection.info);
     let alone = !(connection.secure && matches!(connection.service, Service::Everything));
-    v3rpc::serve(shared, info, name, alone, request.map(grpc::GrpcRequestBody::Connection))
+    v3rpc::serve(shared, info, name, alone, None, request.map(grpc::GrpcRequestBody::Connection))
 }
 
 fn answer_http(

@@ -89,7 +89,7 @@ pub(crate) fn limit_receive_buffer(socket: BorrowedFd<'_>, limit: usize) {
 
 /// Warns when the key index needs half of the limit, and again each time it has grown by a quarter.
 pub(crate) async fn watch_keys(shared: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
-    let Some(limit) = shared.budgets().limit else { return };
+    let Some(limit) = shared.raft.budgets.limit else { return };
     let (mut warns_at, mut measured_keys, mut key_bytes) = (limit / 2, 0, 0);
     loop {
         let keys = shared.reader.keys();

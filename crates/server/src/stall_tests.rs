@@ -150,17 +150,17 @@ impl Member {
     }
 
     fn propose(&self, field: Field, message: &impl prost::Message) -> Receiver<Outcome> {
-        let id = self.shared().next_id();
+        let id = self.shared().raft.next_id();
         let data = raft_request::encode_message(id, field, message);
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: 0, sender });
-        self.shared().tell_raft(Event::Propose { id, data, waiter });
+        self.shared().raft.send(Event::Propose { id, data, waiter });
         receiver
     }
 
     /// The leader and the term that this member knows.
     fn sees(&self) -> (u64, u64) {
-        let term = self.shared().log_position().term;
+        let term = self.shared().raft.log_position().term;
         (self.shared().leader(), term)
     }
 }
@@ -330,7 +330,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
         assert!(cluster.is_done(&mut cluster.leader().put("key"), PATIENCE));
     }
     let next = cluster.followers().next().expect("three members");
-    cluster.leader().shared().tell_raft(Event::Transfer(next.shared().member_id));
+    cluster.leader().shared().raft.send(Event::Transfer(next.shared().member_id));
     let began = Instant::now();
     while left(next).is_none() {
         assert!(began.elapsed() < PATIENCE, "it does not lead");

@@ -48,8 +48,7 @@ pub async fn serve(
     if request.method() != Method::POST {
         return unread(request, error::response(&Status::unimplemented("Method Not Allowed")));
     }
-    let origin = connection.origins.anonymous();
-    match origin.scope(call(shared, connection, full_name, request)).await {
+    match call(shared, connection, full_name, request).await {
         Ok(response) => response,
         Err(status) => error::response(&status),
     }
@@ -67,16 +66,17 @@ async fn call(
 ) -> Result<Response<Body>, Status> {
     let method = *Schema::get().method(full_name).expect("a test holds the routes to the schema");
     let head = call_metadata::CallMetadata::new(request.headers())?;
+    let mut origin = connection.origins.anonymous();
     // The request keeps its memory until it is answered.
     let (body, _intake) = if method.client_streams {
-        (request::many(&shared, request.into_body(), method.input), Intake::default())
+        (request::many(&shared, origin, request.into_body(), method.input), Intake::default())
     } else {
         let is_queued = grpc::Method::at(&format!("/{full_name}")).is_ok_and(intake::is_queued);
-        request::one(&shared, request.into_body(), method.input, is_queued).await?
+        request::one(&shared, &mut origin, request.into_body(), method.input, is_queued).await?
     };
     let inner = head.into_request(full_name, grpc::GrpcRequestBody::Made(body))?;
     // etcd's gateway uses a certificate of its own, whose name is ignored.
-    let answer = v3rpc::serve(shared, connection, None, false, inner).await;
+    let answer = v3rpc::serve(shared, connection, None, false, origin.waits_since, inner).await;
     if method.server_streams {
         Ok(answer::lines(answer, method.output).await)
     } else {

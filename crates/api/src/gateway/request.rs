@@ -16,6 +16,7 @@ use crate::state::Api;
 use crate::state::memory::SMALL_BYTES;
 use crate::v3rpc::intake::Intake;
 use etched_net::grpc::{self, Arrival, ChunkSource, PREFIX};
+use etched_net::origin::Origin;
 
 /// A JSON value may be this many times as long as the largest message. Base64 needs a third more, and the rest is for
 /// names, white space and escapes.
@@ -30,11 +31,12 @@ const DRAIN_TIME: Duration = Duration::from_secs(10);
 /// InvalidArgument for an invalid message, ResourceExhausted for one that is too large.
 pub(super) async fn one(
     shared: &Arc<Api>,
+    origin: &mut Origin,
     body: HttpRequestBody,
     message: MessageId,
     is_queued: bool,
 ) -> Result<(Pin<Box<dyn ChunkSource>>, Intake), Status> {
-    let mut texts = Texts::new(shared, body, is_queued);
+    let mut texts = Texts::new(shared, *origin, body, is_queued);
     let first = std::future::poll_fn(|cx| texts.poll_next(cx)).await;
     let wire = match first.map(|text| Ok(json::decode(message, &text?)?)) {
         None => Vec::new(),
@@ -44,19 +46,20 @@ pub(super) async fn one(
             return Err(Failure::into(failure));
         }
     };
-    let limit = shared.config.message_limit();
+    let limit = shared.member.config.message_limit();
     if wire.len() > limit {
         return Err(grpc::too_large(wire.len(), limit));
     }
+    *origin = texts.origin;
     let mut intake = std::mem::take(&mut texts.intake);
     // The end of the request is still missing, so its client can still stall.
     let arrival = Arrival { expected: wire.len() + 1, received: wire.len() };
-    std::future::poll_fn(|cx| intake.poll(cx, shared, is_queued, arrival)).await?;
+    std::future::poll_fn(|cx| intake.poll(cx, shared, origin, is_queued, arrival)).await?;
     if !texts.body.is_endless() {
         // A client that never ends its request still gets its answer, but loses the connection.
         let mut drained = pin!(tokio::time::timeout(DRAIN_TIME, texts.drain()));
         std::future::poll_fn(|cx| {
-            ready!(intake.poll(cx, shared, is_queued, arrival))?;
+            ready!(intake.poll(cx, shared, origin, is_queued, arrival))?;
             drained.as_mut().poll(cx).map(|_| Ok::<_, Status>(()))
         })
         .await?;
@@ -67,10 +70,11 @@ pub(super) async fn one(
 /// The messages of a call, as they arrive. The first invalid one ends them, as in etcd.
 pub(super) fn many(
     shared: &Arc<Api>,
+    origin: Origin,
     body: HttpRequestBody,
     message: MessageId,
 ) -> Pin<Box<dyn ChunkSource>> {
-    Box::pin(Many { texts: Some(Texts::new(shared, body, false)), message })
+    Box::pin(Many { texts: Some(Texts::new(shared, origin, body, false)), message })
 }
 
 fn framed(wire: &[u8]) -> Bytes {
@@ -156,6 +160,7 @@ impl From<Failure> for Status {
 struct Texts {
     body: HttpRequestBody,
     shared: Arc<Api>,
+    origin: Origin,
     /// Whether it waits for its memory.
     is_queued: bool,
     scanner: Scanner,
@@ -167,10 +172,11 @@ struct Texts {
 }
 
 impl Texts {
-    fn new(shared: &Arc<Api>, body: HttpRequestBody, is_queued: bool) -> Self {
+    fn new(shared: &Arc<Api>, origin: Origin, body: HttpRequestBody, is_queued: bool) -> Self {
         Self {
             body,
             shared: Arc::clone(shared),
+            origin,
             is_queued,
             scanner: Scanner::default(),
             chunk: Bytes::new(),
@@ -188,7 +194,7 @@ impl Texts {
                 Err(failure) => return Poll::Ready(Some(Err(failure))),
             }
             let arrival = self.arrival();
-            ready!(self.intake.poll(cx, &self.shared, self.is_queued, arrival))
+            ready!(self.intake.poll(cx, &self.shared, &mut self.origin, self.is_queued, arrival))
                 .map_err(Failure::Ends)?;
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
@@ -208,7 +214,7 @@ impl Texts {
 
     /// A large value of unknown length is expected to be as long as the largest message.
     fn arrival(&self) -> Arrival {
-        let (received, limit) = (self.buffer.len(), self.shared.config.message_limit());
+        let (received, limit) = (self.buffer.len(), self.shared.member.config.message_limit());
         let expected = match self.body.size_hint().exact() {
             Some(rest) => received + rest.min(limit as u64) as usize,
             None if received <= SMALL_BYTES => received + 1,
@@ -225,7 +231,7 @@ impl Texts {
         let chunk = std::mem::take(&mut self.chunk);
         if self.scanner.has_begun() {
             let length = self.buffer.len() + chunk.len();
-            let most = self.shared.config.message_limit().saturating_mul(TEXT_FACTOR);
+            let most = self.shared.member.config.message_limit().saturating_mul(TEXT_FACTOR);
             if length > most {
                 return Err(Failure::Ends(grpc::too_large(length, most)));
             }

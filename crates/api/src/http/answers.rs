@@ -1,9 +1,9 @@
 //! Answers of plain HTTP as Go's library makes them.
 
+use etched_member::state::member::MemberState;
 use http::header::{ALLOW, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode};
 
-use crate::state::Api;
 use etched_net::grpc::Body;
 use etched_net::plain::{set_type, text};
 
@@ -32,16 +32,16 @@ pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
     response
 }
 
-pub(super) fn version(shared: &Api) -> String {
+pub(super) fn version(shared: &MemberState) -> String {
     versions(shared, etched_cluster::version::ETCD_VERSION)
 }
 
 /// The body of `/version` at a peer URL.
-pub(super) fn version_for_peers(shared: &Api) -> String {
+pub(super) fn version_for_peers(shared: &MemberState) -> String {
     versions(shared, &etched_member::cluster::own_version::for_peers(shared))
 }
 
-fn versions(shared: &Api, server: &str) -> String {
+fn versions(shared: &MemberState, server: &str) -> String {
     let cluster = shared.cluster().version.clone();
     let (cluster, storage) = if cluster.is_empty() {
         ("not_decided".to_owned(), "unknown".to_owned())

@@ -1,12 +1,10 @@
 //! `/health`, `/livez` and `/readyz`.
 
-use std::sync::Arc;
-
 use etched_member::lifecycle::Impairment;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 
-use crate::state::Api;
 use etched_net::grpc::Body;
 use etched_net::plain::{text, values};
 
@@ -36,7 +34,7 @@ fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'
 }
 
 /// `/health`: the first failing check gives the reason.
-pub(super) async fn health(shared: &Arc<Api>, query: Option<&str>) -> Response<Body> {
+pub(super) async fn health(shared: &MemberState, query: Option<&str>) -> Response<Body> {
     let reason = unhealthy(shared, query).await;
     match reason {
         None => {
@@ -54,7 +52,7 @@ pub(super) async fn health(shared: &Arc<Api>, query: Option<&str>) -> Response<B
     }
 }
 
-async fn unhealthy(shared: &Arc<Api>, query: Option<&str>) -> Option<String> {
+async fn unhealthy(shared: &MemberState, query: Option<&str>) -> Option<String> {
     let serializable = values(query, "serializable").any(|value| value == "true");
     let alarms = shared.cluster().alarms_of(0);
     for alarm in alarms {
@@ -73,7 +71,7 @@ async fn unhealthy(shared: &Arc<Api>, query: Option<&str>) -> Option<String> {
 }
 
 /// `/livez`, `/readyz` and their single checks.
-pub(super) async fn check(shared: &Arc<Api>, path: &str, query: Option<&str>) -> Response<Body> {
+pub(super) async fn check(shared: &MemberState, path: &str, query: Option<&str>) -> Response<Body> {
     let Some((endpoint, checks, one)) = split(path) else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
@@ -101,14 +99,14 @@ pub(super) async fn check(shared: &Arc<Api>, path: &str, query: Option<&str>) ->
 }
 
 /// The port for metrics is open before a new member accepts clients.
-async fn published(shared: &Api) -> Result<(), String> {
+async fn published(shared: &MemberState) -> Result<(), String> {
     let waited =
         tokio::time::timeout(shared.config.request_timeout(), shared.lifecycle.published());
     waited.await.map_err(|_| "the member is not published yet".to_owned())
 }
 
 /// etcd's reads hang with its writes. Those of etched go on while no disk syncs, so a read alone proves too little.
-async fn reads_and_writes(shared: &Api) -> Result<(), String> {
+async fn reads_and_writes(shared: &MemberState) -> Result<(), String> {
     let phase = shared.lifecycle.phase();
     if phase.has(Impairment::Stalled) && shared.leader() != 0 {
         return Err(phase.to_string());
@@ -116,13 +114,13 @@ async fn reads_and_writes(shared: &Api) -> Result<(), String> {
     shared.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())
 }
 
-fn record(shared: &Api, endpoint: &str, name: &str, ok: bool) {
+fn record(shared: &MemberState, endpoint: &str, name: &str, ok: bool) {
     let status = if ok { "success" } else { "error" };
     shared.metrics.healthcheck.with_label_values(&[endpoint, name]).set(f64::from(ok));
     shared.metrics.healthchecks.with_label_values(&[endpoint, name, status]).inc();
 }
 
-async fn run(shared: &Arc<Api>, name: &str) -> Result<(), String> {
+async fn run(shared: &MemberState, name: &str) -> Result<(), String> {
     match name {
         "data_corruption" if shared.cluster().has_alarm(AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".to_owned())
@@ -131,7 +129,7 @@ async fn run(shared: &Arc<Api>, name: &str) -> Result<(), String> {
             reads_and_writes(shared).await?;
             published(shared).await
         }
-        "non_learner" if shared.is_learner() => Err("not supported for learner".to_owned()),
+        "non_learner" if shared.raft.is_learner() => Err("not supported for learner".to_owned()),
         // A serializable read needs only this member, so an answer is proof enough.
         _ => Ok(()),
     }

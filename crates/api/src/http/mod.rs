@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use etched_exposition::Process;
+use etched_member::state::member::MemberState;
 use etched_transport::Transport;
 use http::header::{CONNECTION, DATE, EXPECT, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
@@ -76,7 +77,7 @@ pub async fn serve(
     if context.port == PortKind::Peer && Transport::serves(request.uri().path()) {
         // Raft streams end when the other member closes them.
         drop(answering);
-        return serve_member(&shared, context.remote, request).await;
+        return serve_member(&shared.member, context.remote, request).await;
     }
     if let Some(refused) = malformed(&mut request) {
         return if answering.is_some() { closing(refused) } else { refused };
@@ -174,13 +175,13 @@ async fn serve_port(
         },
         PortKind::Peer => match to_clean_path(&request) {
             Some(elsewhere) => unread(request, elsewhere),
-            None => serve_member(shared, context.remote, request).await,
+            None => serve_member(&shared.member, context.remote, request).await,
         },
     }
 }
 
 async fn serve_member(
-    shared: &Arc<Api>,
+    shared: &Arc<MemberState>,
     remote: Option<SocketAddr>,
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
@@ -203,11 +204,13 @@ async fn serve_client(
     request: Request<HttpRequestBody>,
 ) -> Response<Body> {
     if context.security == ConnectionSecurity::Plain
-        && let Some(refused) = refuse_host(shared, request.headers())
+        && let Some(refused) = refuse_host(&shared.member, request.headers())
     {
         return unread(request, refused);
     }
-    if context.security == ConnectionSecurity::TlsByName && ignores_common_name(shared, &request) {
+    if context.security == ConnectionSecurity::TlsByName
+        && ignores_common_name(&shared.member, &request)
+    {
         let refused = text(
             StatusCode::BAD_REQUEST,
             "CommonName of client sending a request against gateway will be ignored and not used as \
@@ -222,13 +225,13 @@ async fn serve_client(
         route_client(shared, connection, &context.upgraded, request).await
     };
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        add_cors(shared, origin, response.headers_mut());
+        add_cors(&shared.member, origin, response.headers_mut());
     }
     response
 }
 
 /// Whether the gateway would ignore the user in the client's certificate.
-fn ignores_common_name(shared: &Api, request: &Request<HttpRequestBody>) -> bool {
+fn ignores_common_name(shared: &MemberState, request: &Request<HttpRequestBody>) -> bool {
     let is_gateways = request.uri().path().starts_with(gateway::PREFIX);
     is_gateways && shared.config.grpc_gateway && shared.auth.is_enabled()
 }
@@ -243,7 +246,7 @@ async fn route_client(
     if let Some(elsewhere) = to_clean_path(&request) {
         return unread(request, elsewhere);
     }
-    if !shared.config.grpc_gateway {
+    if !shared.member.config.grpc_gateway {
         return route_unread(shared, PortKind::Client, request).await;
     }
     let path = request.uri().path();
@@ -287,10 +290,10 @@ async fn route(
     let path = request.uri().path();
     let client = port == PortKind::Client;
     match path {
-        "/version" if client => get_only(request, || json(version(shared))),
+        "/version" if client => get_only(request, || json(version(&shared.member))),
         "/health" => match not_get(request) {
             Some(refused) => refused,
-            None => health::health(shared, request.uri().query()).await,
+            None => health::health(&shared.member, request.uri().query()).await,
         },
         "/metrics" => {
             let mut response = Response::new(Body::text(render_metrics(shared)));
@@ -302,28 +305,29 @@ async fn route(
             set_type(&mut response, "application/json; charset=utf-8");
             response
         }),
-        "/debug/pprof" if client && shared.config.pprof => to_folder(request, pprof::PREFIX),
-        _ if client && shared.config.pprof && path.starts_with(pprof::PREFIX) => {
+        "/debug/pprof" if client && shared.member.config.pprof => to_folder(request, pprof::PREFIX),
+        _ if client && shared.member.config.pprof && path.starts_with(pprof::PREFIX) => {
             pprof::serve(&path[pprof::PREFIX.len()..], request.uri().query()).await
         }
         _ if health::is_check(path) => match not_get(request) {
             Some(refused) => refused,
-            None => health::check(shared, path, request.uri().query()).await,
+            None => health::check(&shared.member, path, request.uri().query()).await,
         },
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
 
 fn render_metrics(shared: &Api) -> Vec<u8> {
-    let ((mut values, totals), process) = (shared.observe(), Process::observe());
+    let member = &shared.member;
+    let ((mut values, totals), process) = (member.observe(), Process::observe());
     (values.fd_used, values.fd_limit) = (process.open_fds, process.max_fds);
-    let mut out = shared.metrics.render(&values, &totals);
+    let mut out = member.metrics.render(&values, &totals);
     let mut text = String::new();
     process.render(&mut text);
-    shared.methods.render(&mut text, shared.config.extensive_metrics);
-    etched_metrics::peers::render_known(&mut text, shared.member_id, &shared.cluster());
-    if let Some(transport) = shared.transport() {
-        etched_metrics::peers::render(&mut text, shared.member_id, transport.metrics());
+    shared.methods.render(&mut text, member.config.extensive_metrics);
+    etched_metrics::peers::render_known(&mut text, member.member_id, &member.cluster());
+    if let Some(transport) = member.peers.transport() {
+        etched_metrics::peers::render(&mut text, member.member_id, transport.metrics());
     }
     own_metrics::render(&mut text, shared);
     out.extend_from_slice(text.as_bytes());
@@ -331,7 +335,7 @@ fn render_metrics(shared: &Api) -> Vec<u8> {
 }
 
 /// The host whitelist guards plain HTTP against DNS rebinding.
-fn refuse_host(shared: &Api, headers: &HeaderMap) -> Option<Response<Body>> {
+fn refuse_host(shared: &MemberState, headers: &HeaderMap) -> Option<Response<Body>> {
     let allowed = shared.config.host_whitelist.as_ref()?;
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = host_name(host);
@@ -356,7 +360,7 @@ fn host_name(host: &str) -> &str {
     }
 }
 
-fn add_cors(shared: &Api, origin: Option<HeaderValue>, response: &mut HeaderMap) {
+fn add_cors(shared: &MemberState, origin: Option<HeaderValue>, response: &mut HeaderMap) {
     let origin = match &shared.config.cors {
         None => HeaderValue::from_static("*"),
         Some(allowed) => {

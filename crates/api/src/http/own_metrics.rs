@@ -11,13 +11,13 @@ use etched_member::state::gate::Gate;
 use crate::state::Api;
 
 pub(super) fn render(text: &mut String, shared: &Api) {
-    let repairs = shared.past_repairs();
+    let repairs = &shared.member.repair.past_repairs;
     text.push_str(&metrics(repairs, false));
-    let others = shared.others_under_repair().into_iter();
+    let others = shared.member.others_under_repair().into_iter();
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "Another member that has asked this one for help with its repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
-    let waiting = shared.others_waiting().into_iter();
+    let waiting = shared.member.others_waiting().into_iter();
     let waiting = waiting.map(|(id, reason)| (format!("peer=\"{id:x}\",reason=\"{reason}\""), 1));
     family(
         text,
@@ -26,20 +26,20 @@ pub(super) fn render(text: &mut String, shared: &Api) {
         "Another member that waits in standby, and why.",
         waiting,
     );
-    shared.metrics.log_times.render(text, clock::now());
-    let compacts = shared.config.auto_compaction != AutoCompaction::Off
-        || shared.config.has(Gate::CompactNearQuota);
+    shared.member.metrics.log_times.render(text, clock::now());
+    let compacts = shared.member.config.auto_compaction != AutoCompaction::Off
+        || shared.member.config.has(Gate::CompactNearQuota);
     let help = "Whether the settings of this member compact the history.";
     Family::new(text, "etched_auto_compaction_enabled", "gauge", help)
         .sample("", u8::from(compacts));
-    render_free_space(text, shared.disk_available_bytes());
-    shared.lifecycle.phase().render(text);
+    render_free_space(text, shared.member.disk_available_bytes());
+    shared.member.lifecycle.phase().render(text);
     let help = "The bytes of the store that count for its quota.";
     Family::new(text, "etched_quota_used_bytes", "gauge", help)
-        .sample("", shared.quota_used_bytes());
+        .sample("", shared.member.store.live_bytes());
     certificates(text, shared);
     clients(text, shared);
-    let counts = shared.audit().map(etched_audit::Audit::counts);
+    let counts = shared.member.audit.as_ref().map(etched_audit::Audit::counts);
     let help = "The total number of lines that were written to the audit log.";
     family(
         text,

@@ -14,6 +14,7 @@ use etched_member::peers::state::ask::CLUSTER_ID;
 use etched_member::repair::corruption::{self, HASH_KV, HashResponse, OTHER_CLUSTER};
 use etched_member::repair::running::promote;
 use etched_member::repair::state::protocol;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use etched_transport::{RESPONDER, Transport};
@@ -25,7 +26,6 @@ use prost::Message;
 use serde_json::{Map, Value};
 
 use super::answers::{get_only, json, not_get, to_folder, version_for_peers};
-use crate::state::Api;
 use etched_net::grpc::Body;
 use etched_net::plain::{set_type, text};
 
@@ -34,11 +34,11 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Answers one request of a member at `remote`. Raft messages go to the transport.
 pub(super) async fn serve(
-    shared: &Arc<Api>,
+    shared: &Arc<MemberState>,
     remote: Option<SocketAddr>,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let responder = match shared.transport() {
+    let responder = match shared.peers.transport() {
         Some(transport) => match transport.check_recipient(request.headers()) {
             Ok(responder) => responder,
             Err(refused) => return refused.map(|body| Body::Other(Box::pin(body))),
@@ -51,12 +51,12 @@ pub(super) async fn serve(
 }
 
 async fn route(
-    shared: &Arc<Api>,
+    shared: &Arc<MemberState>,
     remote: Option<SocketAddr>,
     request: Request<Incoming>,
 ) -> Response<Body> {
     match request.uri().path() {
-        path if Transport::serves(path) => match shared.transport() {
+        path if Transport::serves(path) => match shared.peers.transport() {
             Some(transport) => {
                 let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
                 let answer = transport.serve(&remote, request).await;
@@ -78,7 +78,7 @@ async fn route(
         path if path.starts_with(protocol::PREFIX) && request.method() == Method::POST => {
             let path = path.to_owned();
             match body(request).await {
-                Ok(body) => super::repair::serve(shared.member(), remote, &path, &body).await,
+                Ok(body) => super::repair::serve(shared, remote, &path, &body).await,
                 Err(refused) => refused,
             }
         }
@@ -88,7 +88,7 @@ async fn route(
     }
 }
 
-fn members(shared: &Api) -> Response<Body> {
+fn members(shared: &MemberState) -> Response<Body> {
     let members: Vec<_> = shared.cluster().members.values().cloned().collect();
     of_cluster(shared, json(listed(&members)))
 }
@@ -100,7 +100,7 @@ fn listed(members: &[Member]) -> String {
 }
 
 /// Whether a downgrade is in progress. A member of the target version asks this before it joins.
-async fn downgrade_enabled(shared: &Api) -> Response<Body> {
+async fn downgrade_enabled(shared: &MemberState) -> Response<Body> {
     if let Err(error) = shared.wait_for_linearizable_read().await {
         let body = format!("failed linearized read: {}\n", error.status().1);
         return of_cluster(shared, text(StatusCode::INTERNAL_SERVER_ERROR, body));
@@ -112,7 +112,7 @@ async fn downgrade_enabled(shared: &Api) -> Response<Body> {
 }
 
 /// Adds the cluster id to an answer for another member.
-fn of_cluster(shared: &Api, mut response: Response<Body>) -> Response<Body> {
+fn of_cluster(shared: &MemberState, mut response: Response<Body>) -> Response<Body> {
     let id = HeaderValue::from_str(&format!("{:x}", shared.cluster_id)).expect("hex digits");
     response.headers_mut().insert(CLUSTER_ID, id);
     response
@@ -133,7 +133,7 @@ fn bad_request(reason: &str) -> Response<Body> {
     text(StatusCode::BAD_REQUEST, format!("{reason}\n"))
 }
 
-async fn lease(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
+async fn lease(shared: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
     if request.method() != Method::POST {
         return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }
@@ -145,7 +145,7 @@ async fn lease(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body> 
     if renews { renew(shared, body).await } else { time_to_live(shared, body).await }
 }
 
-async fn renew(shared: &Api, body: Bytes) -> Response<Body> {
+async fn renew(shared: &MemberState, body: Bytes) -> Response<Body> {
     match forward::answer(shared, body).await {
         Ok(answer) => protobuf(answer),
         Err((status, reason)) => text(status, reason),
@@ -155,7 +155,7 @@ async fn renew(shared: &Api, body: Bytes) -> Response<Body> {
 /// Waits until this member has applied all committed entries and is still the leader, because the other member may have
 /// applied more than this one. That takes a round trip or two and a sync, so a leader waits as long as for any read. A
 /// member that does not lead gives up after an election timeout, so that the other one asks the new leader.
-async fn not_applied(shared: &Api) -> Option<Response<Body>> {
+async fn not_applied(shared: &MemberState) -> Option<Response<Body>> {
     let mut read = std::pin::pin!(shared.wait_for_linearizable_read());
     let is_applied = loop {
         match tokio::time::timeout(shared.config.election_timeout, read.as_mut()).await {
@@ -167,7 +167,7 @@ async fn not_applied(shared: &Api) -> Option<Response<Body>> {
     (!is_applied).then(|| text(StatusCode::REQUEST_TIMEOUT, NOT_APPLIED))
 }
 
-async fn time_to_live(shared: &Arc<Api>, body: Bytes) -> Response<Body> {
+async fn time_to_live(shared: &Arc<MemberState>, body: Bytes) -> Response<Body> {
     let request = LeaseInternalRequest::decode(body).ok();
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return bad_request("error unmarshalling request");
@@ -181,7 +181,7 @@ async fn time_to_live(shared: &Arc<Api>, body: Bytes) -> Response<Body> {
     answer.unwrap_or_else(|_| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
 }
 
-fn time_here(shared: &Api, request: &pb::LeaseTimeToLiveRequest) -> Response<Body> {
+fn time_here(shared: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> Response<Body> {
     let found = shared.lessor().time_to_live(request.id, shared.now(), request.keys);
     let Some(lease) = found else { return text(StatusCode::NOT_FOUND, "lease not found\n") };
     let Some(ttl) = lease.remaining else {
@@ -203,7 +203,7 @@ fn protobuf(message: Vec<u8>) -> Response<Body> {
     response
 }
 
-async fn promote(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
+async fn promote(shared: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
     if request.method() != Method::POST {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         response.headers_mut().insert(http::header::ALLOW, HeaderValue::from_static("POST"));
@@ -240,7 +240,7 @@ async fn promote(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body
 }
 
 async fn promote_as(
-    shared: &Api,
+    shared: &MemberState,
     id: u64,
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
@@ -258,7 +258,7 @@ fn asked_revision(body: &[u8]) -> Option<i64> {
         .map_or(Some(0), Value::as_i64)
 }
 
-async fn hash_kv(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
+async fn hash_kv(shared: &Arc<MemberState>, request: Request<Incoming>) -> Response<Body> {
     let own = format!("{:x}", shared.cluster_id);
     let given = request.headers().get(CLUSTER_ID).filter(|given| !given.is_empty());
     if given.is_some_and(|given| *given != own) {
@@ -271,7 +271,7 @@ async fn hash_kv(shared: &Arc<Api>, request: Request<Incoming>) -> Response<Body
     let Some(revision) = asked_revision(&body) else {
         return bad_request("error unmarshalling request");
     };
-    match corruption::hash_for(shared.member(), revision).await {
+    match corruption::hash_for(shared, revision).await {
         Ok((hash, current)) => {
             let answer = HashResponse::of(&hash, current);
             let body = serde_json::to_string(&answer).expect("numbers always serialize");

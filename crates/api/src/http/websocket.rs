@@ -151,7 +151,7 @@ impl WebSocketCall {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let most = 2 * self.shared.config.message_limit() + MESSAGE_EXTRA;
+        let most = 2 * self.shared.member.config.message_limit() + MESSAGE_EXTRA;
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER)
             .write_buffer_size(0)

@@ -21,7 +21,6 @@ use etched_watch::ShelfLimits;
 use tokio::time::Instant;
 
 use crate::turns::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
-use etched_net::origin::Origin;
 
 /// Requests and answers up to this size need no share. Their stream needs as much memory.
 pub(crate) const SMALL_BYTES: usize = 8 << 10;
@@ -85,7 +84,7 @@ impl Memory {
         if data.len() <= SMALL_BYTES {
             return data;
         }
-        Bytes::from_owner(Counted { _share: self.unsent.share_of(caller, data.len()), data })
+        Bytes::from_owner(Counted { _share: self.unsent.share_now(caller, data.len()), data })
     }
 }
 
@@ -133,8 +132,8 @@ impl MemoryPool {
         self.bytes - self.bytes / 5
     }
 
-    pub(crate) fn used(&self) -> Used {
-        self.turns.used(Origin::caller())
+    pub(crate) fn used(&self, caller: CallerId) -> Used {
+        self.turns.used(caller)
     }
 
     /// Bytes that are free for a caller.
@@ -144,32 +143,32 @@ impl MemoryPool {
     }
 
     /// See [`Turns::has_too_many`].
-    pub(crate) fn has_too_many(&self, most: usize) -> bool {
-        self.turns.has_too_many(Origin::caller(), most)
+    pub(crate) fn has_too_many(&self, caller: CallerId, most: usize) -> bool {
+        self.turns.has_too_many(caller, most)
     }
 
-    /// Waits for a share for the call that runs.
-    pub(crate) fn share(&self, bytes: usize) -> impl Future<Output = Share> + Send + use<> {
+    /// Waits for a share.
+    pub(crate) fn share(
+        &self,
+        caller: CallerId,
+        bytes: usize,
+    ) -> impl Future<Output = Share> + Send + use<> {
         let (turns, most) = (self.turns.clone(), self.share_max());
         async move {
-            let queued = turns.take(Origin::caller(), Claim::of(bytes.min(most)));
+            let queued = turns.take(caller, Claim::of(bytes.min(most)));
             Share::of(queued.await, bytes, most)
         }
     }
 
     /// A share, if it is free now.
-    pub(crate) fn try_share(&self, bytes: usize) -> Option<Share> {
+    pub(crate) fn try_share(&self, caller: CallerId, bytes: usize) -> Option<Share> {
         let most = self.share_max();
-        let turn = self.turns.try_take(Origin::caller(), Claim::of(bytes.min(most)))?;
+        let turn = self.turns.try_take(caller, Claim::of(bytes.min(most)))?;
         Some(Share::of(turn, bytes, most))
     }
 
     /// A share for memory that is in use already.
-    pub(crate) fn share_now(&self, bytes: usize) -> Share {
-        self.share_of(Origin::caller(), bytes)
-    }
-
-    fn share_of(&self, caller: CallerId, bytes: usize) -> Share {
+    pub(crate) fn share_now(&self, caller: CallerId, bytes: usize) -> Share {
         Share::of(self.turns.take_now(caller, bytes), bytes, usize::MAX)
     }
 }
@@ -188,6 +187,10 @@ pub(crate) struct Share {
 impl Share {
     fn of(turn: Turn<Capacity>, bytes: usize, counted_max: usize) -> Self {
         Self { turn, bytes, counted_max, due_at: Instant::now() + HOLD }
+    }
+
+    pub(crate) const fn caller(&self) -> CallerId {
+        self.turn.caller
     }
 
     pub(crate) const fn bytes(&self) -> usize {
@@ -226,7 +229,9 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
-    use etched_net::origin::Origins;
+
+    const BUSY: CallerId = CallerId::Connection(1);
+    const QUIET: CallerId = CallerId::Connection(2);
 
     async fn gets(share: impl Future<Output = Share>) -> Option<Share> {
         tokio::time::timeout(HOLD, share).await.ok()
@@ -234,12 +239,12 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn one_caller_cannot_take_the_whole_pool_with_many_answers() {
-        let (pool, busy, quiet) = (MemoryPool::new(8), Origins::default(), Origins::default());
-        let first = gets(busy.anonymous().scope(pool.share(3))).await.expect("it is free");
+        let pool = MemoryPool::new(8);
+        let first = gets(pool.share(BUSY, 3)).await.expect("it is free");
         assert!(!first.is_due());
-        let mut second = pin!(busy.anonymous().scope(pool.share(3)));
+        let mut second = pin!(pool.share(BUSY, 3));
         assert!(gets(second.as_mut()).await.is_none());
-        assert!(gets(quiet.anonymous().scope(pool.share(5))).await.is_some());
+        assert!(gets(pool.share(QUIET, 5)).await.is_some());
         assert!(first.is_due());
         drop(first);
         assert!(gets(second).await.is_some());
@@ -247,11 +252,11 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn an_answer_that_is_larger_than_the_pool_leaves_room_only_for_small_ones() {
-        let (pool, other) = (MemoryPool::new(8), Origins::default());
-        let mut large = gets(pool.share(20)).await.expect("it is free");
-        assert!(gets(other.anonymous().scope(pool.share(1))).await.is_some());
-        assert!(gets(other.anonymous().scope(pool.share(2))).await.is_none());
+        let pool = MemoryPool::new(8);
+        let mut large = gets(pool.share(BUSY, 20)).await.expect("it is free");
+        assert!(gets(pool.share(QUIET, 1)).await.is_some());
+        assert!(gets(pool.share(QUIET, 2)).await.is_none());
         large.resize(6);
-        assert!(gets(other.anonymous().scope(pool.share(2))).await.is_some());
+        assert!(gets(pool.share(QUIET, 2)).await.is_some());
     }
 }

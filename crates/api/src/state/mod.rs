@@ -4,17 +4,14 @@ mod clients;
 pub(crate) mod held_keys;
 pub(crate) mod memory;
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Instant;
 
-use etched_apply::answer::Answer;
-use etched_apply::error::Error;
 use etched_member::repair::corruption::PEER_HASHES_MAX;
 use etched_member::state::member::MemberState;
 use tokio::sync::Semaphore;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use crate::spill::SpillFile;
 use crate::turns::writes::Writes;
@@ -31,7 +28,7 @@ pub(super) const SNAPSHOTS_MAX: usize = 8;
 
 /// The state of the services, and the member behind them.
 pub struct Api {
-    member: Arc<MemberState>,
+    pub member: Arc<MemberState>,
     /// Proposals of clients go through this queue.
     pub(super) writes: Writes,
     /// Number of open watch streams.
@@ -40,7 +37,7 @@ pub struct Api {
     pub(super) memory: Memory,
     pub(super) spill: SpillFile,
     /// Keys that calls of Lock and Campaign use.
-    pub(super) held_keys: HeldKeys,
+    pub(super) held_keys: Arc<HeldKeys>,
     pub(super) slow_reads: SlowReads,
     /// Limits the snapshots for clients.
     pub(super) snapshots: Arc<Semaphore>,
@@ -68,19 +65,11 @@ pub struct Certificates {
 /// Returns the state of the certificates for clients and for other members.
 type CertificateExpiries = dyn Fn() -> Vec<Certificates> + Send + Sync;
 
-impl Deref for Api {
-    type Target = MemberState;
-
-    fn deref(&self) -> &MemberState {
-        &self.member
-    }
-}
-
 impl Api {
     /// Makes the services of a new member.
     pub fn new(member: Arc<MemberState>) -> Self {
         let (memory, spill) =
-            (Memory::new(*member.budgets()), SpillFile::new(Arc::downgrade(&member)));
+            (Memory::new(member.raft.budgets), SpillFile::new(Arc::downgrade(&member)));
         if let Some(limits) = memory.shelf() {
             member.hub.add_shelf(limits, spill.clone());
         }
@@ -90,7 +79,7 @@ impl Api {
             member,
             memory,
             spill,
-            held_keys: HeldKeys::default(),
+            held_keys: Arc::default(),
             slow_reads: SlowReads::new(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             hashes: Arc::new(Semaphore::new(PEER_HASHES_MAX)),
@@ -113,33 +102,9 @@ impl Api {
         (self.certificate_expiries)()
     }
 
-    /// The member.
-    pub const fn member(&self) -> &Arc<MemberState> {
-        &self.member
-    }
-
-    /// Converts the result of a request. A refusal becomes a status.
-    ///
-    /// # Errors
-    /// The status of the refusal.
-    pub(super) fn answer(&self, result: Result<Answer, Error>) -> Result<Answer, Status> {
-        result.map_err(Status::from)
-    }
-
-    /// The status of a failed read. If the store cannot be read, this also logs the error.
-    pub(super) fn failed(&self, error: &etched_mvcc::Error) -> Status {
-        match Error::from_mvcc(error) {
-            Some(refused) => refused.into(),
-            None => {
-                tracing::error!(error = %error, "the store cannot be read");
-                Status::new(Code::DataLoss, error.to_string())
-            }
-        }
-    }
-
     /// The start time of a call, if handling times are measured (`--metrics=extensive`).
     pub(super) fn stopwatch(&self) -> Option<Instant> {
-        self.config.extensive_metrics.then(Instant::now)
+        self.member.config.extensive_metrics.then(Instant::now)
     }
 
     /// Called at the end of a call of `method`.
@@ -150,12 +115,12 @@ impl Api {
     /// Counts a received message of `bytes`.
     pub(super) fn received(&self, method: Method, bytes: usize) {
         self.methods.received(method);
-        self.metrics.received_bytes.inc_by(bytes as u64);
+        self.member.metrics.received_bytes.inc_by(bytes as u64);
     }
 
     /// Counts sent messages, with `bytes` in total.
     pub(super) fn sent(&self, method: Method, messages: u64, bytes: usize) {
         self.methods.sent(method, messages);
-        self.metrics.sent_bytes.inc_by(bytes as u64);
+        self.member.metrics.sent_bytes.inc_by(bytes as u64);
     }
 }

@@ -101,7 +101,7 @@ impl<R: Rule> Drop for Queued<R> {
 #[derive(Debug)]
 pub(crate) struct Turn<R: Rule> {
     turns: Turns<R>,
-    caller: CallerId,
+    pub(crate) caller: CallerId,
     admission: Admission,
 }
 

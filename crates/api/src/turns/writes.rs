@@ -25,7 +25,7 @@ use etched_member::network_thread::deadlines::{Elapsed, within};
 use etched_member::state::member::MemberState;
 use tokio::time::Instant;
 
-use super::{CallerId, Claim, Rule, Turn, Turns, Used, Verdict};
+use super::{Claim, Rule, Turn, Turns, Used, Verdict};
 use etched_net::origin::Origin;
 
 /// Work is counted in bytes. Each entry costs as much as so many bytes.
@@ -126,6 +126,7 @@ impl Rule for Window {
 }
 
 /// The queue for the proposals of a member.
+#[derive(Clone)]
 pub(crate) struct Writes {
     member: Arc<MemberState>,
     turns: Turns<Window>,
@@ -134,7 +135,8 @@ pub(crate) struct Writes {
 impl Writes {
     pub(crate) fn new(member: Arc<MemberState>) -> Self {
         let watched = Arc::clone(&member);
-        let turns = Turns::new(Window::new(*member.budgets(), move || watched.flusher_is_behind()));
+        let turns =
+            Turns::new(Window::new(member.raft.budgets, move || watched.flusher_is_behind()));
         Self { member, turns }
     }
 
@@ -144,6 +146,7 @@ impl Writes {
     /// Those of [`MemberState::propose`]; [`Error::TooManyRequests`].
     pub(crate) async fn propose(
         &self,
+        mut origin: Origin,
         credentials: impl HasCredentials,
         field: Field,
         body: &[u8],
@@ -151,19 +154,19 @@ impl Writes {
     ) -> Result<Outcome, Error> {
         let cost = (ENTRY_COST + body.len()).saturating_add(work).min(u32::MAX as usize);
         let adds_data = matches!(field, Field::Put | Field::Txn | Field::LeaseGrant);
-        let (caller, claim) = (Origin::caller(), Claim { adds_data, ..Claim::of(cost) });
-        let turn = match self.turns.try_take(caller, claim) {
+        let claim = Claim { adds_data, ..Claim::of(cost) };
+        let turn = match self.turns.try_take(origin.caller, claim) {
             Some(turn) => turn,
             // Boxed, because the future of a write should be small.
-            None => Box::pin(self.wait(caller, claim)).await?,
+            None => Box::pin(self.wait(&mut origin, claim)).await?,
         };
         let (mut proposed, began) =
             (Proposed { member: &self.member, turn: Some(turn) }, Instant::now());
-        let outcome = if Origin::waits_since().is_none() {
+        let outcome = if origin.waits_since.is_none() {
             self.member.propose(credentials, field, body).await
         } else {
             let proposing = Box::pin(self.member.propose(credentials, field, body));
-            Box::pin(self.in_time(proposing)).await.flatten()
+            Box::pin(self.in_time(&mut origin, proposing)).await.flatten()
         };
         let is_refused = matches!(
             outcome,
@@ -177,30 +180,35 @@ impl Writes {
         outcome
     }
 
-    async fn wait(&self, caller: CallerId, claim: Claim) -> Result<Turn<Window>, Error> {
-        if self.turns.has_too_many(caller, self.member.budgets().requests / WAITING_BYTES) {
+    async fn wait(&self, origin: &mut Origin, claim: Claim) -> Result<Turn<Window>, Error> {
+        if self.turns.has_too_many(origin.caller, self.member.raft.budgets.requests / WAITING_BYTES)
+        {
             return Err(Error::TooManyRequests);
         }
-        let queued = self.turns.take(caller, claim);
+        let queued = self.turns.take(origin.caller, claim);
         if !std::mem::replace(&mut self.turns.0.lock().rule.checks_flusher, true) {
             tokio::task::spawn_local(check_flusher(self.turns.clone()));
         }
-        self.in_time(queued).await
+        self.in_time(origin, queued).await
     }
 
     /// Waits for something that a write needs, until [`Self::deadline`] fails.
-    pub(crate) async fn in_time<T>(&self, event: impl Future<Output = T>) -> Result<T, Error> {
-        let (mut event, since) = (pin!(event), Origin::begin_waiting());
+    pub(crate) async fn in_time<T>(
+        &self,
+        origin: &mut Origin,
+        event: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let mut event = pin!(event);
         loop {
-            if let Ok(event) = within(Some(self.deadline(since)?), event.as_mut()).await {
+            if let Ok(event) = within(Some(self.deadline(origin)?), event.as_mut()).await {
                 return Ok(event);
             }
         }
     }
 
     /// Waits until this member has all committed writes. Earlier waits count for the timeout, unless writes succeeded.
-    pub(crate) async fn catch_up(&self) -> Result<(), Error> {
-        let since = Origin::begin_waiting();
+    pub(crate) async fn catch_up(&self, origin: &mut Origin) -> Result<(), Error> {
+        let since = origin.begin_waiting();
         let progress = since.max(self.turns.0.lock().rule.last_outcome);
         let deadline = Some(progress + self.member.config.request_timeout());
         loop {
@@ -212,13 +220,13 @@ impl Writes {
         }
     }
 
-    /// When a write that waits `since` some time has to ask again.
+    /// When a write that waits has to ask again.
     ///
     /// # Errors
     /// It has waited for the time of a request, and writes have been without an outcome for as long.
-    pub(crate) fn deadline(&self, since: Instant) -> Result<Instant, Error> {
-        let (queue, now) = (self.turns.0.lock(), Instant::now());
-        let is_idle = queue.used(Origin::caller()).by_all == 0;
+    pub(crate) fn deadline(&self, origin: &mut Origin) -> Result<Instant, Error> {
+        let (since, queue, now) = (origin.begin_waiting(), self.turns.0.lock(), Instant::now());
+        let is_idle = queue.used(origin.caller).by_all == 0;
         let progress = if is_idle { now } else { queue.rule.last_outcome };
         let stuck_since = queue.rule.busy_since.unwrap_or(progress);
         drop(queue);
@@ -275,6 +283,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::turns::CallerId;
 
     const BUSY: CallerId = CallerId::Connection(1);
     const QUIET: CallerId = CallerId::Connection(2);

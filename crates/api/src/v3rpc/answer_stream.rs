@@ -58,6 +58,13 @@ impl Sender {
         if self.chunk.framed.len() >= CHUNK_BYTES { self.flush().await } else { Ok(()) }
     }
 
+    /// Sends a message that has its prefix.
+    pub(super) async fn send_framed(&mut self, message: Bytes) -> Result<(), Gone> {
+        self.chunk.framed.unsplit(message.into());
+        self.chunk.messages += 1;
+        self.flush().await
+    }
+
     /// Sends all added messages.
     pub(super) async fn flush(&mut self) -> Result<(), Gone> {
         if self.chunk.messages == 0 {

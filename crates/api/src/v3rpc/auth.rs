@@ -10,14 +10,16 @@ use etched_apply::answer::{Answer, AuthAnswer};
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
-use etched_authentication::{Credentials, HasCredentials, NoCredentials, Passwords};
+use etched_authentication::{Credentials, Passwords};
+use etched_member::state::member::MemberState;
+use etched_net::origin::Origin;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
-use tonic::Status;
+use tonic::{Request, Status};
 
-use super::reply::reply;
-use crate::state::Api;
-use etched_net::grpc::Framed;
+use super::reply::{Reply, mismatch};
+use crate::services::auth_server::Auth;
+use crate::turns::writes::Writes;
 
 /// Most bytes in the name of a user or role. This is the limit for a key in a bbolt file, and snapshots have the names
 /// there.
@@ -27,248 +29,261 @@ fn check_name(name: &str) -> Result<(), Error> {
     if name.len() > NAME_BYTES_MAX { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
-/// Proposes a request, and returns its answer.
-async fn ask(
-    shared: &Api,
-    credentials: impl HasCredentials,
-    field: Field,
-    body: &[u8],
-) -> Result<(pb::ResponseHeader, AuthAnswer), Status> {
-    if shared.auth.is_enabled() && shared.may_be_signed_out(credentials.credentials()) {
-        // Apply checks only the name of the caller. A new password may have ended its token.
-        shared.catch_up_for_proposal().await?;
+type Header = Option<pb::ResponseHeader>;
+
+/// The service for one call.
+pub(super) struct AuthService {
+    pub(super) member: Arc<MemberState>,
+    pub(super) writes: Writes,
+    pub(super) origin: Origin,
+    pub(super) credentials: Credentials,
+    /// The request as the client encoded it, for the log.
+    pub(super) body: Bytes,
+}
+
+impl AuthService {
+    /// Proposes a request, and returns its answer.
+    async fn ask(
+        &self,
+        credentials: &Credentials,
+        field: Field,
+        body: &[u8],
+    ) -> Result<(Header, AuthAnswer), Status> {
+        if self.member.auth.is_enabled() && self.member.may_be_signed_out(credentials) {
+            // Apply checks only the name of the caller. A new password may have ended its token.
+            self.member.catch_up_for_proposal().await?;
+        }
+        let outcome = self.writes.propose(self.origin, credentials, field, body, 0).await?;
+        match outcome.result? {
+            Answer::Auth(answer) => Ok((Some(self.member.header(outcome.revision)), *answer)),
+            _ => Err(mismatch()),
+        }
     }
-    let outcome = shared.writes.propose(credentials, field, body, 0).await?;
-    match shared.answer(outcome.result)? {
-        Answer::Auth(answer) => Ok((shared.header(outcome.revision), *answer)),
-        _ => Err(mismatch()),
+
+    /// Proposes the request of the client, whose response has only a header.
+    async fn forward(&self, field: Field) -> Result<Header, Status> {
+        Ok(self.ask(&self.credentials, field, &self.body).await?.0)
     }
-}
 
-fn mismatch() -> Status {
-    debug_assert!(false, "apply answered another request");
-    Status::internal("etched: the answer does not belong to the request")
-}
-
-/// Defines methods that change something and have an empty answer.
-macro_rules! changes {
-    ($($name:ident: $request:ident => $field:ident, $response:ident;)*) => {
-        $(pub(super) async fn $name(
-            shared: Arc<Api>,
-            _: pb::$request,
-            body: Bytes,
-            credentials: Credentials,
-        ) -> Result<Framed, Status> {
-            let (header, _) = ask(&shared, &credentials, Field::$field, &body).await?;
-            reply(&pb::$response { header: Some(header) })
-        })*
-    };
-}
-
-changes! {
-    enable: AuthEnableRequest => AuthEnable, AuthEnableResponse;
-    disable: AuthDisableRequest => AuthDisable, AuthDisableResponse;
-    user_delete: AuthUserDeleteRequest => AuthUserDelete, AuthUserDeleteResponse;
-    user_grant_role: AuthUserGrantRoleRequest => AuthUserGrantRole, AuthUserGrantRoleResponse;
-    user_revoke_role: AuthUserRevokeRoleRequest => AuthUserRevokeRole, AuthUserRevokeRoleResponse;
-    role_delete: AuthRoleDeleteRequest => AuthRoleDelete, AuthRoleDeleteResponse;
-    role_revoke_permission: AuthRoleRevokePermissionRequest =>
-        AuthRoleRevokePermission, AuthRoleRevokePermissionResponse;
-}
-
-/// Refuses a grant that would report success and leave an older right in force. Apply must stay as in etcd. A revocation
-/// and a grant in its place would not be atomic: between them, the role's reads would fail and its watches would end.
-pub(super) async fn role_grant_permission(
-    shared: Arc<Api>,
-    request: pb::AuthRoleGrantPermissionRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    shared.catch_up_for_proposal().await?;
-    if shared.auth.users().grant_leaves_other_right(&request) {
-        shared.require(&credentials, Action::Admin)?;
-        return Err(Status::failed_precondition(
-            "etched: the role would keep its older permission for this range; revoke that permission first, or \
-             grant readwrite",
-        ));
+    /// Proposes the request of the client, which asks for names.
+    async fn names(&self, field: Field) -> Result<(Header, Vec<String>), Status> {
+        match self.ask(&self.credentials, field, &self.body).await? {
+            (header, AuthAnswer::Names(names)) => Ok((header, names)),
+            _ => Err(mismatch()),
+        }
     }
-    let outcome =
-        shared.writes.propose(&credentials, Field::AuthRoleGrantPermission, &body, 0).await?;
-    shared.answer(outcome.result)?;
-    reply(&pb::AuthRoleGrantPermissionResponse { header: Some(shared.header(outcome.revision)) })
-}
 
-pub(super) async fn role_add(
-    shared: Arc<Api>,
-    request: pb::AuthRoleAddRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    check_name(&request.name)?;
-    let (header, _) = ask(&shared, &credentials, Field::AuthRoleAdd, &body).await?;
-    reply(&pb::AuthRoleAddResponse { header: Some(header) })
-}
+    /// Checks the password. Returns the revision of the auth store at the check.
+    async fn check_password(&self, request: &pb::AuthenticateRequest) -> Result<u64, Error> {
+        let stored = || self.member.auth.password(&request.name);
+        let revision = self.member.auth.passwords.check(&request.password, stored).await?;
+        revision.ok_or(Error::AuthFailed)
+    }
 
-pub(super) async fn status(
-    shared: Arc<Api>,
-    _: pb::AuthStatusRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    match ask(&shared, &credentials, Field::AuthStatus, &body).await? {
-        (header, AuthAnswer::Status { enabled, revision }) => reply(&pb::AuthStatusResponse {
-            header: Some(header),
-            enabled,
-            auth_revision: revision,
-        }),
-        _ => Err(mismatch()),
+    /// Hashes a password for the log. A caller that may not change users is refused before the costly hash. Apply checks
+    /// the permission again.
+    async fn hashed(&self, password: String) -> Result<String, Error> {
+        Passwords::check_length(&password)?;
+        if self.member.auth.is_enabled() {
+            self.member.wait_for_linearizable_read().await?;
+            self.member.require(&self.credentials, Action::Admin)?;
+        }
+        self.member.auth.passwords.hash_for_request(password).await
     }
 }
 
-/// Checks a password, and returns a token.
-pub(super) async fn authenticate(
-    shared: Arc<Api>,
-    request: pb::AuthenticateRequest,
-    _: Bytes,
-    _: Credentials,
-) -> Result<Framed, Status> {
-    shared.wait_for_linearizable_read().await?;
-    loop {
-        let checked = match check_password(&shared, &request).await {
-            Ok(revision) => revision,
-            Err(error) => {
-                if error != Error::AuthNotEnabled {
-                    let (user, error) = (&request.name, error.status().1);
-                    tracing::warn!(user, error, "invalid authentication was requested");
-                }
-                return Err(error.into());
+#[tonic::async_trait]
+impl Auth for AuthService {
+    /// Refuses a grant that would report success and leave an older right in force. Apply must stay as in etcd. A revocation
+    /// and a grant in its place would not be atomic: between them, the role's reads would fail and its watches would end.
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Reply<pb::AuthRoleGrantPermissionResponse> {
+        self.member.catch_up_for_proposal().await?;
+        if self.member.auth.users().grant_leaves_other_right(request.get_ref()) {
+            self.member.require(&self.credentials, Action::Admin)?;
+            return Err(Status::failed_precondition(
+                "etched: the role would keep its older permission for this range; revoke that permission first, or \
+                 grant readwrite",
+            ));
+        }
+        let field = Field::AuthRoleGrantPermission;
+        let outcome =
+            self.writes.propose(self.origin, &self.credentials, field, &self.body, 0).await?;
+        outcome.result?;
+        let header = Some(self.member.header(outcome.revision));
+        Ok(pb::AuthRoleGrantPermissionResponse { header }.into())
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Reply<pb::AuthRoleAddResponse> {
+        check_name(&request.get_ref().name)?;
+        Ok(pb::AuthRoleAddResponse { header: self.forward(Field::AuthRoleAdd).await? }.into())
+    }
+
+    async fn auth_status(
+        &self,
+        _: Request<pb::AuthStatusRequest>,
+    ) -> Reply<pb::AuthStatusResponse> {
+        match self.ask(&self.credentials, Field::AuthStatus, &self.body).await? {
+            (header, AuthAnswer::Status { enabled, revision }) => {
+                Ok(pb::AuthStatusResponse { header, enabled, auth_revision: revision }.into())
             }
-        };
-        let internal = pb::InternalAuthenticateRequest {
-            name: request.name.clone(),
-            password: String::new(),
-            simple_token: shared.auth.draw_letters(),
-        };
-        let body = internal.encode_to_vec();
-        let answer = ask(&shared, NoCredentials, Field::Authenticate, &body).await?;
-        let (header, AuthAnswer::Token { assigned, revision }) = answer else {
-            return Err(mismatch());
-        };
-        // The password may have been changed between its check and the token.
-        if checked != shared.auth.revision() {
-            tracing::info!("revision when password checked became stale; retrying");
-            continue;
+            _ => Err(mismatch()),
         }
-        let token = shared.auth.token(request.name, assigned, revision).await?;
-        return reply(&pb::AuthenticateResponse { header: Some(header), token });
     }
-}
 
-/// Checks the password. Returns the revision of the auth store at the check.
-async fn check_password(shared: &Api, request: &pb::AuthenticateRequest) -> Result<u64, Error> {
-    let stored = || shared.auth.password(&request.name);
-    let revision = shared.auth.passwords.check(&request.password, stored).await?;
-    revision.ok_or(Error::AuthFailed)
-}
-
-/// Hashes a password for the log. A caller that may not change users is refused before the costly hash. Apply checks
-/// the permission again.
-async fn hashed(
-    shared: &Api,
-    credentials: &Credentials,
-    password: String,
-) -> Result<String, Error> {
-    Passwords::check_length(&password)?;
-    if shared.auth.is_enabled() {
-        shared.wait_for_linearizable_read().await?;
-        shared.require(credentials, Action::Admin)?;
-    }
-    shared.auth.passwords.hash_for_request(password).await
-}
-
-pub(super) async fn user_add(
-    shared: Arc<Api>,
-    mut request: pb::AuthUserAddRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    check_name(&request.name)?;
-    let password = std::mem::take(&mut request.password);
-    if !request.options.is_some_and(|options| options.no_password) {
-        request.hashed_password = hashed(&shared, &credentials, password).await?;
-    }
-    let body = request.encode_to_vec();
-    let (header, _) = ask(&shared, &credentials, Field::AuthUserAdd, &body).await?;
-    reply(&pb::AuthUserAddResponse { header: Some(header) })
-}
-
-pub(super) async fn user_change_password(
-    shared: Arc<Api>,
-    mut request: pb::AuthUserChangePasswordRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let password = std::mem::take(&mut request.password);
-    if !password.is_empty() {
-        request.hashed_password = hashed(&shared, &credentials, password).await?;
-    }
-    let body = request.encode_to_vec();
-    let (header, _) = ask(&shared, &credentials, Field::AuthUserChangePassword, &body).await?;
-    reply(&pb::AuthUserChangePasswordResponse { header: Some(header) })
-}
-
-pub(super) async fn user_get(
-    shared: Arc<Api>,
-    _: pb::AuthUserGetRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let (header, roles) = names(&shared, &credentials, Field::AuthUserGet, &body).await?;
-    reply(&pb::AuthUserGetResponse { header: Some(header), roles })
-}
-
-pub(super) async fn user_list(
-    shared: Arc<Api>,
-    _: pb::AuthUserListRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let (header, users) = names(&shared, &credentials, Field::AuthUserList, &body).await?;
-    reply(&pb::AuthUserListResponse { header: Some(header), users })
-}
-
-pub(super) async fn role_list(
-    shared: Arc<Api>,
-    _: pb::AuthRoleListRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let (header, roles) = names(&shared, &credentials, Field::AuthRoleList, &body).await?;
-    reply(&pb::AuthRoleListResponse { header: Some(header), roles })
-}
-
-async fn names(
-    shared: &Api,
-    credentials: &Credentials,
-    field: Field,
-    body: &[u8],
-) -> Result<(pb::ResponseHeader, Vec<String>), Status> {
-    match ask(shared, credentials, field, body).await? {
-        (header, AuthAnswer::Names(names)) => Ok((header, names)),
-        _ => Err(mismatch()),
-    }
-}
-
-pub(super) async fn role_get(
-    shared: Arc<Api>,
-    _: pb::AuthRoleGetRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    match ask(&shared, &credentials, Field::AuthRoleGet, &body).await? {
-        (header, AuthAnswer::Permissions(perm)) => {
-            reply(&pb::AuthRoleGetResponse { header: Some(header), perm })
+    /// Checks a password, and returns a token.
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Reply<pb::AuthenticateResponse> {
+        let request = request.into_inner();
+        self.member.wait_for_linearizable_read().await?;
+        loop {
+            let checked = match self.check_password(&request).await {
+                Ok(revision) => revision,
+                Err(error) => {
+                    if error != Error::AuthNotEnabled {
+                        let (user, error) = (&request.name, error.status().1);
+                        tracing::warn!(user, error, "invalid authentication was requested");
+                    }
+                    return Err(error.into());
+                }
+            };
+            let internal = pb::InternalAuthenticateRequest {
+                name: request.name.clone(),
+                password: String::new(),
+                simple_token: self.member.auth.draw_letters(),
+            };
+            let body = internal.encode_to_vec();
+            let answer = self.ask(&Credentials::default(), Field::Authenticate, &body).await?;
+            let (header, AuthAnswer::Token { assigned, revision }) = answer else {
+                return Err(mismatch());
+            };
+            // The password may have been changed between its check and the token.
+            if checked != self.member.auth.revision() {
+                tracing::info!("revision when password checked became stale; retrying");
+                continue;
+            }
+            let token = self.member.auth.token(request.name, assigned, revision).await?;
+            return Ok(pb::AuthenticateResponse { header, token }.into());
         }
-        _ => Err(mismatch()),
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Reply<pb::AuthUserAddResponse> {
+        let mut request = request.into_inner();
+        check_name(&request.name)?;
+        let password = std::mem::take(&mut request.password);
+        if !request.options.is_some_and(|options| options.no_password) {
+            request.hashed_password = self.hashed(password).await?;
+        }
+        let body = request.encode_to_vec();
+        let (header, _) = self.ask(&self.credentials, Field::AuthUserAdd, &body).await?;
+        Ok(pb::AuthUserAddResponse { header }.into())
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Reply<pb::AuthUserChangePasswordResponse> {
+        let mut request = request.into_inner();
+        let password = std::mem::take(&mut request.password);
+        if !password.is_empty() {
+            request.hashed_password = self.hashed(password).await?;
+        }
+        let body = request.encode_to_vec();
+        let (header, _) = self.ask(&self.credentials, Field::AuthUserChangePassword, &body).await?;
+        Ok(pb::AuthUserChangePasswordResponse { header }.into())
+    }
+
+    async fn user_get(&self, _: Request<pb::AuthUserGetRequest>) -> Reply<pb::AuthUserGetResponse> {
+        let (header, roles) = self.names(Field::AuthUserGet).await?;
+        Ok(pb::AuthUserGetResponse { header, roles }.into())
+    }
+
+    async fn user_list(
+        &self,
+        _: Request<pb::AuthUserListRequest>,
+    ) -> Reply<pb::AuthUserListResponse> {
+        let (header, users) = self.names(Field::AuthUserList).await?;
+        Ok(pb::AuthUserListResponse { header, users }.into())
+    }
+
+    async fn role_list(
+        &self,
+        _: Request<pb::AuthRoleListRequest>,
+    ) -> Reply<pb::AuthRoleListResponse> {
+        let (header, roles) = self.names(Field::AuthRoleList).await?;
+        Ok(pb::AuthRoleListResponse { header, roles }.into())
+    }
+
+    async fn role_get(&self, _: Request<pb::AuthRoleGetRequest>) -> Reply<pb::AuthRoleGetResponse> {
+        match self.ask(&self.credentials, Field::AuthRoleGet, &self.body).await? {
+            (header, AuthAnswer::Permissions(perm)) => {
+                Ok(pb::AuthRoleGetResponse { header, perm }.into())
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn auth_enable(
+        &self,
+        _: Request<pb::AuthEnableRequest>,
+    ) -> Reply<pb::AuthEnableResponse> {
+        Ok(pb::AuthEnableResponse { header: self.forward(Field::AuthEnable).await? }.into())
+    }
+
+    async fn auth_disable(
+        &self,
+        _: Request<pb::AuthDisableRequest>,
+    ) -> Reply<pb::AuthDisableResponse> {
+        Ok(pb::AuthDisableResponse { header: self.forward(Field::AuthDisable).await? }.into())
+    }
+
+    async fn user_delete(
+        &self,
+        _: Request<pb::AuthUserDeleteRequest>,
+    ) -> Reply<pb::AuthUserDeleteResponse> {
+        let header = self.forward(Field::AuthUserDelete).await?;
+        Ok(pb::AuthUserDeleteResponse { header }.into())
+    }
+
+    async fn user_grant_role(
+        &self,
+        _: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Reply<pb::AuthUserGrantRoleResponse> {
+        let header = self.forward(Field::AuthUserGrantRole).await?;
+        Ok(pb::AuthUserGrantRoleResponse { header }.into())
+    }
+
+    async fn user_revoke_role(
+        &self,
+        _: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Reply<pb::AuthUserRevokeRoleResponse> {
+        let header = self.forward(Field::AuthUserRevokeRole).await?;
+        Ok(pb::AuthUserRevokeRoleResponse { header }.into())
+    }
+
+    async fn role_delete(
+        &self,
+        _: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Reply<pb::AuthRoleDeleteResponse> {
+        let header = self.forward(Field::AuthRoleDelete).await?;
+        Ok(pb::AuthRoleDeleteResponse { header }.into())
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        _: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Reply<pb::AuthRoleRevokePermissionResponse> {
+        let header = self.forward(Field::AuthRoleRevokePermission).await?;
+        Ok(pb::AuthRoleRevokePermissionResponse { header }.into())
     }
 }

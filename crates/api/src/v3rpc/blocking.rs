@@ -6,8 +6,7 @@ use etched_apply::error::Error;
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use crate::turns::{Claim, Rule, Turns, Used, Verdict};
-use etched_net::origin::Origin;
+use crate::turns::{CallerId, Claim, Rule, Turns, Used, Verdict};
 
 /// Threads of the read pool of each network thread.
 pub const READ_THREADS: usize = 4;
@@ -42,18 +41,20 @@ impl Rule for Threads {
 
 /// Runs a long read on the read pool.
 pub(super) async fn on_read_pool<T: Send + 'static>(
+    caller: CallerId,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    read_bytes(0, work).await
+    read_bytes(caller, 0, work).await
 }
 
 /// As [`on_read_pool`], if it is known that `work` reads about so many bytes.
 pub(super) async fn read_bytes<T: Send + 'static>(
+    caller: CallerId,
     bytes: usize,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let claim = Claim { size: 1, ..Claim::of(bytes.clamp(1, u32::MAX as usize)) };
-    let turn = READS.with(|reads| reads.take(Origin::caller(), claim)).await;
+    let turn = READS.with(|reads| reads.take(caller, claim)).await;
     // The turn goes with the work, because that continues even if the client leaves.
     let mut task = AbortOnDrop(tokio::task::spawn_blocking(move || {
         let began = Instant::now();
@@ -84,7 +85,6 @@ mod tests {
     use tokio::task::{LocalSet, spawn_local, yield_now};
 
     use super::*;
-    use etched_net::origin::Origins;
 
     #[test]
     fn a_read_does_not_wait_for_the_long_reads_of_other_callers() {
@@ -93,15 +93,14 @@ mod tests {
         let disk = Arc::new(RwLock::new(0));
         let _hangs = disk.write();
         LocalSet::new().block_on(&runtime, async {
-            for busy in [Origins::default(), Origins::default()] {
+            for busy in [1, 2].map(CallerId::Connection) {
                 for _ in 0..20 {
                     let disk = Arc::clone(&disk);
-                    let read = on_read_pool(move || Ok(*disk.read()));
-                    spawn_local(busy.anonymous().scope(read));
+                    spawn_local(on_read_pool(busy, move || Ok(*disk.read())));
                 }
             }
             yield_now().await;
-            let quiet = Origins::default().anonymous().scope(on_read_pool(|| Ok(7)));
+            let quiet = on_read_pool(CallerId::Connection(3), || Ok(7));
             let read = tokio::time::timeout(std::time::Duration::from_secs(60), quiet).await;
             assert_eq!(read.expect("it has a thread").unwrap(), 7);
         });

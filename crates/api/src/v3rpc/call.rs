@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
-use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_member::network_thread::deadlines;
 use etched_proto::as_go::{self, Malformed};
 use etched_proto::schema::Schema;
+use futures_util::FutureExt as _;
 use http::{Request, Response};
 use prost::Message;
 use tokio::sync::watch as watch_channel;
@@ -24,7 +24,6 @@ use super::ending::Ending;
 use super::intake::{self, Intake};
 use super::slow::{PendingRequest, SlowRequest};
 use crate::state::{Api, RequestCount};
-use crate::turns::CallerId;
 use etched_net::grpc::{self, Body, Encoding, Framed, GrpcRequestBody, MessageReader, Method};
 use etched_net::origin::{Origin, Origins};
 
@@ -69,7 +68,7 @@ pub(super) async fn stopped(connection: ConnectionRef) {
 pub(super) struct Call {
     pub(super) shared: Arc<Api>,
     pub(super) connection: ConnectionRef,
-    pub(super) caller: CallerId,
+    pub(super) origin: Origin,
     pub(super) method: Method,
     pub(super) encoding: Encoding,
     /// When the client gives up.
@@ -83,84 +82,29 @@ impl Call {
     pub(super) fn of(mut self, credentials: &Credentials) -> Self {
         // These streams take no turns.
         if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive)
-            && self.shared.auth.is_enabled()
+            && self.shared.member.auth.is_enabled()
         {
-            let name = || self.shared.caller(credentials).ok().map(|user| user.username);
-            self.caller = self
-                .connection
-                .origins
-                .caller(credentials, || name().filter(|name| !name.is_empty()));
+            let name = || self.shared.member.caller(credentials).ok().map(|user| user.username);
+            let user = || name().filter(|name| !name.is_empty());
+            self.origin.caller = self.connection.origins.caller(credentials, user);
         }
         self
-    }
-
-    pub(super) fn origin(&self) -> Origin {
-        Origin::new(self.caller, self.encoding == Encoding::Gzip)
     }
 
     /// Runs a unary method: reads the one message, calls the handler, answers.
     pub(super) fn unary<M, F>(
         self,
         request: Request<GrpcRequestBody>,
-        handler: impl FnOnce(Arc<Api>, M, Bytes) -> F + 'static,
+        handler: impl FnOnce(Arc<Api>, Origin, M, Bytes) -> F + 'static,
     ) -> ResponseFuture
     where
         M: Message + Default + 'static,
         F: Future<Output = Result<Framed, Status>> + 'static,
     {
         let method = self.method;
-        self.unary_bytes(request, move |shared, body| async move {
+        self.unary_bytes(request, move |shared, origin, body| async move {
             let (message, body) = decode(method, body)?;
-            handler(shared, message, body).await
-        })
-    }
-
-    /// As [`Self::unary`], for all callers. The handler gets the credentials: it or apply checks the permission.
-    pub(super) fn for_all<M, F>(
-        self,
-        request: Request<GrpcRequestBody>,
-        credentials: Credentials,
-        handler: impl FnOnce(Arc<Api>, M, Bytes, Credentials) -> F + 'static,
-    ) -> ResponseFuture
-    where
-        M: Message + Default + 'static,
-        F: Future<Output = Result<Framed, Status>> + 'static,
-    {
-        self.unary(request, |shared, message, body| handler(shared, message, body, credentials))
-    }
-
-    /// As [`Self::unary`], for a method that every user may call. This check does not wait for a read index.
-    pub(super) fn for_user<M, F>(
-        self,
-        request: Request<GrpcRequestBody>,
-        credentials: Credentials,
-        handler: impl FnOnce(Arc<Api>, M, Bytes, Credentials) -> F + 'static,
-    ) -> ResponseFuture
-    where
-        M: Message + Default + 'static,
-        F: Future<Output = Result<Framed, Status>> + 'static,
-    {
-        self.unary(request, |shared, message, body| async {
-            shared.require(&credentials, Action::SignedIn)?;
-            handler(shared, message, body, credentials).await
-        })
-    }
-
-    /// As [`Self::unary`], for a method that only root may call, and that also works without a quorum.
-    pub(super) fn for_root<M, F>(
-        self,
-        request: Request<GrpcRequestBody>,
-        credentials: Credentials,
-        handler: impl FnOnce(Arc<Api>, M, Bytes, Credentials) -> F + 'static,
-    ) -> ResponseFuture
-    where
-        M: Message + Default + 'static,
-        F: Future<Output = Result<Framed, Status>> + 'static,
-    {
-        self.unary(request, |shared, message, body| async {
-            shared.catch_up_if_quorum().await?;
-            shared.require(&credentials, Action::Admin)?;
-            handler(shared, message, body, credentials).await
+            handler(shared, origin, message, body).await
         })
     }
 
@@ -168,34 +112,34 @@ impl Call {
     pub(super) fn unary_bytes<F>(
         self,
         request: Request<GrpcRequestBody>,
-        handler: impl FnOnce(Arc<Api>, Bytes) -> F + 'static,
+        handler: impl FnOnce(Arc<Api>, Origin, Bytes) -> F + 'static,
     ) -> ResponseFuture
     where
         F: Future<Output = Result<Framed, Status>> + 'static,
     {
         let reader = self.reader(request);
         Box::pin(async move {
-            let result = self.origin().scope(self.in_time(self.answer_one(reader, handler))).await;
+            let result = self.in_time(self.answer_one(reader, handler)).await;
             self.finish(result)
         })
     }
 
-    pub(super) async fn answer_one<F>(
+    async fn answer_one<F>(
         &self,
         reader: MessageReader,
-        handler: impl FnOnce(Arc<Api>, Bytes) -> F,
+        handler: impl FnOnce(Arc<Api>, Origin, Bytes) -> F,
     ) -> Result<Framed, Status>
     where
         F: Future<Output = Result<Framed, Status>>,
     {
         // The message uses the memory budget until it is answered, because it waits for its turn and for apply.
-        let (body, _intake) = self.only_body(reader).await?;
+        let (body, origin, _intake) = self.only_body(reader).await?;
         if redirect::applies(self) {
             // Boxed, because the future of a call should be small.
             Box::pin(redirect::admit_unary(self, &body)).await?;
         }
         let request = PendingRequest::begin(body.clone());
-        let result = match handler(Arc::clone(&self.shared), body).await {
+        let result = match handler(Arc::clone(&self.shared), origin, body).await {
             Err(status) if status.code() == Code::ResourceExhausted => {
                 Box::pin(self.refuse_after_alarm(status)).await
             }
@@ -213,14 +157,14 @@ impl Call {
 
     /// An answer counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
-        let _unsent = self.shared.memory.unsent.share_now(message.len());
-        on_read_pool(move || message.gzip()).await
+        let _unsent = self.shared.memory.unsent.share_now(self.origin.caller, message.len());
+        on_read_pool(self.origin.caller, move || message.gzip()).await
     }
 
     /// A client that is refused for lack of space must find the alarm.
     async fn refuse_after_alarm(&self, status: Status) -> Result<Framed, Status> {
         if status.message() == Error::NoSpace.status().1 {
-            self.shared.wait_for_nospace_alarm().await;
+            self.shared.member.wait_for_nospace_alarm().await;
         }
         Err(status)
     }
@@ -231,8 +175,8 @@ impl Call {
         request: PendingRequest,
         result: Result<Framed, Status>,
     ) -> Result<Framed, Status> {
-        if let Some((took, asked)) = request.later_than(self.shared.config.slow_request_time()) {
-            let (shared, method, remote) = (&*self.shared, self.method, self.connection.remote);
+        let (shared, method, remote) = (&*self.shared.member, self.method, self.connection.remote);
+        if let Some((took, asked)) = request.later_than(shared.config.slow_request_time()) {
             SlowRequest { shared, method, remote, asked, took, result: &result }.report();
         }
         self.ending.answered(&result);
@@ -244,8 +188,9 @@ impl Call {
         &self,
         work: impl Future<Output = Result<T, Status>>,
     ) -> impl Future<Output = Result<T, Status>> {
+        // An async block would reserve the space of `work` twice.
         let within = deadlines::within(self.deadline, work);
-        async { within.await.unwrap_or_else(|_| Err(grpc::deadline_exceeded())) }
+        within.map(|result| result.unwrap_or_else(|_| Err(grpc::deadline_exceeded())))
     }
 
     /// Reads the only message of a call with a streaming answer.
@@ -254,12 +199,12 @@ impl Call {
         request: Request<GrpcRequestBody>,
     ) -> Result<M, Status> {
         let mut reader = self.reader(request);
-        let body = intake::next(&self.shared, &mut reader)
+        let body = intake::next(&self.shared, self.origin, &mut reader)
             .await?
             .ok_or_else(|| Status::internal("unexpected EOF"))?;
         self.ending.received(&body);
         let message = decode_streamed(self.method, body)?;
-        if intake::next(&self.shared, &mut reader).await?.is_some() {
+        if intake::next(&self.shared, self.origin, &mut reader).await?.is_some() {
             return Err(Status::internal(
                 "cardinality violation: received multiple request messages for \
                  non-client-streaming RPC",
@@ -268,13 +213,14 @@ impl Call {
         Ok(message)
     }
 
-    pub(super) async fn only_body(
+    /// Reads the message of a unary call. The origin says whether it has waited for its memory.
+    async fn only_body(
         &self,
         mut reader: MessageReader,
-    ) -> Result<(Bytes, Intake), Status> {
-        let mut intake = Intake::default();
+    ) -> Result<(Bytes, Origin, Intake), Status> {
+        let (mut intake, mut origin) = (Intake::default(), self.origin);
         let next = reader.next_within(|cx, arrival| {
-            intake.poll(cx, &self.shared, intake::is_queued(self.method), arrival)
+            intake.poll(cx, &self.shared, &mut origin, intake::is_queued(self.method), arrival)
         });
         let body = match next.await {
             Ok(Some(body)) => body,
@@ -284,11 +230,11 @@ impl Call {
             Err(status) => return Err(status),
         };
         self.ending.received(&body);
-        Ok((body, intake))
+        Ok((body, origin, intake))
     }
 
     pub(super) fn reader(&self, request: Request<GrpcRequestBody>) -> MessageReader {
-        let limit = self.shared.config.message_limit();
+        let limit = self.shared.member.config.message_limit();
         MessageReader::new(request.into_body(), self.encoding, limit)
     }
 
@@ -299,7 +245,7 @@ impl Call {
                 self.ending.with(Code::Ok);
                 let message = match message {
                     Framed::Whole(bytes) => {
-                        self.shared.memory.count_unsent(self.caller, bytes).into()
+                        self.shared.memory.count_unsent(self.origin.caller, bytes).into()
                     }
                     // It has a share already.
                     large @ Framed::Large(_) => large,

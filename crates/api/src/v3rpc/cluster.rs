@@ -1,8 +1,7 @@
-//! `etcdserverpb.Cluster`.
+//! `etcdserverpb.Cluster`. Its responses have no revision.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
@@ -10,88 +9,88 @@ use etched_cluster::member::Member;
 use etched_cluster::peer_urls;
 use etched_member::cluster::member_changes;
 use etched_member::repair::running::promote;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
-use tonic::Status;
+use tonic::Request;
 
-use super::reply::reply;
-use crate::state::Api;
-use etched_net::grpc::Framed;
+use super::reply::Reply;
+use crate::services::cluster_server::Cluster;
 
-pub(super) async fn member_list(
-    shared: Arc<Api>,
-    request: pb::MemberListRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    if request.linearizable {
-        shared.wait_for_linearizable_read().await?;
-        shared.require(&credentials, Action::SignedIn)?;
+/// The service for one call.
+pub(super) struct ClusterService {
+    pub(super) member: Arc<MemberState>,
+    pub(super) credentials: Credentials,
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterService {
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Reply<pb::MemberListResponse> {
+        self.member.require(&self.credentials, Action::SignedIn)?;
+        if request.get_ref().linearizable {
+            self.member.wait_for_linearizable_read().await?;
+            self.member.require(&self.credentials, Action::SignedIn)?;
+        }
+        let members = self.member.cluster().members.values().map(Member::to_proto).collect();
+        Ok(pb::MemberListResponse { header: Some(self.member.header(0)), members }.into())
     }
-    let members = shared.cluster().members.values().map(Member::to_proto).collect();
-    // The answers of this service have no revision.
-    reply(&pb::MemberListResponse { header: Some(shared.header(0)), members })
-}
 
-pub(super) async fn member_add(
-    shared: Arc<Api>,
-    request: pb::MemberAddRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let urls = peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
-    shared.require(&credentials, Action::Admin)?;
-    // Without a quorum, this gives its reason at once.
-    member_changes::check_add(&shared, request.is_learner)?;
-    shared.require_current(&credentials, Action::Admin).await?;
-    let (member, members) = member_changes::add(&shared, urls, request.is_learner).await?;
-    reply(&pb::MemberAddResponse {
-        header: Some(shared.header(0)),
-        member: Some(member.to_proto()),
-        members: protos(&members),
-    })
-}
-
-pub(super) async fn member_remove(
-    shared: Arc<Api>,
-    request: pb::MemberRemoveRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    shared.require(&credentials, Action::Admin)?;
-    // Without a quorum, this gives its reason at once.
-    member_changes::check_remove(&shared, request.id)?;
-    shared.require_current(&credentials, Action::Admin).await?;
-    let members = protos(&member_changes::remove(&shared, request.id).await?);
-    reply(&pb::MemberRemoveResponse { header: Some(shared.header(0)), members })
-}
-
-pub(super) async fn member_update(
-    shared: Arc<Api>,
-    request: pb::MemberUpdateRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    shared.require_current(&credentials, Action::Admin).await?;
-    // etcd does not check the URLs here, and its other members crash on invalid ones.
-    peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
-    let members = member_changes::update(&shared, request.id, request.peer_ur_ls).await?;
-    reply(&pb::MemberUpdateResponse { header: Some(shared.header(0)), members: protos(&members) })
-}
-
-pub(super) async fn member_promote(
-    shared: Arc<Api>,
-    request: pb::MemberPromoteRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    // A follower passes the token on, and the leader checks it again.
-    if shared.is_leader() {
-        shared.catch_up_for_proposal().await?;
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> Reply<pb::MemberAddResponse> {
+        let request = request.into_inner();
+        let urls = peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
+        self.member.require(&self.credentials, Action::Admin)?;
+        // Without a quorum, this gives its reason at once.
+        member_changes::check_add(&self.member, request.is_learner)?;
+        self.member.require_current(&self.credentials, Action::Admin).await?;
+        let (member, members) = member_changes::add(&self.member, urls, request.is_learner).await?;
+        let (member, members) = (Some(member.to_proto()), protos(&members));
+        Ok(pb::MemberAddResponse { header: Some(self.member.header(0)), member, members }.into())
     }
-    shared.require(&credentials, Action::Admin)?;
-    let members = promote::for_client(&shared, request.id, credentials.into_token()).await?;
-    let members = protos(&members);
-    reply(&pb::MemberPromoteResponse { header: Some(shared.header(0)), members })
+
+    async fn member_remove(
+        &self,
+        request: Request<pb::MemberRemoveRequest>,
+    ) -> Reply<pb::MemberRemoveResponse> {
+        let request = request.into_inner();
+        self.member.require(&self.credentials, Action::Admin)?;
+        // Without a quorum, this gives its reason at once.
+        member_changes::check_remove(&self.member, request.id)?;
+        self.member.require_current(&self.credentials, Action::Admin).await?;
+        let members = protos(&member_changes::remove(&self.member, request.id).await?);
+        Ok(pb::MemberRemoveResponse { header: Some(self.member.header(0)), members }.into())
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<pb::MemberUpdateRequest>,
+    ) -> Reply<pb::MemberUpdateResponse> {
+        let request = request.into_inner();
+        self.member.require_current(&self.credentials, Action::Admin).await?;
+        // etcd does not check the URLs here, and its other members crash on invalid ones.
+        peer_urls::peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
+        let members = member_changes::update(&self.member, request.id, request.peer_ur_ls).await?;
+        let members = protos(&members);
+        Ok(pb::MemberUpdateResponse { header: Some(self.member.header(0)), members }.into())
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<pb::MemberPromoteRequest>,
+    ) -> Reply<pb::MemberPromoteResponse> {
+        let (id, token) = (request.get_ref().id, self.credentials.token());
+        // A follower passes the token on, and the leader checks it again.
+        if self.member.is_leader() {
+            self.member.catch_up_for_proposal().await?;
+        }
+        self.member.require(&self.credentials, Action::Admin)?;
+        let members = protos(&promote::for_client(&self.member, id, token).await?);
+        Ok(pb::MemberPromoteResponse { header: Some(self.member.header(0)), members }.into())
+    }
 }
 
 fn protos(members: &[Member]) -> Vec<pb::Member> {

@@ -7,17 +7,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use etched_apply::error::Error;
-
-use crate::state::Api;
+use etched_member::state::member::MemberState;
 
 /// With less free space, a commit may be waiting for space. It is more than all records that may wait, and the margin.
 const PLENTY_BYTES: u64 = 256 << 20;
 
 /// # Errors
 /// [`Error::Timeout`] on a disk that may be full; [`Error::Stopped`].
-pub(super) async fn commit(shared: &Api) -> Result<(), Error> {
-    let may_be_full = || shared.disk_available_bytes() < PLENTY_BYTES;
-    unless_full(shared.commit_now(), shared.config.request_timeout(), may_be_full).await?
+pub(super) async fn commit(member: &MemberState) -> Result<(), Error> {
+    let may_be_full = || member.disk_available_bytes() < PLENTY_BYTES;
+    unless_full(member.commit_now(), member.config.request_timeout(), may_be_full).await?
 }
 
 async fn unless_full<T>(

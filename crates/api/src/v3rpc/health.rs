@@ -59,23 +59,15 @@ fn status_of(phase: Phase) -> i32 {
     if phase.has(Impairment::Defragmenting) { NOT_SERVING } else { SERVING }
 }
 
-pub(super) async fn check(
-    shared: Arc<Api>,
-    request: CheckRequest,
-    _: Bytes,
-) -> Result<Framed, Status> {
+pub(super) async fn check(shared: Arc<Api>, request: CheckRequest) -> Result<Framed, Status> {
     if request.service.is_empty() {
-        return reply(&CheckResponse { status: status_of(shared.lifecycle.phase()) });
+        return reply(&CheckResponse { status: status_of(shared.member.lifecycle.phase()) });
     }
     Err(Status::not_found("unknown service"))
 }
 
-pub(super) async fn list(
-    shared: Arc<Api>,
-    _: HealthListRequest,
-    _: Bytes,
-) -> Result<Framed, Status> {
-    let whole = CheckResponse { status: status_of(shared.lifecycle.phase()) };
+pub(super) async fn list(shared: Arc<Api>, _: HealthListRequest) -> Result<Framed, Status> {
+    let whole = CheckResponse { status: status_of(shared.member.lifecycle.phase()) };
     let statuses = vec![ListEntry { service: String::new(), status: Some(whole) }];
     reply(&ListResponse { statuses })
 }
@@ -89,7 +81,7 @@ pub(super) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Resp
     };
     let (said, states) = mpsc::channel(1);
     let Call { shared, connection, encoding, deadline, ending, .. } = call;
-    let phase = shared.lifecycle.subscribe();
+    let phase = shared.member.lifecycle.subscribe();
     tokio::task::spawn_local(async move {
         tokio::select! {
             () = crate::v3rpc::call::stopped(connection) => {}

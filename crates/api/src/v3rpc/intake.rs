@@ -37,11 +37,7 @@ const MESSAGES_MIN: usize = 10;
 pub(crate) struct Intake(Option<Box<State>>);
 
 enum State {
-    Queued {
-        share: Pin<Box<dyn Future<Output = Share> + Send>>,
-        since: Instant,
-        timer: Pin<Box<Sleep>>,
-    },
+    Queued { share: Pin<Box<dyn Future<Output = Share> + Send>>, timer: Pin<Box<Sleep>> },
     Admitted(Admitted),
     Unqueued(Share),
 }
@@ -61,11 +57,12 @@ pub(crate) const fn is_queued(method: Method) -> bool {
 
 /// The next message of a stream. It has its memory only while it arrives.
 pub(super) async fn next(
-    shared: &Api,
+    api: &Api,
+    mut origin: Origin,
     reader: &mut MessageReader,
 ) -> Result<Option<Bytes>, Status> {
     let mut intake = Intake::default();
-    reader.next_within(|cx, arrival| intake.poll(cx, shared, false, arrival)).await
+    reader.next_within(|cx, arrival| intake.poll(cx, api, &mut origin, false, arrival)).await
 }
 
 impl Intake {
@@ -73,37 +70,38 @@ impl Intake {
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        shared: &Api,
+        api: &Api,
+        origin: &mut Origin,
         is_queued: bool,
         arrival: Arrival,
     ) -> Poll<Result<(), Status>> {
         let state = match &mut self.0 {
             Some(state) => &mut **state,
             None if arrival.expected <= SMALL_BYTES => return Poll::Ready(Ok(())),
-            none => none.insert(Box::new(State::new(shared, is_queued, arrival.expected)?)),
+            none => none.insert(Box::new(State::new(api, origin, is_queued, arrival.expected)?)),
         };
         loop {
             match state {
-                State::Queued { share, since, timer } => {
+                State::Queued { share, timer } => {
                     if let Poll::Ready(share) = share.as_mut().poll(cx) {
                         *state = State::admitted(share);
                     } else {
                         ready!(timer.as_mut().poll(cx));
-                        timer.as_mut().reset(shared.writes.deadline(*since)?);
+                        timer.as_mut().reset(api.writes.deadline(origin)?);
                     }
                 }
                 State::Admitted(admitted) => {
                     let bytes = if !admitted.keeps_share(cx, arrival) {
                         0
-                    } else if admitted.can_step_aside(shared, arrival) {
+                    } else if admitted.can_step_aside(api, arrival) {
                         arrival.expected
                     } else {
                         return Poll::Ready(Ok(()));
                     };
-                    *state = State::Unqueued(shared.memory.unqueued.share_now(bytes));
+                    *state = State::Unqueued(api.memory.unqueued.share_now(origin.caller, bytes));
                 }
                 State::Unqueued(share) => {
-                    return Poll::Ready(grow(shared, share, arrival.received));
+                    return Poll::Ready(grow(api, share, arrival.received));
                 }
             }
         }
@@ -111,20 +109,27 @@ impl Intake {
 }
 
 impl State {
-    fn new(shared: &Api, is_queued: bool, expected: usize) -> Result<Self, Status> {
-        let (queued, unqueued) = (&shared.memory.write_requests, &shared.memory.unqueued);
+    fn new(
+        api: &Api,
+        origin: &mut Origin,
+        is_queued: bool,
+        expected: usize,
+    ) -> Result<Self, Status> {
+        let (queued, unqueued) = (&api.memory.write_requests, &api.memory.unqueued);
+        let caller = origin.caller;
         if !is_queued {
-            Ok(Self::Unqueued(unqueued.share_now(0)))
-        } else if let Some(share) = queued.try_share(expected) {
+            Ok(Self::Unqueued(unqueued.share_now(caller, 0)))
+        } else if let Some(share) = queued.try_share(caller, expected) {
             Ok(Self::admitted(share))
-        } else if expected <= UNQUEUED_BYTES_MAX && unqueued.used().by_all < unqueued.bytes / 4 {
-            Ok(Self::Unqueued(unqueued.share_now(expected)))
-        } else if queued.has_too_many(WAITING_REQUESTS_MAX) {
+        } else if expected <= UNQUEUED_BYTES_MAX
+            && unqueued.used(caller).by_all < unqueued.bytes / 4
+        {
+            Ok(Self::Unqueued(unqueued.share_now(caller, expected)))
+        } else if queued.has_too_many(caller, WAITING_REQUESTS_MAX) {
             Err(too_many_requests())
         } else {
-            let since = Origin::begin_waiting();
-            let timer = Box::pin(sleep_until(shared.writes.deadline(since)?));
-            Ok(Self::Queued { share: Box::pin(queued.share(expected)), since, timer })
+            let timer = Box::pin(sleep_until(api.writes.deadline(origin)?));
+            Ok(Self::Queued { share: Box::pin(queued.share(caller, expected)), timer })
         }
     }
 
@@ -142,12 +147,12 @@ impl State {
 
 impl Admitted {
     /// Whether a slow sender holds others up, and its whole request fits into the other pool. So it is never refused.
-    fn can_step_aside(&self, shared: &Api, arrival: Arrival) -> bool {
+    fn can_step_aside(&self, api: &Api, arrival: Arrival) -> bool {
         self.ticks >= STALL_TICKS
             && arrival.received < arrival.expected
             && self.share.is_wanted()
-            && shared.memory.unqueued.used().by_all + arrival.expected
-                <= unqueued_bytes_max(shared) / 4 * 3
+            && api.memory.unqueued.used(self.share.caller()).by_all + arrival.expected
+                <= unqueued_bytes_max(api) / 4 * 3
     }
 
     fn keeps_share(
@@ -173,11 +178,11 @@ impl Admitted {
 
 /// Raises a share of the pool for which nobody waits. Its last eighth is for callers that hold little, so that a refusal
 /// goes to the client that causes it.
-fn grow(shared: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
+fn grow(api: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
     let Some(more @ 1..) = bytes.checked_sub(share.bytes()) else { return Ok(()) };
-    let pool = &shared.memory.unqueued;
-    let (used, largest) = (pool.used(), shared.config.message_limit());
-    let all = unqueued_bytes_max(shared);
+    let pool = &api.memory.unqueued;
+    let (used, largest) = (pool.used(share.caller()), api.member.config.message_limit());
+    let all = unqueued_bytes_max(api);
     let allowed = if used.by_caller + more <= largest { all } else { all - all / 8 };
     if used.by_all + more > allowed {
         return Err(too_many_requests());
@@ -186,8 +191,8 @@ fn grow(shared: &Api, share: &mut Share, bytes: usize) -> Result<(), Status> {
     Ok(())
 }
 
-fn unqueued_bytes_max(shared: &Api) -> usize {
-    shared.memory.unqueued.bytes.max(shared.config.message_limit().saturating_mul(MESSAGES_MIN))
+fn unqueued_bytes_max(api: &Api) -> usize {
+    api.memory.unqueued.bytes.max(api.member.config.message_limit().saturating_mul(MESSAGES_MIN))
 }
 
 fn too_many_requests() -> Status {

@@ -11,6 +11,7 @@ use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
 use etched_member::spans;
+use etched_member::state::member::MemberState;
 use etched_member::store::compaction;
 use etched_metrics::TimedRequest;
 use etched_mvcc::{RangeAnswer, check};
@@ -23,14 +24,14 @@ use tonic::Status;
 use super::blocking::{on_read_pool, read_bytes};
 use super::call::{as_etcd_reads, malformed};
 use super::estimate::{Estimate, Estimator};
-use super::large_range;
-use super::reply::reply;
+use super::large_range::stream_in_chunks;
+use super::reply::{read_error, reply};
 use super::whole_answer::{self, Reserved, as_txn, check_size};
 use super::write::Write;
 use crate::state::Api;
 use crate::state::memory::{LARGE_BYTES, SMALL_BYTES};
 use etched_net::grpc::{Framed, Method};
-use etched_net::origin::Origin;
+use etched_net::origin::{CallerId, Origin};
 
 /// Ranges up to this number of keys are answered on the network thread. Larger ones use the read pool, so that other
 /// requests of the thread do not wait for them.
@@ -42,72 +43,69 @@ const FEW_KEYS: usize = 32;
 const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
 
 pub(super) async fn range(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     request: pb::RangeRequest,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
-    if !request.serializable && shared.is_learner() {
+    if !request.serializable && api.member.raft.is_learner() {
         return Err(Error::NotSupportedForLearner.into());
     }
     check::range(&request).map_err(status)?;
     spans::range(&request);
     if !request.serializable {
-        shared.wait_for_linearizable_read().await?;
+        api.member.wait_for_linearizable_read().await?;
     }
     // Boxed, because the future of a small read should be small.
-    let allowed = match shared.auth.is_enabled() {
-        true => shared.require(credentials.credentials(), Action::Range(&request))?,
+    let allowed = match api.member.auth.is_enabled() {
+        true => api.member.require(credentials.credentials(), Action::Range(&request))?,
         false => 0,
     };
-    shared.metrics.mvcc_range.inc();
+    api.member.metrics.mvcc_range.inc();
     let started = Instant::now();
-    let metrics = Arc::clone(&shared);
-    let result = if is_small(&shared, &request)
-        && !shared.slow_reads.are_recent(started)
-        && let Some(small) = range_at_once(&shared, &request).transpose()
+    let result = if is_small(&api.member, &request)
+        && !api.slow_reads.are_recent(started)
+        && let Some(small) = range_at_once(&api, origin.caller, &request).transpose()
     {
-        shared.slow_reads.note(started);
+        api.slow_reads.note(started);
         small
     } else {
         // Boxed, because the future of a small read should be small.
-        Box::pin(range_on_pool(shared, request)).await
+        Box::pin(range_on_pool(Arc::clone(&api), origin, request)).await
     };
-    let still = metrics.still_allowed(allowed);
+    let result = api.member.still_allowed(allowed).map_err(Status::from).and(result);
     let took = started.elapsed();
-    let result = match still {
-        Ok(()) => result,
-        Err(error) => Err(error.into()),
-    };
-    let metrics = &metrics.metrics;
+    let metrics = &api.member.metrics;
     metrics.range[usize::from(result.is_ok())].observe(took.as_secs_f64());
     metrics.requested(TimedRequest::Range, result.is_ok(), took);
     result
 }
 
 /// The store refuses this for old revisions: there, even a small range can be slow.
-fn is_small(shared: &Api, request: &pb::RangeRequest) -> bool {
+fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
     let sorted = request.sort_order != 0 || request.sort_target != 0;
     request.range_end.is_empty()
         || request.count_only
         || (!sorted && request.limit > 0 && request.limit <= INLINE_KEYS_MAX)
-        || shared.reader.count(&request.key, &request.range_end) <= FEW_KEYS
+        || member.reader.count(&request.key, &request.range_end) <= FEW_KEYS
 }
 
 /// Answers a slow range on the read pool, unless the answer is large.
 async fn answer_on_pool(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
+    caller: CallerId,
     request: pb::RangeRequest,
 ) -> Result<(pb::RangeRequest, RangeAnswer, i64), Status> {
-    let (reading, caller) = (Arc::clone(shared), Origin::caller());
-    on_read_pool(move || {
+    let reading = Arc::clone(api);
+    on_read_pool(caller, move || {
         let started = Instant::now();
         let most = reading.memory.one_piece_max(caller);
         let (answer, revision) =
-            reading.reader.answer(&request, most).map_err(|error| reading.failed(&error))?;
+            reading.member.reader.answer(&request, most).map_err(read_error)?;
         // Only a read that could have run on the network thread shows that such reads are slow.
         if matches!(answer, RangeAnswer::Reply(_))
             && (request.range_end.is_empty()
-                || request.revision == 0 && is_small(&reading, &request))
+                || request.revision == 0 && is_small(&reading.member, &request))
         {
             reading.slow_reads.note(started);
         }
@@ -117,112 +115,121 @@ async fn answer_on_pool(
 }
 
 /// Answers a range that may be slow or large.
-async fn range_on_pool(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Framed, Status> {
-    let (request, answer, revision) = answer_on_pool(&shared, request).await?;
+async fn range_on_pool(
+    api: Arc<Api>,
+    origin: Origin,
+    request: pb::RangeRequest,
+) -> Result<Framed, Status> {
+    let (request, answer, revision) = answer_on_pool(&api, origin.caller, request).await?;
     match answer {
         RangeAnswer::Reply(mut answer) => {
-            answer.header = Some(shared.header(revision));
+            answer.header = Some(api.member.header(revision));
             reply(&answer)
         }
-        RangeAnswer::Large(range) => large_range::stream_in_chunks(shared, range, revision).await,
+        RangeAnswer::Large(range) => stream_in_chunks(api, origin, range, revision).await,
         RangeAnswer::LargeUnordered => {
-            let (answer, reserved) = read_large(&shared, request).await?;
-            whole_answer::send(shared, reserved, answer).await
+            let (answer, reserved) = read_large(&api, origin.caller, request).await?;
+            whole_answer::send(api, origin, reserved, answer).await
         }
     }
 }
 
 /// Reads the whole answer to a range. Also returns its memory.
 pub(super) async fn read_whole(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
+    caller: CallerId,
     request: pb::RangeRequest,
 ) -> Result<(RangeReply, Reserved), Status> {
-    match answer_on_pool(shared, request).await? {
+    match answer_on_pool(api, caller, request).await? {
         (_, RangeAnswer::Reply(small), revision) => Ok((
-            RangeReply { header: Some(shared.header(revision)), ..small },
+            RangeReply { header: Some(api.member.header(revision)), ..small },
             Reserved::OnePiece(None),
         )),
         (request, large, _) => {
             // It would delay compactions while this waits.
             drop(large);
-            read_large(shared, request).await
+            read_large(api, caller, request).await
         }
     }
 }
 
 async fn read_large(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
+    caller: CallerId,
     request: pb::RangeRequest,
 ) -> Result<(RangeReply, Reserved), Status> {
-    let reader = shared.reader.clone();
-    let (estimate, request) =
-        on_read_pool(move || Ok((Estimator::exact(&reader).range(&request), request))).await?;
-    check_size(shared, estimate, || as_txn(pb::request_op::Request::RequestRange(request.clone())))
-        .await?;
-    let reserved = Reserved::of(shared, &shared.memory.reads, estimate.answer).await;
-    let shared = Arc::clone(shared);
-    read_bytes(estimate.work, move || {
-        let (answer, revision) =
-            shared.reader.range(&request).map_err(|error| shared.failed(&error))?;
-        Ok((RangeReply { header: Some(shared.header(revision)), ..answer }, reserved))
+    let reader = api.member.reader.clone();
+    let measure = move || Ok((Estimator::exact(&reader).range(&request), request));
+    let (estimate, request) = on_read_pool(caller, measure).await?;
+    let txn = || as_txn(pb::request_op::Request::RequestRange(request.clone()));
+    check_size(api, caller, estimate, txn).await?;
+    let reserved = Reserved::of(api, caller, &api.memory.reads, estimate.answer).await;
+    let api = Arc::clone(api);
+    read_bytes(caller, estimate.work, move || {
+        let (answer, revision) = api.member.reader.range(&request).map_err(read_error)?;
+        Ok((RangeReply { header: Some(api.member.header(revision)), ..answer }, reserved))
     })
     .await
 }
 
 /// Most bytes of records that a read may need on the network thread.
-fn inline_bytes_max(shared: &Api) -> usize {
+fn inline_bytes_max(api: &Api, caller: CallerId) -> usize {
     // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
-    let used = shared.memory.unsent.used();
-    let is_busy = used.by_caller >= LARGE_BYTES || used.by_all >= shared.memory.unsent.bytes;
+    let used = api.memory.unsent.used(caller);
+    let is_busy = used.by_caller >= LARGE_BYTES || used.by_all >= api.memory.unsent.bytes;
     if is_busy { SMALL_BYTES } else { LARGE_BYTES }
 }
 
-fn range_at_once(shared: &Api, request: &pb::RangeRequest) -> Result<Option<Framed>, Status> {
-    let answer = shared.reader.range_at_once(request, inline_bytes_max(shared));
-    let Some((mut answer, revision)) = answer.map_err(|error| shared.failed(&error))? else {
-        return Ok(None);
-    };
-    answer.header = Some(shared.header(revision));
+fn range_at_once(
+    api: &Api,
+    caller: CallerId,
+    request: &pb::RangeRequest,
+) -> Result<Option<Framed>, Status> {
+    let answer = api.member.reader.range_at_once(request, inline_bytes_max(api, caller));
+    let Some((mut answer, revision)) = answer.map_err(read_error)? else { return Ok(None) };
+    answer.header = Some(api.member.header(revision));
     reply(&answer).map(Some)
 }
 
 /// The decoded message is checked before the future is made, so that the future does not need it.
 pub(super) fn put<W: HasCredentials>(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     request: &pb::PutRequest,
     body: Bytes,
     credentials: W,
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
     let checked = check::put(request).map_err(status);
-    let admitted = checked.and_then(|()| Ok(shared.admit(quota::put_cost(request))?));
-    let estimate = Estimator::quick(&shared.reader).put(request);
+    let admitted = checked.and_then(|()| Ok(api.member.admit(quota::put_cost(request))?));
+    let estimate = Estimator::quick(&api.member.reader).put(request);
     async move {
         admitted?;
-        Write { field: Field::Put, body, estimate }.run(shared, credentials).await
+        Write { origin, field: Field::Put, body, estimate }.run(api, credentials).await
     }
 }
 
 pub(super) async fn delete_range(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     request: pb::DeleteRangeRequest,
     mut body: Bytes,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
     check::delete_range(&request).map_err(status)?;
-    normalise(&shared, &request, &mut body);
-    let estimate = Estimator::quick(&shared.reader).delete(&request);
-    let _turn = match shared.admit_deletion(&request)? {
-        true => Some(Box::pin(shared.measure_deletions(vec![request])).await?),
+    normalise(&api.member, &request, &mut body);
+    let estimate = Estimator::quick(&api.member.reader).delete(&request);
+    let _turn = match api.member.admit_deletion(&request)? {
+        true => Some(Box::pin(api.member.measure_deletions(vec![request])).await?),
         false => None,
     };
-    Write { field: Field::DeleteRange, body, estimate }.run(shared, credentials).await
+    Write { origin, field: Field::DeleteRange, body, estimate }.run(api, credentials).await
 }
 
 /// Gives a request the encoding that it would have in etcd's log. etcd 3.5 and 3.6 read other encodings differently: they
 /// take a range end that is present but empty for the end of all keys. They can also get this log on the way back.
-fn normalise(shared: &Api, request: &impl prost::Message, body: &mut Bytes) {
-    let may_differ = request.encoded_len() != body.len() || shared.allows_older_members();
-    if may_differ && body.len() <= shared.config.max_request_bytes {
+fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Bytes) {
+    let may_differ = request.encoded_len() != body.len() || member.allows_older_members();
+    if may_differ && body.len() <= member.config.max_request_bytes {
         *body = request.encode_to_vec().into();
     }
 }
@@ -242,22 +249,23 @@ fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status
 
 /// The message is decoded and checked before the future is made, so that the future does not need it.
 pub(super) fn txn<W: HasCredentials>(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     mut body: Bytes,
     credentials: W,
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
-    let checked = check_txn(&shared, &mut body);
+    let checked = check_txn(&api.member, &mut body);
     async move {
         let (_turn, estimate) = match checked? {
             Checked::Reads(request) => {
-                return Box::pin(read_only_txn(shared, request, credentials)).await;
+                return Box::pin(read_only_txn(api, origin, request, credentials)).await;
             }
             Checked::DeletesMany(keys, estimate) => {
-                (Some(Box::pin(shared.measure_deletions(keys)).await?), estimate)
+                (Some(Box::pin(api.member.measure_deletions(keys)).await?), estimate)
             }
             Checked::Writes(estimate) => (None, estimate),
         };
-        Write { field: Field::Txn, body, estimate }.run(shared, credentials).await
+        Write { origin, field: Field::Txn, body, estimate }.run(api, credentials).await
     }
 }
 
@@ -270,22 +278,22 @@ enum Checked {
 }
 
 /// Checks a transaction, also against the quota.
-fn check_txn(shared: &Api, body: &mut Bytes) -> Result<Checked, Status> {
-    let request = decode_txn(body, shared.config.max_txn_ops)?;
-    check::txn(&request, shared.config.max_txn_ops).map_err(status)?;
+fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<Checked, Status> {
+    let request = decode_txn(body, member.config.max_txn_ops)?;
+    check::txn(&request, member.config.max_txn_ops).map_err(status)?;
     if check::is_read_only(&request) {
         return Ok(Checked::Reads(Box::new(request)));
     }
-    normalise(shared, &request, body);
-    shared.admit(quota::txn_cost(&request))?;
+    normalise(member, &request, body);
+    member.admit(quota::txn_cost(&request))?;
     let mut many = Vec::new();
     quota::visit_deletions(&request, &mut |deletion| {
-        if shared.admit_deletion(deletion)? {
+        if member.admit_deletion(deletion)? {
             many.push(deletion.clone());
         }
         Ok::<_, Error>(())
     })?;
-    let estimate = Estimator::quick(&shared.reader).txn(&request);
+    let estimate = Estimator::quick(&member.reader).txn(&request);
     Ok(if many.is_empty() {
         Checked::Writes(estimate)
     } else {
@@ -294,84 +302,86 @@ fn check_txn(shared: &Api, body: &mut Bytes) -> Result<Checked, Status> {
 }
 
 async fn read_only_txn(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     request: Box<pb::TxnRequest>,
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
     spans::read_only_txn(&request);
     if !check::is_serializable(&request) {
-        shared.wait_for_linearizable_read().await?;
+        api.member.wait_for_linearizable_read().await?;
     }
-    let allowed = shared.require(credentials.credentials(), Action::Txn(&request))?;
-    let (started, metrics) = (Instant::now(), Arc::clone(&shared));
-    let result = if !shared.slow_reads.are_recent(started)
-        && let Some(small) = txn_at_once(&shared, &request, allowed).transpose()
+    let allowed = api.member.require(credentials.credentials(), Action::Txn(&request))?;
+    let started = Instant::now();
+    let result = if !api.slow_reads.are_recent(started)
+        && let Some(small) = txn_at_once(&api, origin.caller, &request, allowed).transpose()
     {
-        shared.slow_reads.note(started);
+        api.slow_reads.note(started);
         small
     } else {
-        Box::pin(txn_on_pool(shared, request, allowed)).await
+        Box::pin(txn_on_pool(Arc::clone(&api), origin, request, allowed)).await
     };
-    metrics.metrics.requested(TimedRequest::ReadonlyTxn, result.is_ok(), started.elapsed());
+    api.member.metrics.requested(TimedRequest::ReadonlyTxn, result.is_ok(), started.elapsed());
     result
 }
 
 /// Answers a small transaction that only reads. `allowed` is the revision of the auth store at its check.
 fn txn_at_once(
-    shared: &Api,
+    api: &Api,
+    caller: CallerId,
     request: &pb::TxnRequest,
     allowed: u64,
 ) -> Result<Option<Framed>, Status> {
-    let answer =
-        shared.reader.txn_at_once(request, inline_bytes_max(shared).min(INLINE_TXN_BYTES_MAX));
-    let Some((answer, revision)) = answer.map_err(|error| shared.failed(&error))? else {
-        return Ok(None);
-    };
-    shared.still_allowed(allowed)?;
-    reply(&TxnReply { header: Some(shared.header(revision)), ..answer }).map(Some)
+    let most = inline_bytes_max(api, caller).min(INLINE_TXN_BYTES_MAX);
+    let answer = api.member.reader.txn_at_once(request, most);
+    let Some((answer, revision)) = answer.map_err(read_error)? else { return Ok(None) };
+    api.member.still_allowed(allowed)?;
+    reply(&TxnReply { header: Some(api.member.header(revision)), ..answer }).map(Some)
 }
 
 /// As [`txn_at_once`], for one that may be slow or large.
 async fn txn_on_pool(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     request: Box<pb::TxnRequest>,
     allowed: u64,
 ) -> Result<Framed, Status> {
-    let (quick, reader) = (Estimator::quick(&shared.reader).txn(&request), shared.reader.clone());
+    let (caller, reader) = (origin.caller, api.member.reader.clone());
+    let quick = Estimator::quick(&reader).txn(&request);
     let (estimate, request) = match quick.is_rough {
         true => {
-            on_read_pool(move || Ok((Estimator::exact(&reader).txn(&request), request))).await?
+            let measure = move || Ok((Estimator::exact(&reader).txn(&request), request));
+            on_read_pool(caller, measure).await?
         }
         false => (quick, request),
     };
-    check_size(&shared, estimate, || (*request).clone()).await?;
-    let reserved = Reserved::of(&shared, &shared.memory.reads, estimate.answer).await;
-    let reading = Arc::clone(&shared);
-    let (answer, reserved) = read_bytes(estimate.work, move || {
+    check_size(&api, caller, estimate, || (*request).clone()).await?;
+    let reserved = Reserved::of(&api, caller, &api.memory.reads, estimate.answer).await;
+    let reading = Arc::clone(&api);
+    let (answer, reserved) = read_bytes(caller, estimate.work, move || {
         let started = Instant::now();
         let (answer, revision) =
-            reading.reader.txn_read_only(&request).map_err(|error| reading.failed(&error))?;
+            reading.member.reader.txn_read_only(&request).map_err(read_error)?;
         if estimate.work <= INLINE_TXN_BYTES_MAX {
             reading.slow_reads.note(started);
         }
-        reading.still_allowed(allowed)?;
-        Ok((TxnReply { header: Some(reading.header(revision)), ..answer }, reserved))
+        reading.member.still_allowed(allowed)?;
+        Ok((TxnReply { header: Some(reading.member.header(revision)), ..answer }, reserved))
     })
     .await?;
-    whole_answer::send(shared, reserved, answer).await
+    whole_answer::send(api, origin, reserved, answer).await
 }
 
 pub(super) async fn compact(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     request: pb::CompactionRequest,
-    _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    shared.require_current(&credentials, Action::Admin).await?;
+    api.member.require_current(&credentials, Action::Admin).await?;
     let Outcome { result, revision } =
-        compaction::propose(shared.member(), &credentials, request).await?;
-    shared.answer(result)?;
-    reply(&pb::CompactionResponse { header: Some(shared.header(revision)) })
+        compaction::propose(&api.member, &credentials, request).await?;
+    result?;
+    reply(&pb::CompactionResponse { header: Some(api.member.header(revision)) })
 }
 
 /// The status for an error of the request checks.

@@ -23,12 +23,12 @@ use tonic::Status;
 
 use super::blocking::read_bytes;
 use super::pieces::{self, Sender};
-use super::reply::check_length;
+use super::reply::{check_length, read_error};
 use super::whole_answer;
 use crate::state::Api;
 use crate::state::memory::{HOLD, LARGE_BYTES, Share, TICK};
 use etched_net::grpc::{Framed, GzipMessage, PREFIX};
-use etched_net::origin::Origin;
+use etched_net::origin::{CallerId, Origin};
 
 /// So many usual windows fit into the memory for reads.
 const WINDOWS: usize = 20;
@@ -41,11 +41,12 @@ const PIN: Duration = Duration::from_secs(60);
 /// # Errors
 /// The first window cannot be read, or the answer is larger than a message may be.
 pub(super) async fn stream_in_chunks(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     range: LargeRange,
     revision: i64,
 ) -> Result<Framed, Status> {
-    let head = RangeReply { header: Some(shared.header(revision)), ..RangeReply::default() };
+    let head = RangeReply { header: Some(api.member.header(revision)), ..RangeReply::default() };
     let tail = range.head();
     let length = head.wire_len() + range.bytes() + tail.wire_len();
     check_length(length)?;
@@ -56,7 +57,8 @@ pub(super) async fn stream_in_chunks(
     let mut end = BytesMut::with_capacity(16);
     tail.write(&mut end);
     let mut answer = ByWindows {
-        shared: Arc::clone(&shared),
+        api: Arc::clone(&api),
+        caller: origin.caller,
         left: range.bytes(),
         range: Arc::new(range),
         sent: 0,
@@ -65,15 +67,16 @@ pub(super) async fn stream_in_chunks(
         began: Instant::now(),
     };
     let (start, end) = (start.freeze(), end.freeze());
-    if Origin::compresses() {
+    if origin.compresses {
         let (message, share) = answer.compress(start, end).await?;
-        return whole_answer::send_message(shared, share, message).await;
+        return whole_answer::send_message(api, share, message).await;
     }
-    pieces::message(&shared.memory, |to| async move { answer.send(&to, start, end).await }).await
+    pieces::message(&api.memory, |to| async move { answer.send(&to, start, end).await }).await
 }
 
 struct ByWindows {
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    caller: CallerId,
     range: Arc<LargeRange>,
     /// Bytes from the position of `range` to its end.
     left: usize,
@@ -105,26 +108,27 @@ impl ByWindows {
 
     /// Makes the whole compressed message, because its length is known only at the end.
     async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, Share), Status> {
-        let (shared, bytes) = (Arc::clone(&self.shared), self.left.min(self.usual_window()));
-        let mut share = self.unpinning(shared.memory.reads.share(self.left + bytes)).await;
+        let (api, bytes) = (Arc::clone(&self.api), self.left.min(self.usual_window()));
+        let caller = self.caller;
+        let mut share = self.unpinning(api.memory.reads.share(caller, self.left + bytes)).await;
         let mut gzip = GzipMessage::default().push(&start[PREFIX..])?;
         while !self.range.is_done() {
             self.unpin_in_time();
             let step = move || {
                 let window = self.range.window(bytes, true);
-                let window = window.map_err(|error| self.shared.failed(&error))?;
+                let window = window.map_err(read_error)?;
                 let window = window.expect("scattered records are accepted");
                 self.range_mut().pass(&window);
                 let gzip = window.blocks.iter().try_fold(gzip, |gzip, block| gzip.push(block))?;
                 Ok((self, gzip, share))
             };
-            (self, gzip, share) = read_bytes(bytes, step).await?;
+            (self, gzip, share) = read_bytes(caller, bytes, step).await?;
         }
         Ok((gzip.push(&end)?.finish()?.into_bytes(), share))
     }
 
     fn usual_window(&self) -> usize {
-        (self.shared.memory.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
+        (self.api.memory.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
     }
 
     /// Sends the part of a window that the client does not have yet. Returns false if it had to give the window up.
@@ -162,8 +166,8 @@ impl ByWindows {
 
     /// Reads the next window. Also returns its share of the memory.
     async fn read(&mut self, to: &Sender) -> Result<(Window, Share), Status> {
-        let shared = Arc::clone(&self.shared);
-        let (pool, most) = (&shared.memory.reads, self.left.min(self.window_max));
+        let api = Arc::clone(&self.api);
+        let (pool, most) = (&api.memory.reads, self.left.min(self.window_max));
         loop {
             // Many answers take smaller windows, unless that makes them read more.
             let part = if self.scattered { most } else { (to.equal_part() / 4).max(LARGE_BYTES) };
@@ -171,9 +175,9 @@ impl ByWindows {
             let sizes =
                 std::iter::successors(Some(most.min(pool.share_max())), |size| Some(size / 2));
             let mut sizes = sizes.take_while(|size| self.scattered && *size > usual);
-            let share = match sizes.find_map(|size| pool.try_share(size)) {
+            let share = match sizes.find_map(|size| pool.try_share(self.caller, size)) {
                 Some(large) => large,
-                None => self.unpinning(pool.share(usual)).await,
+                None => self.unpinning(pool.share(self.caller, usual)).await,
             };
             // A larger window would not help for the last part.
             match self.window(self.scattered || usual == most, share).await? {
@@ -199,12 +203,12 @@ impl ByWindows {
         scattered: bool,
         share: Share,
     ) -> Result<(Option<Window>, Share), Status> {
-        let (shared, range) = (Arc::clone(&self.shared), Arc::clone(&self.range));
-        read_bytes(share.bytes(), move || {
+        let range = Arc::clone(&self.range);
+        read_bytes(self.caller, share.bytes(), move || {
             let window = range.window(share.bytes(), scattered);
             // Dropped before the answer is returned, because the caller expects to be its only owner.
             drop(range);
-            Ok((window.map_err(|error| shared.failed(&error))?, share))
+            Ok((window.map_err(read_error)?, share))
         })
         .await
     }

@@ -10,6 +10,7 @@ use etched_apply::raft_request::Field;
 use etched_auth_store::{Action, Caller, LeaseKeys};
 use etched_authentication::Credentials;
 use etched_member::cluster::leader;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tonic::Status;
@@ -20,6 +21,7 @@ use super::reply::{mismatch, reply};
 use super::whole_answer::{self, Reserved};
 use crate::state::Api;
 use etched_net::grpc::Framed;
+use etched_net::origin::Origin;
 
 /// A longer list of leases is sorted and encoded on the read pool. So is a list whose keys have to be checked.
 const INLINE_LEASES_MAX: usize = 1000;
@@ -27,79 +29,80 @@ const INLINE_LEASES_MAX: usize = 1000;
 const LISTED_BYTES: usize = 16;
 
 pub(super) async fn grant(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     mut request: pb::LeaseGrantRequest,
     mut body: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    shared.admit(quota::LEASE_COST)?;
-    shared.require_current(&credentials, Action::SignedIn).await?;
+    api.member.admit(quota::LEASE_COST)?;
+    api.member.require_current(&credentials, Action::SignedIn).await?;
     if request.id == etched_lease::NO_LEASE {
-        request.id = free_id(&shared);
+        request.id = free_id(&api.member);
         body = request.encode_to_vec().into();
     }
-    let outcome = shared.writes.propose(&credentials, Field::LeaseGrant, &body, 0).await?;
-    let Answer::LeaseGranted { id, ttl } = shared.answer(outcome.result)? else {
-        return mismatch();
-    };
-    let header = Some(shared.header(outcome.revision));
+    let outcome = api.writes.propose(origin, &credentials, Field::LeaseGrant, &body, 0).await?;
+    let Answer::LeaseGranted { id, ttl } = outcome.result? else { return Err(mismatch()) };
+    let header = Some(api.member.header(outcome.revision));
     reply(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
 
 /// An id that no lease has. A client may have chosen the next one for its own lease.
-fn free_id(shared: &Api) -> i64 {
+fn free_id(member: &MemberState) -> i64 {
     loop {
-        let id = shared.next_lease_id();
-        if !shared.lessor().exists(id) {
+        let id = member.raft.next_lease_id();
+        if !member.lessor().exists(id) {
             return id;
         }
     }
 }
 
 pub(super) async fn revoke(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     request: pb::LeaseRevokeRequest,
     body: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    shared.require_current(&credentials, Action::SignedIn).await?;
-    let _turn = shared.admit_revocation(request.id).await?;
-    let work = shared.lessor().key_count(request.id) * DELETE_COST;
-    let outcome = shared.writes.propose(&credentials, Field::LeaseRevoke, &body, work).await?;
-    shared.answer(outcome.result)?;
-    reply(&pb::LeaseRevokeResponse { header: Some(shared.header(outcome.revision)) })
+    api.member.require_current(&credentials, Action::SignedIn).await?;
+    let _turn = api.member.admit_revocation(request.id).await?;
+    let work = api.member.lessor().key_count(request.id) * DELETE_COST;
+    let outcome = api.writes.propose(origin, &credentials, Field::LeaseRevoke, &body, work).await?;
+    outcome.result?;
+    reply(&pb::LeaseRevokeResponse { header: Some(api.member.header(outcome.revision)) })
 }
 
 pub(super) async fn time_to_live(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     request: pb::LeaseTimeToLiveRequest,
-    _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
+    api.member.require(&credentials, Action::SignedIn)?;
     if request.keys {
-        shared.require(&credentials, Action::ReadLease(request.id))?;
+        api.member.require(&credentials, Action::ReadLease(request.id))?;
     }
-    let (pool, bytes) = (&shared.memory.write_answers, keys_bytes(&shared, &request));
-    let reserved = Reserved::of(&shared, pool, bytes).await;
-    let here = match shared.is_leader() {
-        true => time_here(&shared, &request).await,
+    let (pool, bytes) = (&api.memory.write_answers, keys_bytes(&api.member, &request));
+    let reserved = Reserved::of(&api, origin.caller, pool, bytes).await;
+    let here = match api.member.is_leader() {
+        true => time_here(&api.member, &request).await,
         false => Err(Error::LeaderChanged),
     };
     let found = match here {
         Err(Error::LeaderChanged) => {
-            Box::pin(time_at_leader(&shared, &request, &credentials)).await?
+            Box::pin(time_at_leader(&api.member, &request, &credentials)).await?
         }
         found => found?,
     };
     let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let mut response = found.unwrap_or_else(none);
-    response.header = Some(shared.header(shared.reader.current_revision()));
+    response.header = Some(api.member.header(api.member.reader.current_revision()));
     // The lease may have got more keys since the first check, and the caller may have lost rights.
-    let (caller, keys) = (shared.caller(&credentials)?, ResponseKeys(&response.keys));
+    let (caller, keys) = (api.member.caller(&credentials)?, ResponseKeys(&response.keys));
     for asked in [Action::SignedIn, Action::ReadLease(request.id)] {
-        shared.auth.authorize(&caller, asked, &keys)?;
+        api.member.auth.authorize(&caller, asked, &keys)?;
     }
-    whole_answer::send(shared, reserved, response).await
+    whole_answer::send(api, origin, reserved, response).await
 }
 
 /// The keys of a lease as a response names them.
@@ -117,36 +120,36 @@ impl LeaseKeys for ResponseKeys<'_> {
 
 /// Asks the leader, which checks no permission. So this member then catches up with the users that the leader had.
 async fn time_at_leader(
-    shared: &Api,
+    member: &MemberState,
     request: &pb::LeaseTimeToLiveRequest,
     credentials: &Credentials,
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
-    let found = leader::time_to_live(shared, request.id, request.keys).await?;
+    let found = leader::time_to_live(member, request.id, request.keys).await?;
     if found.as_ref().is_some_and(|lease| !lease.keys.is_empty())
-        || shared.may_be_signed_out(credentials)
+        || member.may_be_signed_out(credentials)
     {
-        shared.wait_for_linearizable_read().await?;
+        member.wait_for_linearizable_read().await?;
     }
     Ok(found)
 }
 
 /// About the bytes of the keys in the answer.
-fn keys_bytes(shared: &Api, request: &pb::LeaseTimeToLiveRequest) -> usize {
+fn keys_bytes(member: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> usize {
     if !request.keys {
         return 0;
     }
-    let lessor = shared.lessor();
+    let lessor = member.lessor();
     let mean = lessor.attached_bytes().checked_div(lessor.attached_count()).unwrap_or_default();
     lessor.key_count(request.id) * (mean + KEY_BYTES)
 }
 
 /// The lease as the lessor of this leader has it. None if there is no such lease.
 async fn time_here(
-    shared: &Api,
+    member: &MemberState,
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
-    shared.wait_for_linearizable_read().await?;
-    let found = shared.lessor().time_to_live(request.id, shared.now(), request.keys);
+    member.wait_for_linearizable_read().await?;
+    let found = member.lessor().time_to_live(request.id, member.now(), request.keys);
     let Some(lease) = found else { return Ok(None) };
     Ok(Some(pb::LeaseTimeToLiveResponse {
         header: None,
@@ -159,30 +162,30 @@ async fn time_here(
 }
 
 pub(super) async fn leases(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     _: pb::LeaseLeasesRequest,
-    _: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    shared.catch_up_if_quorum().await?;
-    let count = shared.lessor().lease_count();
-    let reserved = Reserved::of(&shared, &shared.memory.reads, count * LISTED_BYTES).await;
-    let listing = shared.lessor().listing();
-    let header = Some(shared.header(shared.reader.current_revision()));
-    let check = match shared.auth.is_enabled() {
-        true => Checking::begin(&shared, &credentials)?,
+    api.member.catch_up_if_quorum().await?;
+    let count = api.member.lessor().lease_count();
+    let reserved = Reserved::of(&api, origin.caller, &api.memory.reads, count * LISTED_BYTES).await;
+    let listing = api.member.lessor().listing();
+    let header = Some(api.member.header(api.member.reader.current_revision()));
+    let check = match api.member.auth.is_enabled() {
+        true => Checking::begin(&api.member, &credentials)?,
         false => None,
     };
     let is_short = check.is_none() && listing.count() <= INLINE_LEASES_MAX;
-    let checking = Arc::clone(&shared);
+    let checking = Arc::clone(&api);
     let answer = move || {
         let ids = listing.ids();
-        check.map_or(Ok(()), |check| check.every(&checking, &ids))?;
+        check.map_or(Ok(()), |check| check.every(&checking.member, &ids))?;
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         Ok(pb::LeaseLeasesResponse { header, leases })
     };
-    let answer = if is_short { answer() } else { on_read_pool(answer).await }?;
-    whole_answer::send(shared, reserved, answer).await
+    let answer = if is_short { answer() } else { on_read_pool(origin.caller, answer).await }?;
+    whole_answer::send(api, origin, reserved, answer).await
 }
 
 /// Checks the permission to list leases. A user other than root must be able to read all keys of each lease. There may
@@ -195,18 +198,18 @@ struct Checking {
 
 impl Checking {
     /// None if there is nothing to check.
-    fn begin(shared: &Api, credentials: &Credentials) -> Result<Option<Self>, Error> {
-        let revision = shared.require_of_store(credentials, Action::SignedIn)?;
-        if shared.require(credentials, Action::Admin).is_ok() {
+    fn begin(member: &MemberState, credentials: &Credentials) -> Result<Option<Self>, Error> {
+        let revision = member.require_of_store(credentials, Action::SignedIn)?;
+        if member.require(credentials, Action::Admin).is_ok() {
             return Ok(None);
         }
-        Ok(Some(Self { caller: shared.caller(credentials)?, revision }))
+        Ok(Some(Self { caller: member.caller(credentials)?, revision }))
     }
 
-    fn every(&self, shared: &Api, leases: &[i64]) -> Result<(), Error> {
+    fn every(&self, member: &MemberState, leases: &[i64]) -> Result<(), Error> {
         for lease in leases {
-            shared.auth.authorize(&self.caller, Action::ReadLease(*lease), &**shared)?;
+            member.auth.authorize(&self.caller, Action::ReadLease(*lease), member)?;
         }
-        shared.still_allowed(self.revision)
+        member.still_allowed(self.revision)
     }
 }

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`.
+//! `etcdserverpb.Maintenance`, except for Snapshot.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,173 +12,177 @@ use etched_authentication::Credentials;
 use etched_member::cluster::downgrade;
 use etched_member::peers;
 use etched_member::repair::corruption::hash_in_turn;
+use etched_member::state::member::MemberState;
 use etched_member::store::flush::defragment;
+use etched_net::origin::Origin;
 use etched_proto::etcdserverpb as pb;
-use tonic::Status;
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
 
 use super::blocking::on_read_pool;
-use super::reply::{mismatch, reply};
-use crate::state::Api;
-use etched_net::grpc::Framed;
+use super::reply::{Reply, mismatch, read_error};
+use crate::services::maintenance_server::Maintenance;
 
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 
-pub(super) async fn alarm(
-    shared: Arc<Api>,
-    request: pb::AlarmRequest,
-    body: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let asked = match request.action() {
-        AlarmAction::Get if request.action == AlarmAction::Get as i32 => Action::SignedIn,
-        _ => Action::Admin,
-    };
-    shared.require_current(&credentials, asked).await?;
-    // etcd proposes an unknown action and then crashes while it applies it.
-    AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
-    let outcome = shared.propose(&credentials, Field::Alarm, &body).await?;
-    let Answer::Alarms(alarms) = shared.answer(outcome.result)? else {
-        return mismatch();
-    };
-    reply(&pb::AlarmResponse { header: Some(shared.header(outcome.revision)), alarms })
+/// The service for one call.
+pub(super) struct MaintenanceService {
+    pub(super) member: Arc<MemberState>,
+    pub(super) hashes: Arc<Semaphore>,
+    pub(super) origin: Origin,
+    pub(super) credentials: Credentials,
+    /// The request as the client encoded it, for the log.
+    pub(super) body: Bytes,
 }
 
-pub(super) async fn status(
-    shared: Arc<Api>,
-    _: pb::StatusRequest,
-    _: Bytes,
-    _: Credentials,
-) -> Result<Framed, Status> {
-    let (db_size, db_size_in_use) = shared.sizes();
-    let (status, cluster) = (shared.log_position(), shared.cluster().clone());
-    let mut errors = Vec::new();
-    if shared.leader() == 0 {
-        errors.push(Error::NoLeader.status().1.to_owned());
+impl MaintenanceService {
+    /// Checks the caller of a method that also works without a quorum.
+    async fn require_root(&self) -> Result<(), Error> {
+        self.member.catch_up_if_quorum().await?;
+        self.member.require(&self.credentials, Action::Admin).map(drop)
     }
-    for (member_id, kind) in &cluster.alarms {
-        let kind = pb::AlarmType::try_from(*kind).map_or("UNKNOWN", |kind| kind.as_str_name());
-        errors.push(format!("memberID:{member_id} alarm:{kind}"));
+}
+
+#[tonic::async_trait]
+impl Maintenance for MaintenanceService {
+    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
+        let request = request.into_inner();
+        let asked = match request.action() {
+            AlarmAction::Get if request.action == AlarmAction::Get as i32 => Action::SignedIn,
+            _ => Action::Admin,
+        };
+        self.member.require_current(&self.credentials, asked).await?;
+        // etcd proposes an unknown action and then crashes while it applies it.
+        AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
+        let outcome = self.member.propose(&self.credentials, Field::Alarm, &self.body).await?;
+        let Answer::Alarms(alarms) = outcome.result? else { return Err(mismatch()) };
+        Ok(pb::AlarmResponse { header: Some(self.member.header(outcome.revision)), alarms }.into())
     }
-    reply(&pb::StatusResponse {
-        header: Some(shared.header(shared.reader.current_revision())),
-        version: etched_cluster::version::ETCD_VERSION.to_owned(),
-        db_size: db_size as i64,
-        leader: shared.leader(),
-        raft_index: status.commit,
-        raft_term: status.term,
-        raft_applied_index: status.applied,
-        errors,
-        db_size_in_use: db_size_in_use as i64,
-        is_learner: shared.is_learner(),
-        storage_version: shared.storage_version(),
-        db_size_quota: shared.config.quota_bytes.map_or(-1, |quota| quota as i64),
-        downgrade_info: Some(pb::DowngradeInfo {
-            enabled: cluster.downgrade.is_some(),
-            target_version: cluster.downgrade.unwrap_or_default(),
-        }),
-    })
-}
 
-pub(super) async fn defragment(
-    shared: Arc<Api>,
-    _: pb::DefragmentRequest,
-    _: Bytes,
-    _: Credentials,
-) -> Result<Framed, Status> {
-    defragment::run(Arc::clone(shared.member())).await.map_err(|error| match error {
-        defragment::Error::Stopped => Error::Stopped.into(),
-        error => Status::unknown(error.to_string()),
-    })?;
-    reply(&pb::DefragmentResponse::default())
-}
-
-pub(super) async fn hash(
-    shared: Arc<Api>,
-    _: pb::HashRequest,
-    _: Bytes,
-    _: Credentials,
-) -> Result<Framed, Status> {
-    // This waits here, and not on a thread of the read pool, because it may take long.
-    super::commit::commit(&shared).await?;
-    let work = move || {
-        let started = Instant::now();
-        let revision = shared.reader.current_revision();
-        let hash = etched_datadir::hash::whole_store(&shared.store_view());
-        let hash = hash.map_err(|error| Status::unknown(error.to_string()))?;
-        shared.metrics.hash.observe(started.elapsed().as_secs_f64());
-        reply(&pb::HashResponse { header: Some(shared.header(revision)), hash })
-    };
-    on_read_pool(work).await
-}
-
-pub(super) async fn hash_kv(
-    shared: Arc<Api>,
-    request: pb::HashKvRequest,
-    _: Bytes,
-    _: Credentials,
-) -> Result<Framed, Status> {
-    let hashed = hash_in_turn(shared.member(), &shared.hashes, request.revision).await;
-    let (hash, revision) = hashed.ok_or(Error::Stopped)?.map_err(|error| shared.failed(&error))?;
-    reply(&pb::HashKvResponse {
-        header: Some(shared.header(revision)),
-        hash: hash.hash,
-        compact_revision: hash.compact_revision,
-        hash_revision: hash.revision,
-    })
-}
-
-pub(super) async fn move_leader(
-    shared: Arc<Api>,
-    request: pb::MoveLeaderRequest,
-    _: Bytes,
-    _: Credentials,
-) -> Result<Framed, Status> {
-    if !shared.is_leader() {
-        return Err(Error::NotLeader.into());
-    }
-    let target = shared.cluster().members.get(&request.target_id).cloned();
-    if target.is_none_or(|target| target.is_learner) {
-        return Err(Error::BadLeaderTransferee.into());
-    }
-    let wait = shared.config.request_timeout();
-    if request.target_id != shared.member_id
-        && !peers::transfer_leadership(&shared, request.target_id, wait).await
-    {
-        return Err(Error::TimeoutLeaderTransfer.into());
-    }
-    reply(&pb::MoveLeaderResponse::default())
-}
-
-pub(super) async fn downgrade(
-    shared: Arc<Api>,
-    request: pb::DowngradeRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    shared.wait_for_linearizable_read().await?;
-    shared.require(&credentials, Action::Admin)?;
-    let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
-    let version = match action {
-        DowngradeAction::Validate => downgrade::validate(&shared, &request.version).await?.short(),
-        DowngradeAction::Enable => {
-            if let Err(error) = downgrade::enable(&shared, &credentials, &request.version).await {
-                tracing::warn!(error = error.status().1, "reject downgrade request");
-                return Err(error.into());
-            }
-            downgrade::short_cluster_version(&shared)
+    async fn status(&self, _: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
+        self.member.require(&self.credentials, Action::SignedIn)?;
+        let (db_size, db_size_in_use) = self.member.store.sizes();
+        let (status, cluster) = (self.member.raft.log_position(), self.member.cluster().clone());
+        let mut errors = Vec::new();
+        if self.member.leader() == 0 {
+            errors.push(Error::NoLeader.status().1.to_owned());
         }
-        DowngradeAction::Cancel => {
-            // As in etcd, it is no error to cancel a downgrade that does not exist.
-            if let Err(error) = downgrade::cancel(&shared, &credentials).await {
-                tracing::warn!(error = error.status().1, "failed to cancel downgrade");
-                if error != Error::NoInflightDowngrade {
+        for (member_id, kind) in &cluster.alarms {
+            let kind = pb::AlarmType::try_from(*kind).map_or("UNKNOWN", |kind| kind.as_str_name());
+            errors.push(format!("memberID:{member_id} alarm:{kind}"));
+        }
+        Ok(Response::new(pb::StatusResponse {
+            header: Some(self.member.header(self.member.reader.current_revision())),
+            version: etched_cluster::version::ETCD_VERSION.to_owned(),
+            db_size: db_size as i64,
+            leader: self.member.leader(),
+            raft_index: status.commit,
+            raft_term: status.term,
+            raft_applied_index: status.applied,
+            errors,
+            db_size_in_use: db_size_in_use as i64,
+            is_learner: self.member.raft.is_learner(),
+            storage_version: self.member.storage_version(),
+            db_size_quota: self.member.config.quota_bytes.map_or(-1, |quota| quota as i64),
+            downgrade_info: Some(pb::DowngradeInfo {
+                enabled: cluster.downgrade.is_some(),
+                target_version: cluster.downgrade.unwrap_or_default(),
+            }),
+        }))
+    }
+
+    async fn defragment(&self, _: Request<pb::DefragmentRequest>) -> Reply<pb::DefragmentResponse> {
+        self.require_root().await?;
+        defragment::run(Arc::clone(&self.member)).await.map_err(|error| match error {
+            defragment::Error::Stopped => Error::Stopped.into(),
+            error => Status::unknown(error.to_string()),
+        })?;
+        Ok(pb::DefragmentResponse::default().into())
+    }
+
+    async fn hash(&self, _: Request<pb::HashRequest>) -> Reply<pb::HashResponse> {
+        self.require_root().await?;
+        // This waits here, and not on a thread of the read pool, because it may take long.
+        super::commit::commit(&self.member).await?;
+        let member = Arc::clone(&self.member);
+        let work = move || {
+            let started = Instant::now();
+            let revision = member.reader.current_revision();
+            let hash = etched_datadir::hash::whole_store(&member.store.view());
+            let hash = hash.map_err(|error| Status::unknown(error.to_string()))?;
+            member.metrics.hash.observe(started.elapsed().as_secs_f64());
+            Ok(pb::HashResponse { header: Some(member.header(revision)), hash }.into())
+        };
+        on_read_pool(self.origin.caller, work).await
+    }
+
+    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Reply<pb::HashKvResponse> {
+        self.require_root().await?;
+        let hashed = hash_in_turn(&self.member, &self.hashes, request.get_ref().revision).await;
+        let (hash, revision) = hashed.ok_or(Error::Stopped)?.map_err(read_error)?;
+        Ok(Response::new(pb::HashKvResponse {
+            header: Some(self.member.header(revision)),
+            hash: hash.hash,
+            compact_revision: hash.compact_revision,
+            hash_revision: hash.revision,
+        }))
+    }
+
+    async fn move_leader(
+        &self,
+        request: Request<pb::MoveLeaderRequest>,
+    ) -> Reply<pb::MoveLeaderResponse> {
+        let request = request.into_inner();
+        self.require_root().await?;
+        if !self.member.is_leader() {
+            return Err(Error::NotLeader.into());
+        }
+        let target = self.member.cluster().members.get(&request.target_id).cloned();
+        if target.is_none_or(|target| target.is_learner) {
+            return Err(Error::BadLeaderTransferee.into());
+        }
+        let wait = self.member.config.request_timeout();
+        if request.target_id != self.member.member_id
+            && !peers::transfer_leadership(&self.member, request.target_id, wait).await
+        {
+            return Err(Error::TimeoutLeaderTransfer.into());
+        }
+        Ok(pb::MoveLeaderResponse::default().into())
+    }
+
+    async fn downgrade(
+        &self,
+        request: Request<pb::DowngradeRequest>,
+    ) -> Reply<pb::DowngradeResponse> {
+        let request = request.into_inner();
+        let Self { member, credentials, .. } = self;
+        member.wait_for_linearizable_read().await?;
+        member.require(credentials, Action::Admin)?;
+        let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
+        let version = match action {
+            DowngradeAction::Validate => {
+                downgrade::validate(member, &request.version).await?.short()
+            }
+            DowngradeAction::Enable => {
+                if let Err(error) = downgrade::enable(member, credentials, &request.version).await {
+                    tracing::warn!(error = error.status().1, "reject downgrade request");
                     return Err(error.into());
                 }
+                downgrade::short_cluster_version(member)
             }
-            downgrade::short_cluster_version(&shared)
-        }
-    };
-    let header = Some(shared.header(shared.reader.current_revision()));
-    reply(&pb::DowngradeResponse { header, version })
+            DowngradeAction::Cancel => {
+                // As in etcd, it is no error to cancel a downgrade that does not exist.
+                if let Err(error) = downgrade::cancel(member, credentials).await {
+                    tracing::warn!(error = error.status().1, "failed to cancel downgrade");
+                    if error != Error::NoInflightDowngrade {
+                        return Err(error.into());
+                    }
+                }
+                downgrade::short_cluster_version(member)
+            }
+        };
+        let header = Some(member.header(member.reader.current_revision()));
+        Ok(pb::DowngradeResponse { header, version }.into())
+    }
 }

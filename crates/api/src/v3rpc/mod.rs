@@ -1,4 +1,7 @@
 //! The gRPC services, one file each, and the dispatch of requests to them.
+//!
+//! KV, Watch, Lease, Snapshot and Health are functions that get a `Call`. The other services implement tonic's generated
+//! traits, and `tonic_adapter` passes their calls on.
 
 mod answer_stream;
 mod auth;
@@ -23,6 +26,7 @@ mod reply;
 mod slow;
 pub(crate) mod slow_reads;
 mod snapshot;
+mod tonic_adapter;
 mod traced;
 mod watch;
 mod watch_chunks;
@@ -35,6 +39,8 @@ use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
 use etched_authentication::{Credentials, HasCredentials, NoCredentials};
+use etched_member::state::member::MemberState;
+use etched_proto::v3electionpb::LeaderRequest;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Request, Response};
@@ -43,38 +49,40 @@ use tonic::Status;
 
 use crate::state::Api;
 use etched_net::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
+use etched_net::origin::Origin;
 
 pub use blocking::READ_THREADS;
 use call::Call;
 pub use call::redirect::Redirects;
 use call::redirect::{self, Client};
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
-use concurrency::{election, lock};
 use ending::Ending;
 
 /// Answers one gRPC request. The headers are read before the future is made, so that the future has only the body.
-/// `common_name` is the one of the client's certificate, if clients must have certificates.
+/// `common_name` is the one of the client's certificate, if clients must have certificates. `waits_since` is set
+/// if the request has waited in the JSON gateway.
 pub fn serve(
     shared: Arc<Api>,
     connection: ConnectionRef,
     common_name: Option<&str>,
     needs_host: bool,
+    waits_since: Option<Deadline>,
     request: Request<GrpcRequestBody>,
 ) -> ResponseFuture {
     let head = GrpcHeaders::new(&request);
     if let Some(refused) = head.refusal(needs_host) {
         return at_once(refused);
     }
-    let method = match Method::at(full_path(&request)) {
+    // As in etcd, a query is a part of the name of the method.
+    let method = match Method::at(request.uri().path_and_query().map_or("", PathAndQuery::as_str)) {
         Ok(method) => method,
         Err(status) => return at_once(grpc::error(&status)),
     };
-    let traced = shared
-        .tracer()
-        .and_then(|tracer| tracer.begin(method.path(), request.headers(), connection.local));
+    let tracer = shared.member.tracer.as_ref();
+    let traced = tracer.and_then(|it| it.begin(method.path(), request.headers(), connection.local));
     shared.methods.started(method);
     connection.requests.add();
-    let begun = begin(&shared, method, &head);
+    let begun = begin(&shared.member, method, &head);
     let credentials = || Credentials::new(head.token(), common_name, head.through_gateway);
     let sender = || (credentials(), connection.remote);
     let ending = Ending::new(&shared, method, head.wants_leader, &connection.requests, sender);
@@ -82,10 +90,11 @@ pub fn serve(
     let (client, wants_leader) = (Client::new(&head, method, request.headers()), head.wants_leader);
     let answer = move || match begun {
         Ok((encoding, deadline)) => {
-            let caller = connection.origins.connection();
+            let compresses = encoding == Encoding::Gzip;
+            let origin = Origin { compresses, waits_since, ..connection.origins.anonymous() };
             let call =
-                Call { shared, connection, caller, method, encoding, deadline, ending, client };
-            let member = call.shared.member();
+                Call { shared, connection, origin, method, encoding, deadline, ending, client };
+            let member = &call.shared.member;
             // etcd has no clients before it is published, and Go's client gives a watch up after "no leader".
             let lacks_leader = wants_leader
                 && member.leader() == 0
@@ -111,7 +120,7 @@ fn dispatch_with_leader(
     credentials: Credentials,
 ) -> ResponseFuture {
     Box::pin(async move {
-        match call.shared.has_leader_soon().await {
+        match call.shared.member.has_leader_soon().await {
             true => dispatch_for(call, request, credentials).await,
             false => call.finish(Err(Error::NoLeader.into())),
         }
@@ -126,9 +135,9 @@ fn dispatch_for(
 ) -> ResponseFuture {
     if credentials.is_empty() {
         dispatch(call, request, NoCredentials)
-    } else if call.shared.is_ahead(&credentials) {
+    } else if call.shared.member.is_ahead(&credentials) {
         Box::pin(async move {
-            call.shared.catch_up_with(&credentials).await;
+            call.shared.member.catch_up_with(&credentials).await;
             dispatch(call.of(&credentials), request, credentials).await
         })
     } else {
@@ -152,18 +161,13 @@ fn at_once(response: Response<Body>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
-/// The requested method. As in etcd, a query is a part of its name.
-fn full_path(request: &Request<GrpcRequestBody>) -> &str {
-    request.uri().path_and_query().map_or("", PathAndQuery::as_str)
-}
-
 /// Makes the checks that every call must pass before its message is read.
 fn begin(
-    shared: &Api,
+    shared: &MemberState,
     method: Method,
     head: &GrpcHeaders<'_>,
 ) -> Result<(Encoding, Option<Deadline>), Status> {
-    if shared.is_learner() && !method.is_for_learners() {
+    if shared.raft.is_learner() && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner.into());
     }
     let timeout = head.timeout_of_call();
@@ -182,96 +186,48 @@ fn begin(
     Ok((encoding, deadline.map(Deadline::from_std)))
 }
 
+/// A unary handler gets the origin `o`, the message `m` and its bytes `b`.
 fn dispatch<W>(call: Call, request: Request<GrpcRequestBody>, credentials: W) -> ResponseFuture
 where
     W: HasCredentials + Into<Credentials> + 'static,
 {
     match call.method {
-        Method::Range => call.unary(request, |shared, m, _| kv::range(shared, m, credentials)),
-        Method::RangeStream => {
-            Box::pin(range_stream::range_stream(call, request, credentials.into()))
-        }
-        Method::Put => {
-            call.unary(request, |shared, m, body| kv::put(shared, &m, body, credentials))
-        }
+        Method::Range => call.unary(request, |api, o, m, _| kv::range(api, o, m, credentials)),
+        Method::Put => call.unary(request, |api, o, m, b| kv::put(api, o, &m, b, credentials)),
         Method::DeleteRange => {
-            call.unary(request, |shared, m, body| kv::delete_range(shared, m, body, credentials))
+            call.unary(request, |api, o, m, b| kv::delete_range(api, o, m, b, credentials))
         }
-        Method::Txn => call.unary_bytes(request, |shared, body| kv::txn(shared, body, credentials)),
-        Method::Watch => {
-            redirect::stream(call, |call| watch::watch(call, request, credentials.into()))
-        }
-        Method::LeaseKeepAlive => {
-            redirect::stream(call, |call| renewals::keep_alive(call, request, credentials.into()))
-        }
+        Method::Txn => call.unary_bytes(request, |api, o, b| kv::txn(api, o, b, credentials)),
         _ => dispatch_rare(call, request, credentials.into()),
     }
 }
 
-/// Dispatches the rare methods. For these, a larger future does not matter.
+/// Dispatches streams and rare methods. For these, a larger future does not matter.
 fn dispatch_rare(
     call: Call,
     request: Request<GrpcRequestBody>,
-    credentials: Credentials,
+    user: Credentials,
 ) -> ResponseFuture {
     match call.method {
-        Method::Compact => call.for_all(request, credentials, kv::compact),
-        Method::LeaseGrant => call.for_all(request, credentials, lease::grant),
-        Method::LeaseRevoke => call.for_all(request, credentials, lease::revoke),
-        Method::LeaseTimeToLive => call.for_user(request, credentials, lease::time_to_live),
-        Method::LeaseLeases => call.for_all(request, credentials, lease::leases),
-        Method::MemberList => call.for_user(request, credentials, cluster::member_list),
-        Method::Alarm => call.for_all(request, credentials, maintenance::alarm),
-        Method::Status => call.for_user(request, credentials, maintenance::status),
-        Method::Defragment => call.for_root(request, credentials, maintenance::defragment),
-        Method::Hash => call.for_root(request, credentials, maintenance::hash),
-        Method::HashKv => call.for_root(request, credentials, maintenance::hash_kv),
-        Method::MoveLeader => call.for_root(request, credentials, maintenance::move_leader),
-        Method::Lock => call.for_all(request, credentials, lock::lock),
-        Method::Unlock => call.for_all(request, credentials, lock::unlock),
-        Method::Campaign => call.for_all(request, credentials, election::campaign),
-        Method::Proclaim => call.for_all(request, credentials, election::proclaim),
-        Method::Leader => call.for_all(request, credentials, election::leader),
-        Method::Observe => Box::pin(election::observe(call, request, credentials)),
-        Method::Resign => call.for_all(request, credentials, election::resign),
-        Method::AuthEnable => call.for_all(request, credentials, auth::enable),
-        Method::AuthDisable => call.for_all(request, credentials, auth::disable),
-        Method::AuthStatus => call.for_all(request, credentials, auth::status),
-        Method::Authenticate => call.for_all(request, credentials, auth::authenticate),
-        Method::UserAdd => call.for_all(request, credentials, auth::user_add),
-        Method::UserGet => call.for_all(request, credentials, auth::user_get),
-        Method::UserList => call.for_all(request, credentials, auth::user_list),
-        Method::UserDelete => call.for_all(request, credentials, auth::user_delete),
-        Method::UserChangePassword => {
-            call.for_all(request, credentials, auth::user_change_password)
+        Method::RangeStream => Box::pin(range_stream::range_stream(call, request, user)),
+        Method::Compact => call.unary(request, |api, _, m, _| kv::compact(api, m, user)),
+        Method::Watch => redirect::stream(call, |call| watch::watch(call, request, user)),
+        Method::LeaseGrant => call.unary(request, |api, o, m, b| lease::grant(api, o, m, b, user)),
+        Method::LeaseRevoke => {
+            call.unary(request, |api, o, m, b| lease::revoke(api, o, m, b, user))
         }
-        Method::UserGrantRole => call.for_all(request, credentials, auth::user_grant_role),
-        Method::UserRevokeRole => call.for_all(request, credentials, auth::user_revoke_role),
-        Method::RoleAdd => call.for_all(request, credentials, auth::role_add),
-        Method::RoleGet => call.for_all(request, credentials, auth::role_get),
-        Method::RoleList => call.for_all(request, credentials, auth::role_list),
-        Method::RoleDelete => call.for_all(request, credentials, auth::role_delete),
-        Method::RoleGrantPermission => {
-            call.for_all(request, credentials, auth::role_grant_permission)
+        Method::LeaseKeepAlive => {
+            redirect::stream(call, |call| renewals::keep_alive(call, request, user))
         }
-        Method::RoleRevokePermission => {
-            call.for_all(request, credentials, auth::role_revoke_permission)
+        Method::LeaseTimeToLive => {
+            call.unary(request, |api, o, m, _| lease::time_to_live(api, o, m, user))
         }
-        Method::HealthCheck => call.unary(request, health::check),
-        Method::HealthList => call.unary(request, health::list),
+        Method::LeaseLeases => call.unary(request, |api, o, m, _| lease::leases(api, o, m, user)),
+        Method::Snapshot => Box::pin(snapshot::snapshot(call, request, user)),
+        Method::HealthCheck => call.unary(request, |api, _, m, _| health::check(api, m)),
+        Method::HealthList => call.unary(request, |api, _, m, _| health::list(api, m)),
         Method::HealthWatch => Box::pin(health::watch(call, request)),
-        Method::MemberAdd => call.for_all(request, credentials, cluster::member_add),
-        Method::MemberRemove => call.for_all(request, credentials, cluster::member_remove),
-        Method::MemberUpdate => call.for_all(request, credentials, cluster::member_update),
-        Method::MemberPromote => call.for_all(request, credentials, cluster::member_promote),
-        Method::Snapshot => Box::pin(snapshot::snapshot(call, request, credentials)),
-        Method::Downgrade => call.for_all(request, credentials, maintenance::downgrade),
-        Method::Range
-        | Method::RangeStream
-        | Method::Put
-        | Method::DeleteRange
-        | Method::Txn
-        | Method::Watch
-        | Method::LeaseKeepAlive => dispatch(call, request, credentials),
+        Method::Observe => Box::pin(tonic_adapter::stream::<LeaderRequest>(call, request, user)),
+        _ => tonic_adapter::unary(call, request, user),
     }
 }

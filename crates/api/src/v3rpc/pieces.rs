@@ -15,7 +15,6 @@ use tonic::Status;
 
 use crate::state::memory::{Memory, SMALL_BYTES, Share, TICK};
 use etched_net::grpc::{ChunkSource, Framed};
-use etched_net::origin::Origin;
 
 const PIECE_BYTES_MAX: usize = 256 << 10;
 /// One piece of each answer together have this part of the memory for reads.
@@ -96,15 +95,14 @@ impl Sender {
     }
 }
 
-/// Runs `sending` as a part of this call, until the client leaves. Its error comes after its pieces.
+/// Runs `sending` in a task of its own, until the client leaves. Its error comes after its pieces.
 pub(super) fn spawn<F>(memory: &Memory, sending: impl FnOnce(Sender) -> F) -> Receiver
 where
     F: Future<Output = Result<(), Status>> + 'static,
 {
     let (to, pieces) = mpsc::channel(1);
     let (senders, pool_bytes) = (Arc::downgrade(&memory.senders), memory.reads.bytes);
-    let sending =
-        Origin::current().scope(sending(Sender { pieces: to.clone(), senders, pool_bytes }));
+    let sending = sending(Sender { pieces: to.clone(), senders, pool_bytes });
     tokio::task::spawn_local(async move {
         tokio::select! {
             sent = sending => if let Err(status) = sent {
@@ -169,6 +167,9 @@ mod tests {
 
     use super::*;
     use crate::state::memory::{HOLD, MemoryPool};
+    use crate::turns::CallerId;
+
+    const CALLER: CallerId = CallerId::Connection(1);
 
     fn run(test: impl Future<Output = ()>) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -189,10 +190,11 @@ mod tests {
         run(async {
             let (pool, (pieces, from)) = (MemoryPool::new(1), mpsc::channel(1));
             let to = Sender { pieces, senders: Weak::new(), pool_bytes: 0 };
-            let (share, mut data) = (pool.share(1).await, Bytes::from(vec![0; 3 * SMALL_BYTES]));
+            let (share, mut data) =
+                (pool.share(CALLER, 1).await, Bytes::from(vec![0; 3 * SMALL_BYTES]));
             let sending = tokio::time::timeout(2 * HOLD, to.send_held(&mut data, &share));
             assert!(sending.await.is_err(), "nobody waits");
-            let mut other = pin!(pool.share(1));
+            let mut other = pin!(pool.share(CALLER, 1));
             assert!(tokio::time::timeout(TICK, other.as_mut()).await.is_err());
             to.send_held(&mut data, &share).await.expect("a client");
             assert_eq!(data.len(), 2 * SMALL_BYTES);

@@ -24,6 +24,7 @@ use super::call::Call;
 use super::estimate::Estimator;
 use super::kv::{read_whole, status};
 use super::pieces::{self, Receiver, Sender};
+use super::reply::read_error;
 use super::whole_answer::{self, Reserved};
 use crate::state::Api;
 use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
@@ -43,32 +44,30 @@ pub(super) async fn range_stream(
         check::range_stream(&message).map_err(status)?;
         spans::range_stream(&message);
         if !message.serializable {
-            call.shared.wait_for_linearizable_read().await?;
+            call.shared.member.wait_for_linearizable_read().await?;
         }
-        let allowed = call.shared.require(&credentials, Action::Range(&message))?;
-        call.shared.metrics.mvcc_range.inc();
-        let shared = Arc::clone(&call.shared);
+        let allowed = call.shared.member.require(&credentials, Action::Range(&message))?;
+        call.shared.member.metrics.mvcc_range.inc();
+        let (api, origin) = (Arc::clone(&call.shared), call.origin);
         let messages = if message.sort_target == 0 {
-            let stream = shared.reader.range_stream(&message, shared.config.max_request_bytes);
-            let stream = stream.map_err(|error| shared.failed(&error))?;
+            let stream =
+                api.member.reader.range_stream(&message, api.member.config.max_request_bytes);
+            let stream = stream.map_err(read_error)?;
             let first = pb::RangeRequest { limit: FIRST_CHUNK_KEYS, ..message.clone() };
-            let expected = Estimator::quick(&shared.reader).range(&first).answer;
-            pieces::spawn(&call.shared.memory, |to| send_chunks(shared, stream, expected, to))
+            let expected = Estimator::quick(&api.member.reader).range(&first).answer;
+            pieces::spawn(&call.shared.memory, |to| send_chunks(api, origin, stream, expected, to))
         } else {
-            sorted(shared, message).await?
+            sorted(api, origin, message).await?
         };
         // All chunks are read at one revision, so this check is enough.
-        call.shared.still_allowed(allowed)?;
+        call.shared.member.still_allowed(allowed)?;
         Ok(messages)
     };
-    match call.origin().scope(call.in_time(open)).await {
+    match call.in_time(open).await {
         Ok(messages) => {
-            let Call { shared, encoding, deadline, ending, .. } = call;
-            ending.stream(
-                Messages { shared, messages, position: MessagePosition::default() },
-                encoding,
-                deadline,
-            )
+            let Call { shared: api, encoding, deadline, ending, .. } = call;
+            let position = MessagePosition::default();
+            ending.stream(Messages { api, messages, position }, encoding, deadline)
         }
         Err(status) => call.finish(Err(status)),
     }
@@ -76,41 +75,39 @@ pub(super) async fn range_stream(
 
 /// Sends a range in key order. Its first message has about `expected` bytes.
 async fn send_chunks(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     mut stream: RangeStream,
     mut expected: usize,
     to: Sender,
 ) -> Result<(), Status> {
-    let (memory, caller) = (&shared.memory, Origin::caller());
+    let (memory, caller) = (&api.memory, origin.caller);
     // A message that is read again must have the same bytes. The client has `sent` of them.
-    let (header, mut sent) = (shared.header(0), 0);
+    let (header, mut sent) = (api.member.header(0), 0);
     loop {
         to.ready().await?;
-        let reserved = match Reserved::at_once(&shared, expected) {
+        let reserved = match Reserved::at_once(&api, caller, expected) {
             Some(reserved) => reserved,
-            None => Reserved::Pieces(memory.reads.share(expected).await),
+            None => Reserved::Pieces(memory.reads.share(caller, expected).await),
         };
-        let (reading, mut next, compresses) =
-            (Arc::clone(&shared), stream.clone(), Origin::compresses());
+        let (mut next, compresses) = (stream.clone(), origin.compresses);
         let read = move || {
-            let chunk = next.next_chunk(START_BYTES).map_err(|error| reading.failed(&error))?;
+            let chunk = next.next_chunk(START_BYTES).map_err(read_error)?;
             let chunk = chunk.expect("the last chunk is not passed");
             let (bytes, next) = (chunk.kvs.len(), chunk.last.is_none().then_some(next));
             Ok((encoded(around(header, chunk).into(), compresses)?, bytes, next, reserved))
         };
-        let (mut message, bytes, next, reserved) = read_bytes(expected, read).await?;
+        let (mut message, bytes, next, reserved) = read_bytes(caller, expected, read).await?;
         let length = message.len();
         // A chunk has twice the keys of a small one before it.
-        expected = bytes.max((2 * bytes).min(shared.config.max_request_bytes));
+        expected = bytes.max((2 * bytes).min(api.member.config.max_request_bytes));
         if sent == 0 && length <= memory.unsent.room(caller) {
             drop(reserved);
             to.send(memory.count_unsent(caller, message)).await?;
         } else {
             message.advance(sent);
-            let share = reserved.into_share(&shared, length);
-            if let Some((rest, _)) =
-                whole_answer::send_or_spill(&shared, &to, share, message).await?
-            {
+            let share = reserved.into_share(&api, caller, length);
+            if let Some((rest, _)) = whole_answer::send_or_spill(&api, &to, share, message).await? {
                 sent = length - rest.len();
                 continue;
             }
@@ -146,14 +143,18 @@ fn around(
 }
 
 /// Answers a range that is not in key order. The whole answer is made at once and then sent in parts.
-async fn sorted(shared: Arc<Api>, request: pb::RangeRequest) -> Result<Receiver, Status> {
-    let (whole, reserved) = read_whole(&shared, request).await?;
-    let share = reserved.into_share(&shared, 2 * whole.wire_len());
-    let (bytes, compresses) = (shared.config.max_request_bytes, Origin::compresses());
+async fn sorted(
+    api: Arc<Api>,
+    origin: Origin,
+    request: pb::RangeRequest,
+) -> Result<Receiver, Status> {
+    let (whole, reserved) = read_whole(&api, origin.caller, request).await?;
+    let share = reserved.into_share(&api, origin.caller, 2 * whole.wire_len());
+    let (bytes, compresses) = (api.member.config.max_request_bytes, origin.compresses);
     let (messages, share) =
-        on_read_pool(move || Ok((split(whole, bytes, compresses)?, share))).await?;
-    let sending = Arc::clone(&shared);
-    Ok(pieces::spawn(&shared.memory, |to| async move {
+        on_read_pool(origin.caller, move || Ok((split(whole, bytes, compresses)?, share))).await?;
+    let sending = Arc::clone(&api);
+    Ok(pieces::spawn(&api.memory, |to| async move {
         whole_answer::send_all(&sending, &to, share, messages).await?;
         to.send(END).await
     }))
@@ -185,7 +186,7 @@ fn split(mut whole: RangeReply, bytes: usize, compresses: bool) -> Result<Bytes,
 const END: Bytes = Bytes::new();
 
 struct Messages {
-    shared: Arc<Api>,
+    api: Arc<Api>,
     messages: Receiver,
     position: MessagePosition,
 }
@@ -199,7 +200,7 @@ impl ChunkSource for Messages {
             Some(Ok(message)) if message.is_empty() => None,
             Some(Ok(message)) => {
                 let begun = self.position.pass(&message);
-                self.shared.sent(Method::RangeStream, begun, message.len());
+                self.api.sent(Method::RangeStream, begun, message.len());
                 Some(Ok(message))
             }
             Some(Err(status)) => Some(Err(status)),

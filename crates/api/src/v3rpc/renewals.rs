@@ -18,6 +18,7 @@ use etched_authentication::Credentials;
 use etched_member::leases::stream::{Renewals, Renewed};
 use etched_member::lifecycle::Phase;
 use etched_member::spans;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
 use tokio::task::coop::unconstrained;
@@ -31,6 +32,7 @@ use super::call::{Call, ConnectionRef, decode_streamed, stopped};
 use super::intake;
 use crate::state::Api;
 use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
+use etched_net::origin::Origin;
 
 /// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
 const BATCH_MAX: usize = 2048;
@@ -43,11 +45,11 @@ pub(super) fn keep_alive(
     credentials: Credentials,
 ) -> Response<Body> {
     let reader = call.reader(request);
-    let Call { shared, connection, encoding, deadline, ending, client, .. } = call;
+    let Call { shared, connection, origin, encoding, deadline, ending, client, .. } = call;
     let (sender, answers) = Answers::new(Arc::clone(&shared), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
         let work = async |answers: &mut answer_stream::Sender| {
-            run(&shared, &credentials, reader, answers, &connection, client).await
+            run(&shared, origin, &credentials, reader, answers, &connection, client).await
         };
         answer_stream::run(work, sender, std::future::pending()).await;
     });
@@ -57,15 +59,16 @@ pub(super) fn keep_alive(
 /// Serves a stream. Its end comes after the answers to all earlier renewals.
 async fn run(
     shared: &Api,
+    origin: Origin,
     credentials: &Credentials,
     mut reader: MessageReader,
     answers: &mut answer_stream::Sender,
     connection: &ConnectionRef,
     client: Client,
 ) -> Result<(), Status> {
-    let mut renewals = Renewals::new(Arc::clone(shared.member()));
+    let mut renewals = Renewals::new(Arc::clone(&shared.member));
     let (mut ids, mut renewed, mut end) = (Vec::new(), Vec::new(), None);
-    let mut must_catch_up = shared.may_have_auth();
+    let mut must_catch_up = shared.member.may_have_auth();
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;
         sleep(STOP_GRACE).await;
@@ -88,17 +91,17 @@ async fn run(
                 if renewals.is_empty() {
                     spans::renewed();
                 }
-                if send(shared, &mut renewed, answers).await.is_err() {
+                if send(&shared.member, &mut renewed, answers).await.is_err() {
                     return Ok(());
                 }
             }
-            Some(error) = give_up(shared, waits_since) => return Err(error.into()),
-            ended = read(shared, &mut reader, &mut ids, most), if most > 0 => {
+            Some(error) = give_up(&shared.member, waits_since) => return Err(error.into()),
+            ended = read(shared, origin, &mut reader, &mut ids, most), if most > 0 => {
                 spans::renew(&ids);
                 if std::mem::take(&mut must_catch_up) {
-                    Box::pin(catch_up(shared, &ids)).await;
+                    Box::pin(catch_up(&shared.member, &ids)).await;
                 }
-                let refused = remove_refused(shared, credentials, &mut ids).await;
+                let refused = remove_refused(&shared.member, credentials, &mut ids).await;
                 end = refused.map(|error| Err(error.into())).or(ended);
                 renewals.add(&ids);
                 if ids.len() == BATCH_MAX {
@@ -113,8 +116,7 @@ async fn run(
 
 /// Ends when a renewal has waited for half an election timeout at a member that lacks a quorum. The client gives its lease up
 /// unless another member renews it soon.
-async fn give_up(shared: &Api, waits_since: Option<Instant>) -> Option<Error> {
-    let member = shared.member();
+async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<Error> {
     let deadline = waits_since? + member.config.election_timeout / 2;
     member.lifecycle.wait_for(Phase::lacks_quorum).await;
     sleep_until(deadline).await;
@@ -125,6 +127,7 @@ async fn give_up(shared: &Api, waits_since: Option<Instant>) -> Option<Error> {
 /// has come. A call that is dropped has taken no request.
 async fn read(
     shared: &Api,
+    origin: Origin,
     reader: &mut MessageReader,
     ids: &mut Vec<i64>,
     most: usize,
@@ -133,7 +136,7 @@ async fn read(
     while ids.len() < most {
         // The size of the batch is the limit here, and not tokio's budget: smaller batches would need more rounds.
         let polled = {
-            let mut next = pin!(unconstrained(intake::next(shared, reader)));
+            let mut next = pin!(unconstrained(intake::next(shared, origin, reader)));
             let waits = ids.is_empty();
             poll_fn(|cx| match next.as_mut().poll(cx) {
                 Poll::Pending if waits => Poll::Pending,
@@ -155,7 +158,7 @@ async fn read(
             }
             Ok(None) => return Some(Ok(())),
             Err(status) => {
-                shared.metrics.stream_failed("receive", "lease-keepalive");
+                shared.member.metrics.stream_failed("receive", "lease-keepalive");
                 return Some(Err(status));
             }
         }
@@ -165,7 +168,7 @@ async fn read(
 
 /// Sends the answers in `renewed`, and empties it.
 async fn send(
-    shared: &Api,
+    shared: &MemberState,
     renewed: &mut Vec<Renewed>,
     answers: &mut answer_stream::Sender,
 ) -> Result<(), Gone> {
@@ -178,7 +181,7 @@ async fn send(
 
 /// Waits for the revocations of rights from before this stream. But no lease may expire because this member lags or its
 /// disk hangs. So this waits for at most a tenth of the time of these leases, and half an election timeout.
-async fn catch_up(shared: &Api, ids: &[i64]) {
+async fn catch_up(shared: &MemberState, ids: &[i64]) {
     let seconds = ids.iter().filter_map(|id| {
         let lease = shared.lessor().time_to_live(*id, shared.now(), false)?;
         Some(u64::try_from(lease.remaining.unwrap_or(lease.granted)).unwrap_or(0))
@@ -191,7 +194,7 @@ async fn catch_up(shared: &Api, ids: &[i64]) {
 
 /// Removes the first lease that the caller may not renew, and all later ones. Returns the reason.
 async fn remove_refused(
-    shared: &Api,
+    shared: &MemberState,
     credentials: &Credentials,
     ids: &mut Vec<i64>,
 ) -> Option<Error> {
@@ -212,12 +215,12 @@ async fn remove_refused(
 
 /// Finds the first lease that the caller may not renew, and the reason. The caller must be known, and must have the
 /// permission to write all keys of the lease.
-fn refusal(shared: &Api, credentials: &Credentials, ids: &[i64]) -> Option<(usize, Error)> {
+fn refusal(shared: &MemberState, credentials: &Credentials, ids: &[i64]) -> Option<(usize, Error)> {
     let caller = match shared.caller(credentials) {
         Ok(caller) => caller,
         Err(error) => return Some((0, error)),
     };
-    let may = |asked| shared.auth.authorize(&caller, asked, &**shared);
+    let may = |asked| shared.auth.authorize(&caller, asked, shared);
     let refused = |(at, id): (usize, &i64)| {
         let allowed = may(Action::SignedIn).and_then(|()| may(Action::WriteLease(*id)));
         allowed.err().map(|error| (at, error))

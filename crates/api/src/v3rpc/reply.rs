@@ -1,5 +1,6 @@
-//! Encodes the answer of a handler, and refuses one that is too large for gRPC.
+//! Encodes the answer of a handler, and makes the statuses that several services share.
 
+use etched_apply::error::Error;
 use etched_proto::raw::Wire;
 use tonic::Status;
 
@@ -7,6 +8,9 @@ use etched_net::grpc::{Framed, frame};
 
 /// Largest message that etcd sends.
 pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
+
+/// The result of a method of a generated trait.
+pub(super) type Reply<T> = tonic::Result<tonic::Response<T>>;
 
 /// Encodes the answer of a handler.
 pub(super) fn reply(message: &impl Wire) -> Result<Framed, Status> {
@@ -23,8 +27,17 @@ pub(super) fn check_length(length: usize) -> Result<(), Status> {
     Ok(())
 }
 
-/// The result for an answer that does not belong to its request. That is a bug in apply, and the outcome is unknown.
-pub(super) fn mismatch() -> Result<Framed, Status> {
+/// The status for an answer that does not belong to its request. That is a bug in apply, and the outcome is unknown.
+pub(super) fn mismatch() -> Status {
     debug_assert!(false, "apply answered another request");
-    Err(Status::internal("etched: the answer does not belong to the request"))
+    Status::internal("etched: the answer does not belong to the request")
+}
+
+/// The status of a failed read. If the store cannot be read, this also logs the error.
+pub(super) fn read_error(error: etched_mvcc::Error) -> Status {
+    if let Some(refused) = Error::from_mvcc(&error) {
+        return refused.into();
+    }
+    tracing::error!(error = %error, "the store cannot be read");
+    Status::data_loss(error.to_string())
 }

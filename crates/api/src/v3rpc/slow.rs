@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use etched_member::state::member::MemberState;
 use etched_mvcc::check;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::schema::Schema;
@@ -16,7 +17,6 @@ use etched_proto::text;
 use prost::Message as _;
 use tonic::Status;
 
-use crate::state::Api;
 use etched_net::grpc::{Framed, Method, PREFIX};
 
 thread_local! {
@@ -73,7 +73,7 @@ impl Drop for PendingRequest {
 
 /// A slow request to log.
 pub(super) struct SlowRequest<'a> {
-    pub(super) shared: &'a Api,
+    pub(super) shared: &'a MemberState,
     pub(super) method: Method,
     /// The address of the client. None for a unix socket.
     pub(super) remote: Option<SocketAddr>,

@@ -15,6 +15,7 @@ use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
 use etched_datadir::snapshot;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_storage::View;
 use http::{Request, Response};
@@ -55,8 +56,8 @@ pub(super) async fn snapshot(
 ) -> Response<Body> {
     let open = async {
         let _: pb::SnapshotRequest = call.only_message(request).await?;
-        call.shared.catch_up_if_quorum().await?;
-        call.shared.require(&credentials, Action::Admin)?;
+        call.shared.member.catch_up_if_quorum().await?;
+        call.shared.member.require(&credentials, Action::Admin)?;
         open(&call.shared).await
     };
     let (view, turn) = match call.in_time(open).await {
@@ -69,7 +70,7 @@ pub(super) async fn snapshot(
     let work = move || {
         let _turn = turn;
         etched_member::state::background::lower_priority();
-        if let Err(status) = send(&writer, &view, &to) {
+        if let Err(status) = send(&writer.member, &view, &to) {
             // Nobody is there to hear it when the client has gone.
             let _ = to.blocking_send(Err(status));
         }
@@ -80,7 +81,7 @@ pub(super) async fn snapshot(
         return grpc::error(&status);
     }
     let (out, parts) = mpsc::channel(1);
-    let (member, free) = (Arc::clone(&shared), shared.disk_available_bytes());
+    let (member, free) = (Arc::clone(&shared.member), shared.member.disk_available_bytes());
     let costs_space = move || member.disk_available_bytes() < free - free / 4;
     tokio::task::spawn_local(pass_on(chunks, out, costs_space));
     ending.stream(Parts { shared, parts, ended: false }, encoding, deadline)
@@ -90,18 +91,18 @@ pub(super) async fn snapshot(
 async fn open(shared: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
     let turn = Arc::clone(&shared.snapshots).acquire_owned().await;
     let turn = turn.map_err(|_| Error::Stopped)?;
-    super::commit::commit(shared).await?;
-    Ok((shared.store_view(), turn))
+    super::commit::commit(&shared.member).await?;
+    Ok((shared.member.store.view(), turn))
 }
 
 /// Makes the messages, on a thread of its own.
-fn send(shared: &Api, view: &View, to: &mpsc::Sender<Messages>) -> Result<(), Status> {
+fn send(shared: &MemberState, view: &View, to: &mpsc::Sender<Messages>) -> Result<(), Status> {
     let (started, version) = (Instant::now(), shared.storage_version());
     tracing::info!(storage_version = version, "sending database snapshot to client");
     let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let (mut chunk, mut messages) = (empty(), 0);
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let memory_max = shared.budgets().limit.map_or(MEASURING_BYTES_MAX, |limit| {
+    let memory_max = shared.raft.budgets.limit.map_or(MEASURING_BYTES_MAX, |limit| {
         MEASURING_BYTES_MAX.min(limit / MEASURING_PART / SNAPSHOTS_MAX)
     });
     let written = snapshot::write_with_index(view, &shared.reader, memory_max, |part| {

@@ -20,6 +20,7 @@ use etched_failpoints::{Failpoint, hit_without_sleeping};
 use etched_member::auth::callers::watch_refusal;
 use etched_member::network_thread;
 use etched_member::spans;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_watch::{Limits, Stream};
 use http::{Request, Response};
@@ -32,10 +33,10 @@ use super::intake;
 use super::watch_chunks::Chunks;
 use super::watch_shelved::ShelvedMessage;
 use crate::state::Api;
-use crate::turns::CallerId;
 use etched_net::grpc::{
     Body, ChunkSource, Encoding, GrpcRequestBody, MessageReader, Method, gzip_chunk,
 };
+use etched_net::origin::{CallerId, Origin};
 
 use pb::watch_request::RequestUnion;
 
@@ -55,17 +56,16 @@ pub(super) fn watch(
     let shared = Arc::clone(&call.shared);
     let streams = shared.watch_streams.fetch_add(1, Ordering::Relaxed) + 1;
     let outbox_bytes = shared.memory.limit.map_or(OUTBOX_BYTES, |_| shared.memory.events / streams);
-    let stream = Arc::new(shared.hub.open_stream_with_shelf(Limits {
+    let stream = Arc::new(shared.member.hub.open_stream_with_shelf(Limits {
         outbox_bytes: outbox_bytes.clamp(OUTBOX_BYTES_MIN, OUTBOX_BYTES),
-        fragment_bytes: shared.config.message_limit(),
+        fragment_bytes: shared.member.config.message_limit(),
         group: network_thread::current(),
     }));
     let reader = call.reader(request);
     let watching = call.ending.watching(&stream);
-    let requests =
-        take_requests(Arc::clone(&shared), credentials, reader, Arc::clone(&stream), watching);
-    let requests = call.origin().scope(requests);
-    let ticker = tick(Arc::clone(&shared), Arc::clone(&stream));
+    let (api, own) = (Arc::clone(&shared), Arc::clone(&stream));
+    let requests = take_requests(api, call.origin, credentials, reader, own, watching);
+    let ticker = tick(Arc::clone(&shared.member), Arc::clone(&stream));
     let (encoding, deadline, ending) = (call.encoding, call.deadline, call.ending);
     let replies = Replies {
         shared,
@@ -75,7 +75,7 @@ pub(super) fn watch(
         requests_ended: false,
         chunks: Chunks::default(),
         shelved: None,
-        caller: call.caller,
+        caller: call.origin.caller,
         delay: None,
         encoding,
     };
@@ -85,13 +85,14 @@ pub(super) fn watch(
 /// Handles the client's requests. If the client ends its side, the stream goes on.
 async fn take_requests(
     shared: Arc<Api>,
+    origin: Origin,
     credentials: Credentials,
     mut reader: MessageReader,
     stream: Arc<Stream>,
     watching: super::ending::Watching,
 ) -> Result<(), Status> {
     let mut has_caught_up = false;
-    while let Some(body) = intake::next(&shared, &mut reader).await? {
+    while let Some(body) = intake::next(&shared, origin, &mut reader).await? {
         shared.received(Method::Watch, body.len());
         let request: pb::WatchRequest = decode_streamed(Method::Watch, body)?;
         poll_fn(|cx| stream.poll_capacity(cx)).await;
@@ -101,16 +102,18 @@ async fn take_requests(
                 if create.start_revision > 0 && !has_caught_up {
                     // Boxed, because an idle stream should be small. A member that lags delays the events, but fails no
                     // watch.
-                    while Box::pin(shared.catch_up_if_quorum()).await == Err(Error::Timeout) {}
+                    while Box::pin(shared.member.catch_up_if_quorum()).await == Err(Error::Timeout)
+                    {
+                    }
                     has_caught_up = true;
                 }
-                let seen = shared.reader.current_revision();
-                match shared.create_watch(&stream, &credentials, seen, &create) {
+                let seen = shared.member.reader.current_revision();
+                match shared.member.create_watch(&stream, &credentials, seen, &create) {
                     Ok(Ok(id)) => spans::watch(id, &create),
                     // The answer is in the stream.
                     Ok(Err(_)) => {}
                     Err(refused) => {
-                        watching.refused(&shared, &credentials, create, refused);
+                        watching.refused(&shared.member, &credentials, create, refused);
                         stream.refuse(&watch_refusal(refused));
                     }
                 }
@@ -128,9 +131,9 @@ async fn take_requests(
 
 /// Sends progress notifications. Each interval is up to a tenth longer, so that streams do not all send at the same
 /// time.
-async fn tick(shared: Arc<Api>, stream: Arc<Stream>) {
+async fn tick(shared: Arc<MemberState>, stream: Arc<Stream>) {
     let interval = shared.config.watch_progress_interval;
-    let jitter = interval / 10 * (shared.next_id() % 11) as u32 / 10;
+    let jitter = interval / 10 * (shared.raft.next_id() % 11) as u32 / 10;
     let mut ticker = tokio::time::interval(interval + jitter);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticker.tick().await;
@@ -166,11 +169,12 @@ impl ChunkSource for Replies {
         if !this.is_inside_message()
             && let Some(status) = this.poll_requests(cx)
         {
-            this.shared.metrics.stream_failed("receive", "watch");
+            this.shared.member.metrics.stream_failed("receive", "watch");
             return Poll::Ready(Some(Err(status)));
         }
         if this.chunks.is_empty() && this.shelved.is_none() {
-            let (header, out, mut last) = (this.shared.header(0), &mut this.chunks.replies, None);
+            let (header, out, mut last) =
+                (this.shared.member.header(0), &mut this.chunks.replies, None);
             if !ready!(this.stream.poll_with_shelf(cx, &header, CHUNK_BYTES, out, &mut last)) {
                 // The server stops, or authentication was enabled. Either way, the client has to open another stream.
                 return Poll::Ready(Some(Err(Error::Stopped.into())));
@@ -235,7 +239,7 @@ impl Replies {
 
     /// Adds the time for a chunk with so many events to the metrics.
     fn time(&self, seconds: f64, events: usize) {
-        let metrics = &self.shared.metrics;
+        let metrics = &self.shared.member.metrics;
         if events == 0 {
             metrics.watch_control.observe(seconds);
         } else {

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use etched_net::origin::{CallerId, Origin};
+use etched_net::origin::CallerId;
 use etched_proto::raw::Wire as _;
 use etched_watch::{ShelvedEvents, ShelvedReply};
 use tonic::Status;
@@ -61,9 +61,9 @@ impl ShelvedMessage {
 }
 
 fn read(events: ShelvedEvents, caller: CallerId, bytes: usize) -> Reading {
-    Box::pin(Origin::new(caller, false).scope(read_bytes(bytes, move || {
+    Box::pin(read_bytes(caller, bytes, move || {
         events.read(bytes).map_err(|error| {
             Status::unavailable(format!("etched: cannot read large events back: {error}"))
         })
-    })))
+    }))
 }

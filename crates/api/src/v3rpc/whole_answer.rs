@@ -21,11 +21,11 @@ use tonic::Status;
 use super::blocking::{on_read_pool, read_bytes};
 use super::estimate::Estimate;
 use super::pieces::{self, Sender};
-use super::reply::reply;
+use super::reply::{read_error, reply};
 use crate::state::Api;
 use crate::state::memory::{HOLD, MemoryPool, SMALL_BYTES, Share};
 use etched_net::grpc::{Framed, PREFIX};
-use etched_net::origin::Origin;
+use etched_net::origin::{CallerId, Origin};
 
 /// If the answer cannot move to the disk, the client has so much more time. Then the answer fails.
 const LAST_HOLD: Duration = Duration::from_secs(5);
@@ -39,27 +39,27 @@ pub(super) enum Reserved {
 
 impl Reserved {
     /// Memory for an answer of about `bytes`, if it needs no turn.
-    pub(super) fn at_once(shared: &Api, bytes: usize) -> Option<Self> {
+    pub(super) fn at_once(api: &Api, caller: CallerId, bytes: usize) -> Option<Self> {
         if bytes <= SMALL_BYTES {
             return Some(Self::OnePiece(None));
         }
-        let fits = bytes <= shared.memory.one_piece_max(Origin::caller());
-        fits.then(|| Self::OnePiece(Some(shared.memory.unsent.share_now(bytes))))
+        let fits = bytes <= api.memory.one_piece_max(caller);
+        fits.then(|| Self::OnePiece(Some(api.memory.unsent.share_now(caller, bytes))))
     }
 
     /// Waits for the memory of an answer of about `bytes`.
-    pub(super) async fn of(shared: &Api, pool: &MemoryPool, bytes: usize) -> Self {
-        match Self::at_once(shared, bytes) {
+    pub(super) async fn of(api: &Api, caller: CallerId, pool: &MemoryPool, bytes: usize) -> Self {
+        match Self::at_once(api, caller, bytes) {
             Some(reserved) => reserved,
             // The records and the encoded answer exist at the same time.
-            None => Self::Pieces(pool.share(bytes.saturating_mul(2)).await),
+            None => Self::Pieces(pool.share(caller, bytes.saturating_mul(2)).await),
         }
     }
 
     /// The share for sending so many bytes piece by piece. They may differ from the estimate.
-    pub(super) fn into_share(self, shared: &Api, bytes: usize) -> Share {
+    pub(super) fn into_share(self, api: &Api, caller: CallerId, bytes: usize) -> Share {
         match self {
-            Self::OnePiece(_) => shared.memory.reads.share_now(bytes),
+            Self::OnePiece(_) => api.memory.reads.share_now(caller, bytes),
             Self::Pieces(mut share) => {
                 share.resize(bytes);
                 share
@@ -69,8 +69,8 @@ impl Reserved {
 }
 
 /// The memory limit, if an answer of so many bytes does not fit into it.
-pub(super) fn exceeded_limit(shared: &Api, bytes: usize) -> Option<usize> {
-    shared.memory.limit.filter(|limit| bytes > limit / 8 * 3)
+pub(super) fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
+    api.memory.limit.filter(|limit| bytes > limit / 8 * 3)
 }
 
 /// Measures the answer to a request whose estimate is too large. The caller has checked the permissions.
@@ -78,17 +78,17 @@ pub(super) fn exceeded_limit(shared: &Api, bytes: usize) -> Option<usize> {
 /// # Errors
 /// The answer that the request has now does not fit into the memory limit.
 pub(super) async fn check_size(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
+    caller: CallerId,
     estimate: Estimate,
     request: impl FnOnce() -> pb::TxnRequest,
 ) -> Result<(), Status> {
-    if exceeded_limit(shared, estimate.answer).is_none() {
+    if exceeded_limit(api, estimate.answer).is_none() {
         return Ok(());
     }
-    let (reading, request) = (Arc::clone(shared), request());
-    let measure =
-        move || reading.reader.answer_bytes(&request).map_err(|error| reading.failed(&error));
-    match exceeded_limit(shared, on_read_pool(measure).await?) {
+    let (reading, request) = (Arc::clone(api), request());
+    let measure = move || reading.member.reader.answer_bytes(&request).map_err(read_error);
+    match exceeded_limit(api, on_read_pool(caller, measure).await?) {
         None => Ok(()),
         Some(limit) => Err(Status::resource_exhausted(format!(
             "etched: the answer does not fit into the server's memory limit \
@@ -107,7 +107,8 @@ pub(super) fn as_txn(op: pb::request_op::Request) -> pb::TxnRequest {
 /// # Errors
 /// The answer is larger than a message may be.
 pub(super) async fn send(
-    shared: Arc<Api>,
+    api: Arc<Api>,
+    origin: Origin,
     mut reserved: Reserved,
     answer: impl Wire + Send + 'static,
 ) -> Result<Framed, Status> {
@@ -115,33 +116,33 @@ pub(super) async fn send(
         // The answer is counted in its place.
         *share = None;
     }
-    let bytes = answer.wire_len();
-    if bytes <= SMALL_BYTES || bytes <= shared.memory.one_piece_max(Origin::caller()) {
+    let (bytes, Origin { caller, compresses, .. }) = (answer.wire_len(), origin);
+    if bytes <= SMALL_BYTES || bytes <= api.memory.one_piece_max(caller) {
         return reply(&answer);
     }
-    let (share, compresses) = (reserved.into_share(&shared, 2 * bytes), Origin::compresses());
+    let share = reserved.into_share(&api, caller, 2 * bytes);
     let encode = move || {
         let message = reply(&answer)?;
         drop(answer);
         Ok((if compresses { message.gzip()? } else { message }, share))
     };
-    let (message, share) = read_bytes(bytes, encode).await?;
-    send_message(shared, share, message.into_bytes()).await
+    let (message, share) = read_bytes(caller, bytes, encode).await?;
+    send_message(api, share, message.into_bytes()).await
 }
 
 /// Sends a framed message. The result is always [`Framed::Large`], which is not compressed again.
 pub(super) async fn send_message(
-    shared: Arc<Api>,
+    api: Arc<Api>,
     share: Share,
     mut message: Bytes,
 ) -> Result<Framed, Status> {
-    let sending = Arc::clone(&shared);
+    let sending = Arc::clone(&api);
     let send = |to: Sender| async move {
         to.send(Bytes::copy_from_slice(&message[..PREFIX])).await?;
         message.advance(PREFIX);
         send_all(&sending, &to, share, message).await
     };
-    pieces::message(&shared.memory, send).await
+    pieces::message(&api.memory, send).await
 }
 
 /// Sends bytes that cannot be made again.
@@ -149,12 +150,12 @@ pub(super) async fn send_message(
 /// # Errors
 /// The client has left. Or it reads slowly, others wait, and the disk cannot take the answer.
 pub(super) async fn send_all(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     to: &Sender,
     share: Share,
     data: Bytes,
 ) -> Result<(), Status> {
-    let Some((mut rest, mut share)) = send_or_spill(shared, to, share, data).await? else {
+    let Some((mut rest, mut share)) = send_or_spill(api, to, share, data).await? else {
         return Ok(());
     };
     share.hold_for(LAST_HOLD);
@@ -172,7 +173,7 @@ pub(super) async fn send_all(
 
 /// Sends `data`, from the disk if the share has to be given up. Returns the rest if the disk cannot take it.
 pub(super) async fn send_or_spill(
-    shared: &Arc<Api>,
+    api: &Arc<Api>,
     to: &Sender,
     mut share: Share,
     mut data: Bytes,
@@ -183,11 +184,12 @@ pub(super) async fn send_or_spill(
     if data.is_empty() {
         return Ok(None);
     }
-    let (spill, rest, bytes) = (shared.spill.clone(), data.clone(), data.len());
-    match read_bytes(bytes, move || Ok(spill.write(bytes, &|range| rest.slice(range)))).await? {
+    let (spill, rest, bytes) = (api.spill.clone(), data.clone(), data.len());
+    let (caller, write) = (share.caller(), move || Ok(spill.write(bytes, &|at| rest.slice(at))));
+    match read_bytes(caller, bytes, write).await? {
         Ok(spilled) => {
             drop((data, share));
-            send_spilled(to, spilled.into(), bytes).await.map(|()| None)
+            send_spilled(to, caller, spilled.into(), bytes).await.map(|()| None)
         }
         Err(error) => {
             tracing::debug!(%error, "cannot move a large answer to the disk");
@@ -198,6 +200,7 @@ pub(super) async fn send_or_spill(
 
 async fn send_spilled(
     to: &Sender,
+    caller: CallerId,
     spilled: Arc<dyn Overflowed>,
     bytes: usize,
 ) -> Result<(), Status> {
@@ -205,10 +208,11 @@ async fn send_spilled(
     while at < bytes {
         to.ready().await?;
         let (spilled, most) = (Arc::clone(&spilled), to.piece_bytes());
-        let piece =
-            read_bytes(most, move || Ok(spilled.read(at, most))).await?.map_err(|error| {
+        let piece = read_bytes(caller, most, move || Ok(spilled.read(at, most))).await?.map_err(
+            |error| {
                 Status::unavailable(format!("etched: cannot read a large answer back: {error}"))
-            })?;
+            },
+        )?;
         at += piece.len();
         to.send(piece).await?;
     }

@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_apply::answer::Answer;
+use etched_apply::answer::{Answer, Outcome};
+use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
@@ -17,13 +18,15 @@ use tonic::Status;
 use super::blocking::on_read_pool;
 use super::estimate::{Estimate, Estimator};
 use super::reply::{mismatch, reply};
-use super::whole_answer::{self, Reserved, as_txn, check_size, exceeded_limit};
+use super::whole_answer::{Reserved, as_txn, check_size, exceeded_limit, send};
 use crate::state::Api;
 use crate::state::memory::{SMALL_BYTES, Share, TICK};
 use etched_net::grpc::Framed;
+use etched_net::origin::Origin;
 
 /// A write that has passed its checks, with a quick estimate.
 pub(super) struct Write {
+    pub(super) origin: Origin,
     pub(super) field: Field,
     pub(super) body: Bytes,
     pub(super) estimate: Estimate,
@@ -32,66 +35,68 @@ pub(super) struct Write {
 impl Write {
     pub(super) async fn run(
         self,
-        shared: Arc<Api>,
+        api: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
-        if self.estimate.answer > SMALL_BYTES
-            || self.estimate.is_rough
-            || self.must_catch_up(&shared)
+        if self.estimate.answer > SMALL_BYTES || self.estimate.is_rough || self.must_catch_up(&api)
         {
             // Boxed, because the future of a small write should be small.
-            return Box::pin(self.run_with_values(shared, credentials)).await;
+            return Box::pin(self.run_with_values(api, credentials)).await;
         }
-        let outcome =
-            shared.writes.propose(credentials, self.field, &self.body, self.estimate.work).await?;
-        let header = Some(shared.header(outcome.revision));
-        match shared.answer(outcome.result)? {
+        let outcome = self.propose(&api, credentials).await?;
+        let header = Some(api.member.header(outcome.revision));
+        match outcome.result? {
             Answer::Put(answer) => reply(&PutReply { header, ..answer }),
             Answer::DeleteRange(answer) => reply(&DeleteRangeReply { header, ..answer }),
             Answer::Txn(answer) => reply(&TxnReply { header, ..answer }),
-            _ => mismatch(),
+            _ => Err(mismatch()),
         }
     }
 
+    fn propose(
+        &self,
+        api: &Api,
+        credentials: impl HasCredentials,
+    ) -> impl Future<Output = Result<Outcome, Error>> {
+        api.writes.propose(self.origin, credentials, self.field, &self.body, self.estimate.work)
+    }
+
     /// Whether the answer could exceed the memory limit, and this member may lack the keys or permissions that decide it.
-    fn must_catch_up(&self, shared: &Api) -> bool {
-        let most = shared.config.message_limit().saturating_mul(self.estimate.values_max.into());
+    fn must_catch_up(&self, api: &Api) -> bool {
+        let most =
+            api.member.config.message_limit().saturating_mul(self.estimate.values_max.into());
         let may_lag = || {
-            let position = shared.log_position();
-            !shared.is_leader() || position.applied < position.commit
+            let position = api.member.raft.log_position();
+            !api.member.is_leader() || position.applied < position.commit
         };
-        exceeded_limit(shared, most).is_some() && may_lag()
+        exceeded_limit(api, most).is_some() && may_lag()
     }
 
     /// Waits for the memory of the answer first.
     async fn run_with_values(
         mut self,
-        shared: Arc<Api>,
+        api: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
-        let (reserved, mut borrowed) = self.reserve(&shared, credentials.credentials()).await?;
+        let (reserved, mut borrowed) = self.reserve(&api, credentials.credentials()).await?;
         let outcome = tokio::select! {
-            outcome = shared.writes.propose(credentials, self.field, &self.body, self.estimate.work) => outcome?,
+            outcome = self.propose(&api, credentials) => outcome?,
             never = return_when_due(&mut borrowed) => match never {},
         };
-        let reserved = borrowed.map_or(reserved, Reserved::Pieces);
-        let header = Some(shared.header(outcome.revision));
-        let answer = shared.answer(outcome.result)?;
-        let summary = match shared.audit() {
+        let (origin, reserved) = (self.origin, borrowed.map_or(reserved, Reserved::Pieces));
+        let header = Some(api.member.header(outcome.revision));
+        let answer = outcome.result?;
+        let summary = match api.member.audit.as_ref() {
             Some(_) => summary(header, &answer)?.summary(),
             None => Bytes::new(),
         };
         let message = match answer {
-            Answer::Put(answer) => {
-                whole_answer::send(shared, reserved, PutReply { header, ..answer }).await
-            }
+            Answer::Put(answer) => send(api, origin, reserved, PutReply { header, ..answer }).await,
             Answer::DeleteRange(answer) => {
-                whole_answer::send(shared, reserved, DeleteRangeReply { header, ..answer }).await
+                send(api, origin, reserved, DeleteRangeReply { header, ..answer }).await
             }
-            Answer::Txn(answer) => {
-                whole_answer::send(shared, reserved, TxnReply { header, ..answer }).await
-            }
-            _ => mismatch(),
+            Answer::Txn(answer) => send(api, origin, reserved, TxnReply { header, ..answer }).await,
+            _ => Err(mismatch()),
         };
         Ok(message?.with_summary(summary))
     }
@@ -99,42 +104,44 @@ impl Write {
     /// Waits for the memory of the answer. One that is larger than the pool of writes also borrows from that of reads.
     async fn reserve(
         &mut self,
-        shared: &Arc<Api>,
+        api: &Arc<Api>,
         credentials: &Credentials,
     ) -> Result<(Reserved, Option<Share>), Status> {
-        if self.must_catch_up(shared) {
-            shared.writes.catch_up().await?;
-            self.estimate = Estimator::quick(&shared.reader).txn(&self.decode()?);
+        let caller = self.origin.caller;
+        if self.must_catch_up(api) {
+            api.writes.catch_up(&mut self.origin).await?;
+            self.estimate = Estimator::quick(&api.member.reader).txn(&self.decode()?);
         }
         if !self.estimate.is_rough
-            && let Some(reserved) = Reserved::at_once(shared, self.estimate.answer)
+            && let Some(reserved) = Reserved::at_once(api, caller, self.estimate.answer)
         {
             return Ok((reserved, None));
         }
         let request = self.decode()?;
-        let is_allowed = || shared.require(credentials, Action::Txn(&request)).is_ok();
+        let is_allowed = || api.member.require(credentials, Action::Txn(&request)).is_ok();
         if !is_allowed() {
             // Apply refuses it with etcd's error. Nothing that its caller sees may depend on the keys.
             self.estimate = Estimate::default();
             return Ok((Reserved::OnePiece(None), None));
         }
         if self.estimate.is_rough {
-            let (reader, request) = (shared.reader.clone(), request.clone());
+            let (reader, request) = (api.member.reader.clone(), request.clone());
             self.estimate =
-                on_read_pool(move || Ok(Estimator::exact(&reader).txn(&request))).await?;
+                on_read_pool(caller, move || Ok(Estimator::exact(&reader).txn(&request))).await?;
         }
-        let (bytes, pool) = (self.estimate.answer, &shared.memory.write_answers);
-        if exceeded_limit(shared, bytes).is_some() {
+        let (bytes, pool) = (self.estimate.answer, &api.memory.write_answers);
+        if exceeded_limit(api, bytes).is_some() {
             // Even a leader may have been replaced, and would measure keys that are deleted already.
-            shared.writes.catch_up().await?;
+            api.writes.catch_up(&mut self.origin).await?;
             if is_allowed() {
-                check_size(shared, self.estimate, || request.clone()).await?;
+                check_size(api, caller, self.estimate, || request.clone()).await?;
             }
         }
-        let reserved = shared.writes.in_time(Reserved::of(shared, pool, bytes)).await?;
+        let reserved =
+            api.writes.in_time(&mut self.origin, Reserved::of(api, caller, pool, bytes)).await?;
         let borrowed = match bytes.saturating_mul(2).saturating_sub(pool.bytes) {
             0 => None,
-            lacking => Some(shared.memory.reads.share(lacking).await),
+            lacking => Some(api.memory.reads.share(caller, lacking).await),
         };
         Ok((reserved, borrowed))
     }

@@ -118,7 +118,7 @@ impl Apply {
             if let Some(began) = compactions.began.take() {
                 metrics.compaction_total.observe(millis(began));
             }
-            self.shared.mark_compacted(finished);
+            self.shared.raft.mark_compacted(finished);
         }
         true
     }

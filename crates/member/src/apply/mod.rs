@@ -287,7 +287,7 @@ impl Apply {
         self.hasher.answered(&self.shared, &answer, revoked);
         self.note(entry, answer.as_ref().err());
         let revision = self.applier.revision();
-        if revision > before && !is_logged && self.shared.audit.as_ref().is_some() {
+        if revision > before && !is_logged && self.shared.audit.is_some() {
             self.unlogged.push(Deletion {
                 revision,
                 user: caller.username,

@@ -210,7 +210,7 @@ pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
     };
     refuse_unless(left.started >= quorum(left.all), "remove")?;
     // A member that is down may be removed, because the quorum works without it.
-    if id != shared.member_id && shared.active_since(id).is_none() {
+    if id != shared.member_id && shared.peers.active_since(id).is_none() {
         return Ok(());
     }
     let active = connected(shared, &voters.ids);
@@ -230,7 +230,7 @@ pub fn check_remove(shared: &MemberState, id: u64) -> Result<(), Error> {
 /// How many of these members have been connected for long enough. This member always counts.
 fn connected(shared: &MemberState, ids: &[u64]) -> usize {
     let healthy = |id: &u64| {
-        let since = shared.active_since(*id);
+        let since = shared.peers.active_since(*id);
         *id == shared.member_id || since.is_some_and(|since| clock::since(since) > HEALTHY_AFTER)
     };
     ids.iter().filter(|id| healthy(id)).count()
@@ -264,7 +264,7 @@ async fn propose(
     let change = ConfChange { id: shared.raft.ids.next(), kind, node_id, context };
     let (sender, receiver) = oneshot::channel();
     let waiter = Waiter { thread: network_thread::current(), sender };
-    shared.mailbox().send(Event::Reconfigure { change, waiter });
+    shared.raft.mailbox().send(Event::Reconfigure { change, waiter });
     let started = Instant::now();
     let deadline = started + shared.config.request_timeout();
     let waited = deadlines::within(Some(deadline), receiver).await;

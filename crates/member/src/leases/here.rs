@@ -104,5 +104,5 @@ fn clear_checkpoints(shared: &MemberState, ids: &[i64]) {
     let (id, request) =
         (shared.raft.ids.next(), pb::LeaseCheckpointRequest { checkpoints: cleared.collect() });
     let data = raft_request::encode_message(id, Field::LeaseCheckpoint, &request);
-    shared.mailbox().send(Event::Propose { id, data, waiter: None });
+    shared.raft.mailbox().send(Event::Propose { id, data, waiter: None });
 }

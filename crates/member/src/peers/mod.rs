@@ -249,7 +249,7 @@ impl Links {
 /// # Errors
 /// [`StartError::Bootstrap`]: a peer URL is not valid.
 pub fn connect(shared: &MemberState, remotes: &[Member]) -> Result<(), StartError> {
-    let Some(transport) = shared.transport() else { return Ok(()) };
+    let Some(transport) = shared.peers.transport() else { return Ok(()) };
     let bad = |error: etched_transport::Error| StartError::Bootstrap(error.to_string());
     for remote in remotes {
         transport.add_remote(remote.id, &remote.peer_urls).map_err(bad)?;
@@ -289,6 +289,7 @@ pub async fn transfer_leadership(shared: &MemberState, to: u64, wait: Duration) 
 pub fn longest_connected(shared: &MemberState) -> Option<u64> {
     let cluster = shared.cluster.read();
     let voters = cluster.members.values().filter(|member| !member.is_learner);
-    let connected = voters.filter_map(|member| Some((shared.active_since(member.id)?, member.id)));
+    let connected =
+        voters.filter_map(|member| Some((shared.peers.active_since(member.id)?, member.id)));
     connected.min().map(|(_, id)| id)
 }

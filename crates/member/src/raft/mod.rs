@@ -128,7 +128,7 @@ impl<D: Disk> RaftThread<D> {
         applied: Applied,
     ) -> Self {
         let shared = log.state();
-        let budgets = *shared.budgets();
+        let budgets = shared.raft.budgets;
         node.limit_memory(budgets.log, budgets.log_for_snapshot);
         if shared.config.has(Gate::ReplaceUselessLeader) {
             node.replace_useless_leaders(shared.config.heartbeat_interval);

@@ -114,7 +114,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Transfers the leadership, because this member leaves.
     pub(super) fn resign(&mut self, chosen: u64) {
-        let to = self.node.successor(chosen, |id| self.shared.active_since(id).is_some());
+        let to = self.node.successor(chosen, |id| self.shared.peers.active_since(id).is_some());
         self.node.transfer_leader(to);
     }
 
@@ -236,7 +236,7 @@ impl<D: Disk> RaftThread<D> {
         let is_late = now.duration_since(self.shared.lifecycle.started) > SHORTEN_ELECTION_WITHIN;
         if is_late || self.node.leader() != 0 {
             self.shortens_election = false;
-        } else if self.shared.transport().is_some_and(|peers| peers.active_peers() > 0) {
+        } else if self.shared.peers.transport().is_some_and(|peers| peers.active_peers() > 0) {
             self.shortens_election = false;
             for _ in 2..self.shared.config.election_ticks() {
                 self.node.tick(now.duration_since(self.shared.lifecycle.started));
@@ -251,7 +251,7 @@ impl<D: Disk> RaftThread<D> {
         if let Change::Remove(id) = change {
             self.snapshots.cancel(*id);
         }
-        let Some(transport) = self.shared.transport() else { return };
+        let Some(transport) = self.shared.peers.transport() else { return };
         let connected = match change {
             Change::Add(member) if member.id != own => {
                 transport.add_peer(member.id, &member.peer_urls)

@@ -41,7 +41,7 @@ impl MemberState {
 
     /// Above so many of these bytes, proposals with new data wait for the flusher.
     fn unstored_bytes_max(&self) -> usize {
-        self.store.flush.waiting_bytes_max().min(self.budgets().unstored)
+        self.store.flush.waiting_bytes_max().min(self.raft.budgets.unstored)
     }
 
     /// Whether proposals with new data will soon have to wait for the flusher. Callers that write much should wait
@@ -218,7 +218,7 @@ impl<D: Disk> RaftThread<D> {
         }
         // After a pause, the message may have waited since the pause began.
         let since = self.leadership_check.map_or_else(clock::now, |check| check.since);
-        if !self.forwarded.hold(message, since, self.shared.budgets().held_proposals) {
+        if !self.forwarded.hold(message, since, self.shared.raft.budgets.held_proposals) {
             self.dropped.count(Reason::TooManyHeld);
         }
     }
@@ -244,7 +244,7 @@ impl<D: Disk> RaftThread<D> {
     fn step_proposal(&mut self, message: raftpb::Message) {
         let changes = |entry: &raftpb::Entry| entry.r#type() == EntryType::EntryConfChange;
         if !self.node.takes_changes() && message.entries.iter().any(changes) {
-            let bytes_max = self.shared.budgets().held_proposals;
+            let bytes_max = self.shared.raft.budgets.held_proposals;
             if !self.forwarded_changes.hold(message, clock::now(), bytes_max) {
                 self.dropped.count(Reason::TooManyHeld);
             }

@@ -149,7 +149,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
                 StopReason::Snapshot => {
                     tracing::info!("a leader sent a snapshot; starting anew on it");
                     self.host.stop(member, StopMode::Restart);
-                    return Ok(Restart::OnSnapshot(Box::new(shared.take_received())));
+                    return Ok(Restart::OnSnapshot(Box::new(shared.peers.take_received())));
                 }
                 StopReason::Failed => {
                     let failure = shared.lifecycle.failure().expect("set before the phase");
@@ -174,7 +174,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
         shared: &MemberState,
         Failure { cause, message }: &Failure,
     ) -> Option<Restart> {
-        if shared.store_damage().is_some() {
+        if shared.store.damage().is_some() {
             self.files.verify_at_next_start();
         }
         match cause {
@@ -182,7 +182,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
                 Some(Restart::After(Some(finding.clone())))
             }
             // If only the saved index is damaged, the start removes it. Only once, because it may not find this damage.
-            Cause::Data(_) if !self.has_checked_index && shared.may_have_damaged_index() => {
+            Cause::Data(_) if !self.has_checked_index && shared.store.may_have_damaged_index() => {
                 tracing::error!(error = message, "the store is damaged; starting anew to check it");
                 self.has_checked_index = true;
                 Some(Restart::After(None))

@@ -7,9 +7,8 @@ use etched_apply::answer::Outcome;
 use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, Field};
-use etched_audit::Audit;
 use etched_cluster::member::Member;
-use etched_transport::{Recipient, Transport};
+use etched_transport::Recipient;
 use tokio::sync::oneshot;
 
 use crate::lifecycle::{Cause, Failure};
@@ -17,47 +16,15 @@ use crate::network_thread;
 use crate::peers::state::ask::PeerClient;
 use crate::raft::state::event::{Event, Waiter};
 use crate::repair::state::damage::{Damage, Finding, Kind};
-use crate::repair::state::files::PastRepair;
 use crate::repair::state::history::History;
 use crate::repair::state::protocol::Caller;
-use crate::spans::Tracer;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// How far the log of a member is.
-#[derive(Debug, Clone, Copy)]
-pub struct LogPosition {
-    pub term: u64,
-    pub commit: u64,
-    pub applied: u64,
-}
-
 impl MemberState {
-    /// The memory that this member has for each use.
-    pub fn budgets(&self) -> &etched_budgets::Budgets {
-        &self.raft.budgets
-    }
-
-    pub fn log_position(&self) -> LogPosition {
-        let status = &self.raft.status;
-        let [commit, term, applied] =
-            [&status.commit, &status.term, &status.applied].map(|at| at.load(Acquire));
-        LogPosition { term, commit, applied }
-    }
-
-    /// An id for a request, which no other member gives.
-    pub fn next_id(&self) -> u64 {
-        self.raft.ids.next()
-    }
-
-    /// An id for a lease whose client has chosen none.
-    pub fn next_lease_id(&self) -> i64 {
-        self.raft.ids.next_lease()
-    }
-
     /// Proposes a request in the name of the server, at once and without a timeout.
     pub fn propose_as_server(&self, field: Field, body: &[u8]) -> oneshot::Receiver<Outcome> {
-        let id = self.next_id();
+        let id = self.raft.next_id();
         let data = raft_request::encode_for(id, &self.auth.own_caller(), field, body);
         let (sender, outcome) = oneshot::channel();
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
@@ -76,21 +43,6 @@ impl MemberState {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         self.store.flush.commit_now().await.map_err(|_| Error::Stopped)
-    }
-
-    /// None unless there is an audit log.
-    pub fn audit(&self) -> Option<&Audit> {
-        self.audit.as_ref()
-    }
-
-    /// None unless requests are traced.
-    pub fn tracer(&self) -> Option<&Tracer> {
-        self.tracer.as_ref()
-    }
-
-    /// The connections to other members. None in tests without sockets.
-    pub fn transport(&self) -> Option<&Transport> {
-        self.peers.network.transport()
     }
 
     /// All members, by their ids.
@@ -140,23 +92,18 @@ impl MemberState {
     /// refuses the others too. So the store is asked for the cause first.
     pub fn fail(&self, error: &dyn std::fmt::Display) {
         let damage =
-            self.store_damage().map(|reason| Finding::Damage(Damage { kind: Kind::Store, reason }));
+            self.store.damage().map(|reason| Finding::Damage(Damage { kind: Kind::Store, reason }));
         let cause = match damage.or_else(|| self.repair.finding.get().cloned()) {
             Some(finding) => Cause::Data(finding),
-            None if self.has_failed_for_space() => Cause::NoSpace,
+            None if self.store.has_failed_for_space() => Cause::NoSpace,
             None => Cause::Other,
         };
         self.lifecycle.fail(Failure { cause, message: error.to_string() });
     }
 
-    /// The repairs in the history of the data directory.
-    pub fn past_repairs(&self) -> &[PastRepair] {
-        &self.repair.past_repairs
-    }
-
     /// The other members that have asked this one for help with their repair.
     pub fn others_under_repair(&self) -> Vec<u64> {
-        self.repair.others_under_repair(|id| self.active_since(id))
+        self.repair.others_under_repair(|id| self.peers.active_since(id))
     }
 
     /// The other members in standby, with their reasons. Each of their rounds takes up to three election timeouts.

@@ -11,7 +11,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
@@ -30,11 +30,10 @@ use tokio::sync::oneshot;
 
 use crate::leases::state::Leases;
 use crate::lifecycle::{Lifecycle, Phase, StopReason, Transition};
+use crate::network_thread;
 use crate::network_thread::deadlines::{Elapsed, within};
 use crate::network_thread::wakes::StreamWakers;
-use crate::network_thread::{self, Mailbox};
 use crate::peers::state::PeerHandles;
-use crate::peers::state::received_snapshots::ReceivedSnapshots;
 use crate::raft::state::event::{Event, Waiter};
 use crate::raft::state::handle::RaftHandle;
 use crate::repair::state::repair_state::RepairState;
@@ -83,16 +82,16 @@ pub struct MemberState {
     pub auth: Auth,
     pub(crate) cluster: Arc<RwLock<Cluster>>,
     pub(crate) leases: Leases,
-    pub(crate) store: Arc<Store>,
-    pub(crate) raft: Arc<RaftHandle>,
-    pub(crate) peers: PeerHandles,
+    pub store: Arc<Store>,
+    pub raft: Arc<RaftHandle>,
+    pub peers: PeerHandles,
     pub lifecycle: Lifecycle,
-    pub(crate) repair: RepairState,
+    pub repair: RepairState,
     pub metrics: Arc<Metrics>,
     /// None unless there is an audit log.
-    pub(crate) audit: Option<etched_audit::Audit>,
+    pub audit: Option<etched_audit::Audit>,
     /// None unless requests are traced.
-    pub(crate) tracer: Option<spans::Tracer>,
+    pub tracer: Option<spans::Tracer>,
     pub(crate) timings: Arc<spans::Timings>,
 }
 
@@ -107,39 +106,9 @@ impl MemberState {
         self.leases.lessor.lock()
     }
 
-    /// The store's file at its last commit.
-    pub fn store_view(&self) -> Arc<etched_storage::View> {
-        self.store.storage.view()
-    }
-
-    /// The first damage that was found in the store's file.
-    pub fn store_damage(&self) -> Option<String> {
-        self.store.storage.damage()
-    }
-
-    /// Whether the store's file is damaged, and that may concern only its saved key index. A start finds out.
-    pub fn may_have_damaged_index(&self) -> bool {
-        self.store.storage.damage().is_some() && self.store.storage.index_status().bytes > 0
-    }
-
-    /// Tells the flusher to make a last checkpoint and to end, and other background work to end.
-    pub fn stop_flusher(&self) {
-        self.store.flush.stop();
-    }
-
-    /// Sends an event to the raft thread.
-    pub fn tell_raft(&self, event: Event) {
-        self.raft.inbox.push(event);
-    }
-
-    /// Waits for the end of all background work, after [`Self::stop_flusher`].
+    /// Waits for the end of all background work, after [`Store::stop_flusher`].
     pub fn join_threads(&self) {
         self.lifecycle.threads.join();
-    }
-
-    /// Takes out the snapshots that the member has received.
-    pub fn take_received(&self) -> ReceivedSnapshots {
-        self.peers.received.take()
     }
 
     /// Time since the start. This is the clock of the lessor.
@@ -151,11 +120,6 @@ impl MemberState {
         clock::Rounds { first: self.lifecycle.started }
     }
 
-    /// The mailbox of this network thread.
-    pub fn mailbox(&self) -> &Mailbox {
-        &self.raft.mailboxes[network_thread::current()]
-    }
-
     /// Leader's id; 0 when there is none.
     pub fn leader(&self) -> u64 {
         self.raft.leader()
@@ -163,10 +127,6 @@ impl MemberState {
 
     pub fn is_leader(&self) -> bool {
         self.leader() == self.member_id
-    }
-
-    pub fn is_learner(&self) -> bool {
-        self.raft.status.is_learner.load(Ordering::Relaxed)
     }
 
     /// The header of an answer at `revision`.
@@ -225,7 +185,7 @@ impl MemberState {
                 let is_slow = clock::since(started) >= SLOW_READ_INDEX;
                 self.metrics.slow_read_indexes.inc_by(is_slow.into());
             });
-            let answer = self.mailbox().read_index(self.config.request_timeout()).await;
+            let answer = self.raft.mailbox().read_index(self.config.request_timeout()).await;
             cancelled.disarm();
             answer
         })
@@ -248,7 +208,7 @@ impl MemberState {
             return Ok(Vec::new());
         }
         let (sender, receiver) = oneshot::channel();
-        self.mailbox().send(Event::Renew(sender));
+        self.raft.mailbox().send(Event::Renew(sender));
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
         let confirmed = within(Some(deadline), receiver).await.map_err(|Elapsed| Error::Timeout)?;
         confirmed.map_err(|_| Error::Stopped)
@@ -304,7 +264,7 @@ impl MemberState {
         spans::proposed(id, &self.timings);
         let (sender, receiver) = oneshot::channel();
         let waiter = Some(Waiter { thread: network_thread::current(), sender });
-        self.mailbox().send(Event::Propose { id, data, waiter });
+        self.raft.mailbox().send(Event::Propose { id, data, waiter });
         let deadline = tokio::time::Instant::now() + self.config.request_timeout();
         let cancelled = OnCancel(|| self.metrics.proposals_failed.inc());
         let waited = match field {
@@ -377,7 +337,7 @@ impl MemberState {
             return Error::DeadlineExceeded;
         }
         let connected =
-            |id| id == self.member_id || self.active_since(id).is_some_and(|at| at < started);
+            |id| id == self.member_id || self.peers.active_since(id).is_some_and(|at| at < started);
         let cluster = self.cluster.read();
         let is_connected = if leader == 0 || leader == self.member_id {
             let voters = cluster.members.values().filter(|member| !member.is_learner);
@@ -401,16 +361,11 @@ impl MemberState {
         self.lifecycle.started + lost > moment
     }
 
-    /// Updates [`Self::is_learner`] after a change of the members.
+    /// Updates [`RaftHandle::is_learner`] after a change of the members.
     pub(crate) fn update_is_learner(&self) {
         let cluster = self.cluster.read();
         let learns = cluster.members.get(&self.member_id).is_some_and(|own| own.is_learner);
         self.raft.status.is_learner.store(learns, Ordering::Relaxed);
-    }
-
-    /// The time since which another member is connected without a break.
-    pub fn active_since(&self, id: u64) -> Option<Instant> {
-        self.peers.network.active_since(id)
     }
 
     /// Ends this member, because it was removed from the cluster.
@@ -493,16 +448,6 @@ impl MemberState {
         self.store.is_near_quota(cost) && (self.is_leader() || !catches_up())
     }
 
-    /// The bytes that count for the quota.
-    pub fn quota_used_bytes(&self) -> u64 {
-        self.store.live_bytes()
-    }
-
-    /// Size of the store in bytes, and how much of it is in use.
-    pub fn sizes(&self) -> (u64, u64) {
-        self.store.sizes()
-    }
-
     /// Raises alarm NOSPACE, unless `repair::running::full_member` first asks the other members.
     pub(crate) fn report_full_disk(&self) {
         let disk = &self.store.disk;
@@ -540,22 +485,15 @@ impl MemberState {
         self.raft.inbox.push(Event::Propose { id, data, waiter: None });
     }
 
-    /// Notes and logs that a compaction is complete.
-    pub(crate) fn mark_compacted(&self, revision: i64) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.raft.status.compacted_at.store(now.as_secs() as i64, Ordering::Relaxed);
-        tracing::info!("compact-revision" = revision, "finished scheduled compaction");
-    }
-
     /// The current values of the gauges.
     pub fn observe(&self) -> (GaugeValues, CounterValues) {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
-        let (db_size, db_in_use) = self.sizes();
+        let (db_size, db_in_use) = self.store.sizes();
         let watch = self.hub.counters();
         let values = GaugeValues {
             has_leader: f64::from(self.leader() != 0),
             is_leader: f64::from(self.is_leader()),
-            is_learner: f64::from(self.is_learner()),
+            is_learner: f64::from(self.raft.is_learner()),
             committed: load(&self.raft.status.commit),
             applied: load(&self.raft.status.applied),
             pending: load(&self.raft.status.pending),

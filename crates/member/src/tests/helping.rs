@@ -112,7 +112,7 @@ fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
             panic!("no store")
         };
         let mark = protocol::read_mark(rows.mark.as_bytes()).unwrap();
-        assert_eq!(mark.index, member.shared.log_position().applied);
+        assert_eq!(mark.index, member.shared.raft.log_position().applied);
         while let Some(part) = rows.parts.recv().await {
             part.unwrap();
         }

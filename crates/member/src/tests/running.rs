@@ -142,7 +142,7 @@ impl Running {
     /// Waits until the audit log has this text.
     pub(super) fn expect_audit(&self, text: &str) {
         let is_written = (0..10).any(|_| {
-            self.shared.audit().unwrap().flush();
+            self.shared.audit.as_ref().unwrap().flush();
             std::fs::read_to_string(&self.audit).unwrap().contains(text)
         });
         assert!(is_written, "the audit log lacks {text}");

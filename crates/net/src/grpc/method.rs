@@ -140,14 +140,16 @@ methods! {
 }
 
 impl Method {
+    /// The name of the service, with its package.
+    pub fn service(self) -> &'static str {
+        METHODS[self as usize].1
+    }
+
     /// Whether messages stream.
     pub fn kind(self) -> MethodKind {
         METHODS[self as usize].3
     }
 }
-
-/// Services of etcd that etched does not have.
-const LATER: &[&str] = &[];
 
 fn unknown(path: &str) -> Status {
     let path = &*spelling::path(path);
@@ -155,9 +157,6 @@ fn unknown(path: &str) -> Status {
     let Some((service, method)) = name else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));
     };
-    if LATER.contains(&service) {
-        return Status::unimplemented(format!("etched: service {service} is not there yet"));
-    }
     if METHODS.iter().any(|(_, known, ..)| *known == service) {
         return Status::unimplemented(format!("unknown method {method} for service {service}"));
     }

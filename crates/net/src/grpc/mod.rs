@@ -1,8 +1,7 @@
 //! gRPC framing, statuses and the method table.
 //!
-//! tonic's server is not used, because answers to bad input must have exactly etcd's texts, and because a request
-//! needs fewer copies, tasks and allocations this way (`docs/decisions/0001-own-grpc-framing.md`). [`tonic::Status`]
-//! and its codes are used throughout.
+//! All calls pass through this code, also those that tonic's generated services serve. It has etcd's texts for bad
+//! input, and can send a message in parts (`docs/decisions/0001-own-grpc-framing.md`).
 
 mod body;
 mod encoding;

@@ -372,18 +372,18 @@ impl Running {
         }
         join(self.catch_up);
         // The flusher's last checkpoint needs the log, so the raft thread ends after it.
-        self.shared.stop_flusher();
+        self.shared.store.stop_flusher();
         join(self.flusher);
-        self.shared.tell_raft(Event::Stop);
+        self.shared.raft.send(Event::Stop);
         join(self.raft_thread);
-        if let Some(transport) = self.shared.transport() {
+        if let Some(transport) = self.shared.peers.transport() {
             transport.stop();
         }
         // If a snapshot is being received, it ends with its connection.
         let _ = self.stop_peers.send(true);
         join(self.peers);
         self.shared.join_threads();
-        self.shared.audit().inspect(|audit| audit.flush());
+        self.shared.audit.as_ref().inspect(|audit| audit.flush());
         if let Some(spans) = self.spans {
             spans.stop();
         }
@@ -394,9 +394,9 @@ impl Running {
         let _ = self.stop.send(true);
         self.shared.hub.close();
         // A last checkpoint is not needed: the next start applies the log again.
-        self.shared.tell_raft(Event::Stop);
-        self.shared.stop_flusher();
-        if let Some(transport) = self.shared.transport() {
+        self.shared.raft.send(Event::Stop);
+        self.shared.store.stop_flusher();
+        if let Some(transport) = self.shared.peers.transport() {
             transport.stop();
         }
         let _ = self.stop_peers.send(true);
@@ -412,7 +412,7 @@ impl Running {
         }
         let Some(to) = etched_member::peers::longest_connected(shared) else { return };
         let deadline = Instant::now() + shared.config.request_timeout();
-        shared.tell_raft(Event::Resign(to));
+        shared.raft.send(Event::Resign(to));
         while [0, shared.member_id].contains(&shared.leader()) {
             // When all members are stopped together, nobody is left to lead.
             if Instant::now() >= deadline
@@ -535,7 +535,7 @@ fn spawn_peers(
     }
     let api = Arc::clone(api);
     spawn("peers", move || {
-        let (local, shared) = (LocalSet::new(), api.member());
+        let (local, shared) = (LocalSet::new(), &api.member);
         network_thread::enter::enter(&local, shared, number);
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -566,7 +566,7 @@ fn spawn_network<D: Disk>(
         let (api, stopped) = (Arc::clone(api), stopped.clone());
         let accepting = bound.take();
         handles.push(spawn(&format!("network-{number}"), move || {
-            let (local, shared) = (LocalSet::new(), api.member());
+            let (local, shared) = (LocalSet::new(), &api.member);
             network_thread::enter::enter(&local, shared, number);
             local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
             if let Some((bound, senders, disk)) = accepting {
@@ -648,7 +648,7 @@ async fn serve_connections(
     mut connections: mpsc::UnboundedReceiver<AcceptedConnection>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let (open, patience) = (Connections::default(), api.config.request_timeout());
+    let (open, patience) = (Connections::default(), api.member.config.request_timeout());
     loop {
         let (endpoint, stream, slot) = tokio::select! {
             Some(handed) = connections.recv() => handed,

@@ -191,13 +191,13 @@ pub(super) fn after_failed_replay<D: Disk>(
 ) -> StartError {
     let MemberParts { shared, raft_thread, .. } = booted;
     drop(raft_thread);
-    shared.transport().inspect(|transport| transport.stop());
-    shared.stop_flusher();
+    shared.peers.transport().inspect(|transport| transport.stop());
+    shared.store.stop_flusher();
     join(flusher);
     shared.join_threads();
-    match shared.store_damage() {
+    match shared.store.damage() {
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
-        None if shared.has_failed_for_space() => StartError::Io {
+        None if shared.store.has_failed_for_space() => StartError::Io {
             action: "write the log or the store".to_owned(),
             source: std::io::Error::from_raw_os_error(NO_SPACE),
         },

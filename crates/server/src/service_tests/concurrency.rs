@@ -69,7 +69,7 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
 
 /// Disables authentication by a request of the server itself, because no user could do it.
 fn disable_auth(member: &mut Member) {
-    let id = member.shared.next_id();
+    let id = member.shared.raft.next_id();
     let caller = member.shared.auth.own_caller();
     let data = raft_request::encode_for(id, &caller, Field::AuthDisable, &[]);
     member.round(&mut vec![Event::Propose { id, data, waiter: None }]);

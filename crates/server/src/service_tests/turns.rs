@@ -2,6 +2,7 @@
 
 use etched_apply::raft_request::Field;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::v3lockpb::{LockRequest, LockResponse};
 use pb::compare::{CompareResult, CompareTarget};
 use pb::request_op::Request as Op;
 use prost::Message;
@@ -116,4 +117,27 @@ fn a_write_waits_for_one_long_transaction_even_if_their_client_gives_up() {
             .await;
         });
     }
+}
+
+#[test]
+fn a_lock_passes_the_queued_locks_of_another_connection() {
+    const LOCK: &str = "/v3lockpb.Lock/Lock";
+    with_member(async |member, busy| {
+        member.load(Field::LeaseGrant, [pb::LeaseGrantRequest { id: 1, ttl: 600 }]);
+        let mut quiet = member.connect().await;
+        let lock = |name: String| LockRequest { name: name.into(), lease: 1 };
+        let mut flood = Vec::new();
+        for number in 0..400 {
+            flood.extend(send(member, busy, LOCK, &lock(number.to_string()), 1).await);
+        }
+        let call = send(member, &mut quiet, LOCK, &lock("quiet".into()), 1).await.remove(0);
+        serving(member, async {
+            let revision = call.answer::<LockResponse>().await.header.expect("a header").revision;
+            assert!(revision < 300, "it came at {revision}");
+            for call in flood {
+                call.answer::<LockResponse>().await;
+            }
+        })
+        .await;
+    });
 }

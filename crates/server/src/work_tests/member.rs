@@ -101,7 +101,7 @@ impl Member {
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() {
             let batch = requests.by_ref().take(LOAD_BATCH).map(|request| {
-                let id = self.shared.next_id();
+                let id = self.shared.raft.next_id();
                 let data = raft_request::encode_message(id, field, &request);
                 Event::Propose { id, data, waiter: None }
             });

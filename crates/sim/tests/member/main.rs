@@ -150,9 +150,9 @@ async fn write_concurrently(
 /// Adds a learner, who need not come, or removes it.
 async fn change_member(shared: &MemberState, kind: ConfChangeKind, node_id: u64) {
     let member = Member { id: node_id, is_learner: true, ..Member::default() };
-    let change = ConfChange { id: shared.next_id(), kind, node_id, context: member.json() };
+    let change = ConfChange { id: shared.raft.next_id(), kind, node_id, context: member.json() };
     let (sender, answer) = oneshot::channel();
-    shared.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
+    shared.raft.mailbox().send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
     answer.await.expect("a working disk").result.expect("a change that can be");
 }
 
@@ -428,10 +428,10 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
             .await
             .expect("there is memory again");
         assert_eq!(outcome.revision, last + 2, "the abandoned put is not carried out");
-        shared.stop_flusher();
+        shared.store.stop_flusher();
         flusher.join().expect("no panic").expect("the flusher writes all");
     });
-    shared.tell_raft(Event::Stop);
+    shared.raft.send(Event::Stop);
     raft_thread.join().expect("no panic").expect("a clean end");
 }
 

@@ -114,7 +114,7 @@ pub(crate) struct Body {
 
 async fn snapshot(shared: &MemberState) -> (SnapshotMark, [Body; 2]) {
     shared.internals().flush.commit_now().await.expect("the flusher writes all");
-    sent(&shared.store_view())
+    sent(&shared.store.view())
 }
 
 /// The snapshot of a store.

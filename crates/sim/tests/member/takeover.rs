@@ -52,7 +52,7 @@ async fn put(shared: &MemberState, number: u32) {
 /// The bytes of etcd's database that the store makes of itself.
 fn database_of(shared: &MemberState) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let written = etched_datadir::snapshot::write(&shared.store_view(), |part| {
+    let written = etched_datadir::snapshot::write(&shared.store.view(), |part| {
         bytes.extend_from_slice(&part.bytes);
         Ok(())
     });

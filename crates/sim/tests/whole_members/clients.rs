@@ -26,11 +26,11 @@ impl Running {
     fn send_event(&self, event: impl FnOnce(Waiter) -> Event, world: &World) {
         let (shared, observer) = (Arc::clone(&self.member.shared), world.observer.clone());
         let (sender, outcome) = oneshot::channel::<Outcome>();
-        shared.mailbox().send(event(Waiter { thread: 0, sender }));
+        shared.raft.mailbox().send(event(Waiter { thread: 0, sender }));
         self.tasks.spawn_local(async move {
             let waited = tokio::time::timeout(shared.config.request_timeout(), outcome).await;
             if let Ok(Ok(outcome)) = waited {
-                let index = shared.log_position().applied;
+                let index = shared.raft.log_position().applied;
                 observer.checks.borrow_mut().answered(index, outcome.revision);
             }
         });

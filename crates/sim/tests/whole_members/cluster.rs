@@ -119,7 +119,7 @@ impl<'r> Cluster<'r> {
             match awake(from).filter(|_| due <= step && awake(to).is_some()) {
                 _ if is_lost || late > world.config.election_timeout => {}
                 Some(up) => {
-                    up.member.shared.tell_raft(Event::Probed(to, Some(world.round_trip() + late)))
+                    up.member.shared.raft.send(Event::Probed(to, Some(world.round_trip() + late)))
                 }
                 None => world.probes.push((due, from, to)),
             }
@@ -133,7 +133,7 @@ impl<'r> Cluster<'r> {
         for down in self.hosts.iter().filter(is_known) {
             for host in self.hosts.iter().filter(|host| network.connects(host.id, down.id)) {
                 if let Some(up) = host.awake(*step) {
-                    up.member.shared.tell_raft(Event::Down(down.id));
+                    up.member.shared.raft.send(Event::Down(down.id));
                 }
             }
         }
@@ -260,7 +260,7 @@ impl<'r> Cluster<'r> {
         }
         for up in self.running().filter(|up| up.member.shared.member_id != leader) {
             let event = if rng.chance(60) { Event::Down } else { Event::Connected };
-            up.member.shared.tell_raft(event(leader));
+            up.member.shared.raft.send(event(leader));
         }
     }
 
@@ -504,7 +504,7 @@ fn act_on(up: &mut Running, kind: Kind, rng: &mut Rng, world: &mut World) -> Res
             world.checks().outcome.defragmentations += 1;
         }
         Kind::TransferLeader => {
-            up.member.shared.tell_raft(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
+            up.member.shared.raft.send(Event::Transfer(1 + rng.below_u64(HOSTS_MAX as u64)));
         }
         _ => {}
     }

@@ -257,7 +257,7 @@ impl Host {
     /// The member restarts on a received snapshot, in the same process.
     fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
         let Running { tasks, member, .. } = self.up.take().expect("it runs");
-        let received = member.shared.take_received();
+        let received = member.shared.peers.take_received();
         drop(tasks);
         member.end()?;
         self.disk.restart(Loss::Process);

@@ -108,7 +108,7 @@ impl Running {
             }
         }
         for (_, to, arrived) in self.snapshots_sent.extract_if(.., |(at, ..)| *at <= world.step) {
-            self.member.shared.tell_raft(Event::SnapshotSent(to, arrived));
+            self.member.shared.raft.send(Event::SnapshotSent(to, arrived));
         }
         Ok(calls)
     }
@@ -128,7 +128,7 @@ impl Running {
         if world.network.send(packet, world.step, takes, &mut rng).is_none() {
             world.checks().outcome.lost_messages += 1;
             if rng.chance(30) {
-                self.member.shared.tell_raft(Event::Unreachable(to));
+                self.member.shared.raft.send(Event::Unreachable(to));
             }
         }
     }

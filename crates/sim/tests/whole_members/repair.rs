@@ -18,7 +18,7 @@ pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng)
     let Some(up) = &cluster.hosts[at].up else { return };
     let (id, commit) = (up.member.shared.member_id, up.member.node().commit());
     let views = cluster.running().filter(|other| other.member.shared.member_id != id);
-    let views: Vec<_> = views.map(|other| other.member.shared.store_view()).collect();
+    let views: Vec<_> = views.map(|other| other.member.shared.store.view()).collect();
     let has_both =
         |of: &etched_proto::raftpb::ConfState| of.voters.contains(&id) && of.voters.len() > 1;
     let fits = |view: &&std::sync::Arc<etched_storage::View>| {

@@ -129,7 +129,7 @@ impl Attempts {
 
 /// Whether this member would rather not serve `call` now.
 pub(super) fn applies(call: &Call) -> bool {
-    let member = call.shared.member();
+    let member = &call.shared.member;
     let phase = match call.client {
         Client::Other => return false,
         Client::Probe => return member.lifecycle.phase().is_unfit(),
@@ -155,7 +155,7 @@ pub(super) async fn admit_unary(call: &Call, body: &Bytes) -> Result<(), Status>
         return Err(Error::NoLeader.into());
     }
     let (is_local, now) = (is_local_read(call.method, body), Instant::now());
-    if is_local && call.shared.member().lifecycle.is_published() {
+    if is_local && call.shared.member.lifecycle.is_published() {
         return Ok(());
     }
     let attempts = &call.connection.redirects.0;
@@ -191,7 +191,7 @@ pub(in crate::v3rpc) fn stream(
         if let Err(status) = admitted {
             return call.finish(Err(status));
         }
-        let member = std::sync::Arc::clone(call.shared.member());
+        let member = std::sync::Arc::clone(&call.shared.member);
         if (call.client, call.method) == (Client::Go, Method::Watch)
             && member.config.has(Gate::RedirectClients)
         {
@@ -203,7 +203,7 @@ pub(in crate::v3rpc) fn stream(
 
 /// Refuses a call after `hold`, unless the member recovers meanwhile.
 async fn refuse(call: &Call, hold: Duration) -> Result<(), Status> {
-    let recovered = call.shared.member().lifecycle.wait_for(|phase| phase == Phase::Serving);
+    let recovered = call.shared.member.lifecycle.wait_for(|phase| phase == Phase::Serving);
     timeout(hold, recovered).await.map(drop).map_err(|_| Error::Redirect.into())
 }
 
@@ -211,7 +211,7 @@ async fn refuse(call: &Call, hold: Duration) -> Result<(), Status> {
 async fn wait_until_published(call: &Call) -> Result<(), Status> {
     tokio::select! {
         biased;
-        () = call.shared.member().lifecycle.published() => Ok(()),
+        () = call.shared.member.lifecycle.published() => Ok(()),
         () = stopped(Rc::clone(&call.connection)) => Err(Error::Stopped.into()),
     }
 }

@@ -17,13 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_apply::answer::Outcome;
 use etched_apply::raft_request::Field;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::{created_at, deletion, op, under};
-use crate::state::Api;
 use crate::state::held_keys::LastPut;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -52,13 +52,13 @@ pub(super) struct Cleanup {
 
 impl Cleanup {
     /// Proposes the first deletion at once, because no task may run any more when the server stops.
-    pub(super) fn start(shared: &Api, key: AbandonedKey) -> Self {
+    pub(super) fn start(shared: &MemberState, key: AbandonedKey) -> Self {
         let deadline = Instant::now() + shared.config.request_timeout();
         Self { outcome: key.propose_deletion(shared, false), key, deadline }
     }
 
     /// Repeats the deletion until it is applied or the server stops.
-    pub(super) async fn finish(self, shared: &Api) {
+    pub(super) async fn finish(self, shared: &MemberState) {
         let Self { key, mut outcome, mut deadline } = self;
         let (mut pause, mut is_late) = (REPEAT_PAUSE, false);
         loop {
@@ -80,7 +80,7 @@ impl Cleanup {
 
 impl AbandonedKey {
     /// Proposes in the name of the server, because the caller may have lost the permission.
-    fn propose_deletion(&self, shared: &Api, is_late: bool) -> oneshot::Receiver<Outcome> {
+    fn propose_deletion(&self, shared: &MemberState, is_late: bool) -> oneshot::Receiver<Outcome> {
         let LastPut { created, precedes_win, .. } = self.last_put;
         let mut txn = deletion(&self.key, created);
         txn.compare.push(self.is_unmodified());

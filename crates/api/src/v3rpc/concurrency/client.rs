@@ -1,7 +1,5 @@
 //! A client of this member for the lock and election services. It has the permissions of their caller.
 
-use std::ops::Deref;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +9,9 @@ use etched_apply::quota;
 use etched_apply::raft_request::Field;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
+use etched_member::state::member::MemberState;
 use etched_mvcc::check;
+use etched_net::origin::Origin;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use etched_proto::raw::{OpReply, TxnReply};
@@ -19,7 +19,11 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::super::blocking::on_read_pool;
+use super::super::kv::status;
+use super::super::reply::{Reply, mismatch, read_error};
 use crate::state::Api;
+use crate::state::held_keys::HeldKeys;
+use crate::turns::writes::Writes;
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op;
@@ -29,39 +33,38 @@ pub(super) const SESSION_TTL: i64 = 60;
 
 /// A client with the credentials of the caller. So these services may do only what their callers may do.
 #[derive(Clone)]
-pub(super) struct Client {
-    pub(super) shared: Arc<Api>,
-    pub(super) credentials: Rc<Credentials>,
+pub(crate) struct Client {
+    pub(super) member: Arc<MemberState>,
+    pub(super) held_keys: Arc<HeldKeys>,
+    pub(super) credentials: Arc<Credentials>,
+    writes: Writes,
+    origin: Origin,
 }
 
 impl Client {
-    pub(super) fn new(shared: Arc<Api>, credentials: Credentials) -> Self {
-        Self { shared, credentials: Rc::new(credentials) }
+    pub(crate) fn new(api: &Api, origin: Origin, credentials: Credentials) -> Self {
+        let (member, held_keys) = (Arc::clone(&api.member), Arc::clone(&api.held_keys));
+        let (credentials, writes) = (Arc::new(credentials), api.writes.clone());
+        Self { member, held_keys, credentials, writes, origin }
     }
-}
 
-impl Deref for Client {
-    type Target = Api;
-
-    fn deref(&self) -> &Api {
-        &self.shared
+    /// Proposes a request in turn. Returns its answer and its revision.
+    pub(super) async fn propose(&self, field: Field, body: &[u8]) -> Result<(Answer, i64), Error> {
+        let outcome = self.writes.propose(self.origin, &*self.credentials, field, body, 0).await?;
+        Ok((outcome.result?, outcome.revision))
     }
 }
 
 /// The lease that a call names, or a new one.
-pub(super) async fn lease_of(shared: &Client, named: i64) -> Result<i64, Status> {
+pub(super) async fn lease_of(client: &Client, named: i64) -> Result<i64, Status> {
     if named != etched_lease::NO_LEASE {
         return Ok(named);
     }
-    shared.admit(quota::LEASE_COST)?;
-    shared.require_current(&shared.credentials, Action::SignedIn).await?;
-    let id = shared.next_lease_id();
+    client.member.admit(quota::LEASE_COST)?;
+    client.member.require_current(&client.credentials, Action::SignedIn).await?;
+    let id = client.member.raft.next_lease_id();
     let request = pb::LeaseGrantRequest { ttl: SESSION_TTL, id };
-    let outcome = shared
-        .writes
-        .propose(&*shared.credentials, Field::LeaseGrant, &request.encode_to_vec(), 0)
-        .await?;
-    shared.answer(outcome.result)?;
+    client.propose(Field::LeaseGrant, &request.encode_to_vec()).await?;
     Ok(id)
 }
 
@@ -118,44 +121,37 @@ pub(super) fn deletion(key: &Bytes, created: i64) -> pb::TxnRequest {
 
 /// Proposes a transaction as for a client. Returns its answer and its revision.
 pub(super) async fn transact(
-    shared: &Client,
+    client: &Client,
     txn: &pb::TxnRequest,
 ) -> Result<(TxnReply, i64), Status> {
-    let refused = |error| Error::from_mvcc(&error).map(Status::from);
-    if let Err(error) = check::txn(txn, shared.config.max_txn_ops) {
-        let text = error.to_string();
-        return Err(refused(error).unwrap_or_else(|| Status::unknown(text)));
-    }
-    shared.admit(quota::txn_cost(txn))?;
-    let outcome =
-        shared.writes.propose(&*shared.credentials, Field::Txn, &txn.encode_to_vec(), 0).await?;
-    match shared.answer(outcome.result)? {
-        Answer::Txn(reply) => Ok((reply, outcome.revision)),
-        _ => Err(broken()),
+    check::txn(txn, client.member.config.max_txn_ops).map_err(status)?;
+    client.member.admit(quota::txn_cost(txn))?;
+    match client.propose(Field::Txn, &txn.encode_to_vec()).await? {
+        (Answer::Txn(reply), revision) => Ok((reply, revision)),
+        _ => Err(mismatch()),
     }
 }
 
 /// Reads these ranges in one linearizable read. Also returns its revision.
 pub(super) async fn look(
-    shared: &Client,
+    client: &Client,
     ranges: Vec<pb::RangeRequest>,
 ) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
-    shared.wait_for_linearizable_read().await?;
-    look_locally(shared, ranges).await
+    client.member.wait_for_linearizable_read().await?;
+    look_locally(client, ranges).await
 }
 
 /// As [`look`], but the state may be stale.
 pub(super) async fn look_locally(
-    shared: &Client,
+    client: &Client,
     ranges: Vec<pb::RangeRequest>,
 ) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
     let success = ranges.into_iter().map(|range| op(request_op::Request::RequestRange(range)));
     let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
-    let allowed = shared.require(&shared.credentials, Action::Txn(&txn))?;
-    let reading = Arc::clone(&shared.shared);
-    on_read_pool(move || {
-        let (reply, revision) =
-            reading.reader.txn_read_only(&txn).map_err(|error| reading.failed(&error))?;
+    let allowed = client.member.require(&client.credentials, Action::Txn(&txn))?;
+    let reading = Arc::clone(&client.member);
+    on_read_pool(client.origin.caller, move || {
+        let (reply, revision) = reading.reader.txn_read_only(&txn).map_err(read_error)?;
         reading.still_allowed(allowed)?;
         let found = reply.responses.iter().map(first_of).collect::<Result<_, _>>()?;
         Ok((found, revision))
@@ -165,14 +161,14 @@ pub(super) async fn look_locally(
 
 /// The first key of a range's answer.
 pub(super) fn first_of(reply: &OpReply) -> Result<Option<KeyValue>, Status> {
-    let OpReply::Range(range) = reply else { return Err(broken()) };
+    let OpReply::Range(range) = reply else { return Err(mismatch()) };
     let first = range.kvs.first().map(|kv| KeyValue::decode(kv.clone()));
-    first.transpose().map_err(|_| broken())
+    first.transpose().map_err(|_| mismatch())
 }
 
-/// The status for an impossible answer, which means a bug in the server.
-pub(super) fn broken() -> Status {
-    Status::internal("etched: the answer does not belong to the request")
+/// The result of a call as these services return it.
+pub(super) fn respond<T>(result: Result<T, Status>) -> Reply<T> {
+    result.map(Into::into).map_err(|status| refusal(&status))
 }
 
 /// An error as these services return it. If the server stops, etcd only closes the connection.

@@ -1,9 +1,6 @@
 //! `v3electionpb.Election`.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use etched_authentication::Credentials;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::KeyValue;
 use etched_proto::mvccpb::event::EventType;
@@ -11,17 +8,17 @@ use etched_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use http::{Request, Response};
-use tonic::Status;
+use futures_util::stream::try_unfold;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Status};
 
-use super::super::answer_stream::{self, Answers, Gone};
-use super::super::call::Call;
-use super::super::reply::reply;
-use super::client::{Client, deletion, key_of, lease_of, look, refusal, transact, under, update};
+use super::super::reply::Reply;
+use super::client::{
+    Client, deletion, key_of, lease_of, look, refusal, respond, transact, under, update,
+};
 use super::queue::QueuedKey;
 use super::watching::{EventKind, KeyWatch};
-use crate::state::Api;
-use etched_net::grpc::{Body, Framed, GrpcRequestBody, Method};
+use crate::services::election_server::Election;
 
 use pb::range_request::{SortOrder, SortTarget};
 
@@ -29,81 +26,75 @@ const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
 const MISSING_LEADER: &str = "\"leader\" field must be provided";
 
-pub(crate) async fn campaign(
-    shared: Arc<Api>,
-    request: CampaignRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let shared = Client::new(shared, credentials);
-    win(shared, request).await.map_err(|status| refusal(&status))
+#[tonic::async_trait]
+impl Election for Client {
+    async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
+        respond(campaign(self, request.into_inner()).await)
+    }
+
+    async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
+        respond(proclaim(self, request.into_inner()).await)
+    }
+
+    async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {
+        respond(resign(self, request.into_inner()).await)
+    }
+
+    async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
+        respond(leader(self, request.into_inner()).await)
+    }
+
+    type ObserveStream = BoxStream<LeaderResponse>;
+
+    /// Streams the leader and each change of it, until the client leaves.
+    async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
+        let name = request.into_inner().name;
+        let observer = Observer { client: self.clone(), name, last: 0, watch: None };
+        let values = try_unfold(observer, |mut observer| async {
+            let value = observer.next().await.map_err(|status| refusal(&status))?;
+            Ok(Some((value, observer)))
+        });
+        Ok(tonic::Response::new(Box::pin(values)))
+    }
 }
 
-async fn win(shared: Client, request: CampaignRequest) -> Result<Framed, Status> {
-    let lease = lease_of(&shared, request.lease).await?;
-    let place = QueuedKey::take(&shared, &request.name, lease, Some(request.value)).await?;
+async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+    let lease = lease_of(client, request.lease).await?;
+    let mut place = QueuedKey::take(client, &request.name, lease, Some(request.value)).await?;
     place.wait(NOT_LEADER).await?;
-    let header = Some(shared.header(place.taken));
+    let header = Some(client.member.header(place.taken));
     let (key, rev) = (place.key.clone(), place.created);
     place.keep();
     let leader = Some(LeaderKey { name: request.name, key, rev, lease });
-    reply(&CampaignResponse { header, leader })
+    Ok(CampaignResponse { header, leader })
 }
 
-pub(crate) async fn proclaim(
-    shared: Arc<Api>,
-    request: ProclaimRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let shared = Client::new(shared, credentials);
-    let proclaimed = async {
-        let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
-        let lease = lease_of(&shared, leader.lease).await?;
-        let put =
-            pb::PutRequest { key: leader.key, value: request.value, lease, ..Default::default() };
-        let (updated, revision) = transact(&shared, &update(leader.rev, put)).await?;
-        if !updated.succeeded {
-            return Err(Status::unknown(NOT_LEADER));
-        }
-        reply(&ProclaimResponse { header: Some(shared.header(revision)) })
-    };
-    proclaimed.await.map_err(|status| refusal(&status))
+async fn proclaim(client: &Client, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
+    let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
+    let lease = lease_of(client, leader.lease).await?;
+    let put = pb::PutRequest { key: leader.key, value: request.value, lease, ..Default::default() };
+    let (updated, revision) = transact(client, &update(leader.rev, put)).await?;
+    if !updated.succeeded {
+        return Err(Status::unknown(NOT_LEADER));
+    }
+    Ok(ProclaimResponse { header: Some(client.member.header(revision)) })
 }
 
-pub(crate) async fn resign(
-    shared: Arc<Api>,
-    request: ResignRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let shared = Client::new(shared, credentials);
-    let resigned = async {
-        let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
-        let (_, revision) = transact(&shared, &deletion(&leader.key, leader.rev)).await?;
-        reply(&ResignResponse { header: Some(shared.header(revision)) })
-    };
-    resigned.await.map_err(|status| refusal(&status))
+async fn resign(client: &Client, request: ResignRequest) -> Result<ResignResponse, Status> {
+    let leader = request.leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
+    let (_, revision) = transact(client, &deletion(&leader.key, leader.rev)).await?;
+    Ok(ResignResponse { header: Some(client.member.header(revision)) })
 }
 
-pub(crate) async fn leader(
-    shared: Arc<Api>,
-    request: LeaderRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let shared = Client::new(shared, credentials);
-    let asked = async {
-        let (leader, revision) = leader_of(&shared, &request.name).await?;
-        let kv = Some(leader.ok_or_else(|| Status::unknown(NO_LEADER))?);
-        reply(&LeaderResponse { header: Some(shared.header(revision)), kv })
-    };
-    asked.await.map_err(|status| refusal(&status))
+async fn leader(client: &Client, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+    let (leader, revision) = leader_of(client, &request.name).await?;
+    let kv = Some(leader.ok_or_else(|| Status::unknown(NO_LEADER))?);
+    Ok(LeaderResponse { header: Some(client.member.header(revision)), kv })
 }
 
 /// The oldest key of the name, and the revision of the read.
-async fn leader_of(shared: &Client, name: &[u8]) -> Result<(Option<KeyValue>, i64), Status> {
-    let (found, revision) = look(shared, vec![oldest(name)]).await?;
+async fn leader_of(client: &Client, name: &[u8]) -> Result<(Option<KeyValue>, i64), Status> {
+    let (found, revision) = look(client, vec![oldest(name)]).await?;
     Ok((found.into_iter().next().flatten(), revision))
 }
 
@@ -116,93 +107,54 @@ fn oldest(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-/// Streams the leader and each change of it, until the client leaves.
-pub(crate) async fn observe(
-    call: Call,
-    request: Request<GrpcRequestBody>,
-    credentials: Credentials,
-) -> Response<Body> {
-    let message = match call.in_time(call.only_message::<LeaderRequest>(request)).await {
-        Ok(message) => message,
-        Err(status) => return call.finish(Err(status)),
-    };
-    let Call { shared, connection, encoding, deadline, ending, .. } = call;
-    let (sender, answers) = Answers::new(Arc::clone(&shared), Method::Observe);
-    let shared = Client::new(shared, credentials);
-    tokio::task::spawn_local(async move {
-        let observe = async |sender: &mut answer_stream::Sender| {
-            let mut observer = Observer { shared, name: message.name, last: 0, sender };
-            observer.run().await.map_err(|status| refusal(&status))
-        };
-        answer_stream::run(observe, sender, crate::v3rpc::call::stopped(connection)).await;
-    });
-    ending.stream(answers, encoding, deadline)
-}
+/// The key of a leader, and the header for it.
+type Value = (pb::ResponseHeader, KeyValue);
 
-struct Observer<'a> {
-    shared: Client,
+struct Observer {
+    client: Client,
     name: Bytes,
     /// Revision of the last value sent.
     last: i64,
-    sender: &'a mut answer_stream::Sender,
+    /// Watches the key of the leader, while one is known.
+    watch: Option<KeyWatch>,
 }
 
-impl Observer<'_> {
-    async fn run(&mut self) -> Result<(), Status> {
+impl Observer {
+    /// Waits for a value of a leader that is newer than the last one.
+    async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
-            let (leader, revision) = match leader_of(&self.shared, &self.name).await? {
-                (Some(leader), revision) => (leader, revision),
-                (None, revision) => match self.first_from(revision + 1).await? {
-                    Some(leader) => (leader.clone(), leader.mod_revision),
-                    None => continue,
-                },
+            let found = match self.watch.take() {
+                Some(watch) => self.follow(watch).await?,
+                None => self.find_leader().await?,
             };
-            let key = leader.key.clone();
-            let header = self.shared.header(revision);
-            if self.send(header, leader).await.is_err() {
-                return Ok(());
-            }
-            if self.follow(key, revision + 1).await?.is_err() {
-                return Ok(());
+            if let Some((header, kv)) = found.filter(|(_, kv)| kv.mod_revision > self.last) {
+                self.last = kv.mod_revision;
+                return Ok(LeaderResponse { header: Some(header), kv: Some(kv) });
             }
         }
     }
 
-    /// Waits for the first key of the name after revision `from`. None: read again.
-    async fn first_from(&self, from: i64) -> Result<Option<KeyValue>, Status> {
-        let all = [under(&key_of(&self.name, 0).1)];
-        let mut watching = KeyWatch::open(&self.shared, &all, from, EventKind::Put).await?;
-        let seen = watching.next().await?;
-        Ok(seen.and_then(|seen| seen.events.into_iter().next()).and_then(|event| event.kv))
-    }
-
-    /// Sends each value of the leader until its key is deleted, or until the watch ends.
-    async fn follow(&mut self, key: Bytes, from: i64) -> Result<Result<(), Gone>, Status> {
-        let key = [pb::RangeRequest { key, ..Default::default() }];
-        let mut watching = KeyWatch::open(&self.shared, &key, from, EventKind::Any).await?;
-        while let Some(seen) = watching.next().await? {
-            for event in seen.events {
-                if event.r#type == EventType::Delete as i32 {
-                    return Ok(Ok(()));
-                }
-                let header = seen.header.unwrap_or_default();
-                let Some(kv) = event.kv else { continue };
-                if self.send(header, kv).await.is_err() {
-                    return Ok(Err(Gone));
-                }
+    /// Waits until there is a leader, and watches its key. None: read again.
+    async fn find_leader(&mut self) -> Result<Option<Value>, Status> {
+        let (leader, revision) = match leader_of(&self.client, &self.name).await? {
+            (Some(leader), revision) => (leader, revision),
+            (None, revision) => {
+                let all = [under(&key_of(&self.name, 0).1)];
+                let mut watch = KeyWatch::open(&self.client, &all, revision + 1, EventKind::Put)?;
+                let first = watch.next().await?.and_then(|(_, event)| event.kv);
+                let Some(leader) = first else { return Ok(None) };
+                (leader.clone(), leader.mod_revision)
             }
-        }
-        Ok(Ok(()))
+        };
+        let key = [pb::RangeRequest { key: leader.key.clone(), ..Default::default() }];
+        self.watch = Some(KeyWatch::open(&self.client, &key, revision + 1, EventKind::Any)?);
+        Ok(Some((self.client.member.header(revision), leader)))
     }
 
-    /// Sends a value if it is newer than the last one.
-    async fn send(&mut self, header: pb::ResponseHeader, kv: KeyValue) -> Result<(), Gone> {
-        if kv.mod_revision <= self.last {
-            return Ok(());
-        }
-        self.last = kv.mod_revision;
-        let answer = LeaderResponse { header: Some(header), kv: Some(kv) };
-        self.sender.push(&answer).await?;
-        self.sender.flush().await
+    /// Waits for the next value of the leader. None if its key is deleted, or if the watch has ended.
+    async fn follow(&mut self, mut watch: KeyWatch) -> Result<Option<Value>, Status> {
+        let put = watch.next().await?.filter(|(_, event)| event.r#type() == EventType::Put);
+        self.watch = put.is_some().then_some(watch);
+        Ok(put.and_then(|(header, event)| Some((header, event.kv?))))
     }
 }

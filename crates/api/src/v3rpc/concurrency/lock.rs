@@ -1,79 +1,62 @@
 //! `v3lockpb.Lock`.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_apply::raft_request::Field;
-use etched_authentication::Credentials;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use prost::Message as _;
-use tonic::Status;
+use tonic::{Request, Status};
 
-use super::super::reply::reply;
-use super::client::{Client, deletion, lease_of, look_locally, refusal, transact};
+use super::super::reply::Reply;
+use super::client::{Client, deletion, lease_of, look_locally, respond, transact};
 use super::queue::QueuedKey;
-use crate::state::Api;
-use etched_net::grpc::Framed;
+use crate::services::lock_server::Lock;
 
 /// etcd's text for a waiter whose key was deleted.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
-pub(crate) async fn lock(
-    shared: Arc<Api>,
-    request: LockRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let shared = Client::new(shared, credentials);
-    acquire(shared, request).await.map_err(|status| refusal(&status))
+#[tonic::async_trait]
+impl Lock for Client {
+    async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
+        respond(lock(self, request.into_inner()).await)
+    }
+
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Reply<UnlockResponse> {
+        respond(unlock(self, request.into_inner()).await)
+    }
 }
 
-async fn acquire(shared: Client, request: LockRequest) -> Result<Framed, Status> {
-    let lease = lease_of(&shared, request.lease).await?;
-    let place = QueuedKey::take(&shared, &request.name, lease, None).await?;
+async fn lock(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
+    let lease = lease_of(client, request.lease).await?;
+    let mut place = QueuedKey::take(client, &request.name, lease, None).await?;
     let revision = place.wait(SESSION_EXPIRED).await?.unwrap_or(place.taken);
-    let header = Some(shared.header(revision));
+    let header = Some(client.member.header(revision));
     let key = place.key.clone();
     place.keep();
-    reply(&LockResponse { header, key })
+    Ok(LockResponse { header, key })
 }
 
-pub(crate) async fn unlock(
-    shared: Arc<Api>,
-    request: UnlockRequest,
-    _: Bytes,
-    credentials: Credentials,
-) -> Result<Framed, Status> {
-    let shared = Client::new(shared, credentials);
-    release(shared, request).await.map_err(|status| refusal(&status))
-}
-
-async fn release(shared: Client, request: UnlockRequest) -> Result<Framed, Status> {
+async fn unlock(client: &Client, request: UnlockRequest) -> Result<UnlockResponse, Status> {
     let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
     if delete.key.is_empty() {
         return Err(Error::EmptyKey.into());
     }
-    if let Some(revision) = release_known_key(&shared, &delete.key).await? {
-        return reply(&UnlockResponse { header: Some(shared.header(revision)) });
-    }
-    let outcome = shared
-        .writes
-        .propose(&*shared.credentials, Field::DeleteRange, &delete.encode_to_vec(), 0)
-        .await?;
-    shared.answer(outcome.result)?;
-    reply(&UnlockResponse { header: Some(shared.header(outcome.revision)) })
+    let revision = match release_known_key(client, &delete.key).await? {
+        Some(revision) => revision,
+        None => client.propose(Field::DeleteRange, &delete.encode_to_vec()).await?.1,
+    };
+    Ok(UnlockResponse { header: Some(client.member.header(revision)) })
 }
 
 /// Deletes only the key that this member knows. The proposal may be delayed until its client has unlocked at another
 /// member, and holds the lock again. None for a single member, and for a caller that may not read the key.
-async fn release_known_key(shared: &Client, key: &Bytes) -> Result<Option<i64>, Status> {
+async fn release_known_key(client: &Client, key: &Bytes) -> Result<Option<i64>, Status> {
     let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
-    let has_peers = shared.cluster().members.len() > 1;
-    while has_peers && let Ok((found, _)) = look_locally(shared, vec![range.clone()]).await {
+    let has_peers = client.member.cluster().members.len() > 1;
+    while has_peers && let Ok((found, _)) = look_locally(client, vec![range.clone()]).await {
         let created = found.iter().flatten().next().map_or(0, |kv| kv.create_revision);
-        let (reply, revision) = transact(shared, &deletion(key, created)).await?;
+        let (reply, revision) = transact(client, &deletion(key, created)).await?;
         // Otherwise this member was behind, and has caught up now.
         if reply.succeeded {
             return Ok(Some(revision));

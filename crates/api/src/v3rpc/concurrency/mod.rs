@@ -8,7 +8,9 @@
 
 mod cleanup;
 mod client;
-pub(super) mod election;
-pub(super) mod lock;
+mod election;
+mod lock;
 mod queue;
 mod watching;
+
+pub(super) use client::Client;

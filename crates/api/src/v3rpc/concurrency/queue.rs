@@ -8,8 +8,6 @@
 //! cluster, a call that finds its key puts it again. That voids the [`Cleanup`] of an earlier call at another member.
 //! So does a call whose turn has come, if another call has put the key after it.
 
-use std::cell::Cell;
-
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_member::spans;
@@ -29,11 +27,11 @@ use pb::request_op;
 /// A call that uses a key, from before it puts the key. When the last call is dropped and none keeps the key, the key
 /// is deleted.
 struct Claim {
-    shared: Client,
+    client: Client,
     prefix: Bytes,
     key: Bytes,
     /// The revision at which this call has last put the key. A single member adopts the one that it finds.
-    modified: Cell<i64>,
+    modified: i64,
     /// Tells the task that repeats the deletion.
     guard: Option<oneshot::Sender<Cleanup>>,
 }
@@ -56,33 +54,33 @@ impl QueuedKey {
     /// # Errors
     /// Those of a transaction.
     pub(super) async fn take(
-        shared: &Client,
+        client: &Client,
         name: &[u8],
         lease: i64,
         value: Option<Bytes>,
     ) -> Result<Self, Status> {
         let (key, prefix) = key_of(name, lease);
-        let entering = shared.held_keys.enter(&key);
-        if tokio::time::timeout(shared.config.request_timeout(), entering).await.is_err() {
+        let entering = client.held_keys.enter(&key);
+        if tokio::time::timeout(client.member.config.request_timeout(), entering).await.is_err() {
             return Err(Error::Timeout.into());
         }
         let (guard, cleanup) = oneshot::channel();
         let claim = Claim {
-            shared: shared.clone(),
+            client: client.clone(),
             prefix,
             key: key.clone(),
-            modified: Cell::new(0),
+            modified: 0,
             guard: Some(guard),
         };
         let (sender, receiver) = oneshot::channel();
-        let shared = shared.clone();
+        let client = client.clone();
         // This runs in a task of its own. So if the client leaves before the answer is known, the key is still deleted.
         spans::spawn_local(async move {
             let queued = claim.enqueue(lease, value, || sender.is_closed()).await;
             let _ = sender.send(queued);
             if let Ok(cleanup) = cleanup.await {
-                cleanup.finish(&shared).await;
-                shared.held_keys.withdrawn(&key);
+                cleanup.finish(&client.member).await;
+                client.held_keys.withdrawn(&key);
             }
         });
         receiver.await.unwrap_or_else(|_| Err(Error::Stopped.into()))
@@ -93,16 +91,16 @@ impl QueuedKey {
     ///
     /// # Errors
     /// The text `lost`, if the key was deleted, for example with its lease.
-    pub(super) async fn wait(&self, lost: &str) -> Result<Option<i64>, Status> {
+    pub(super) async fn wait(&mut self, lost: &str) -> Result<Option<i64>, Status> {
         let mut waited = None;
         loop {
             let own =
                 pb::RangeRequest { key: self.key.clone(), keys_only: true, ..Default::default() };
-            let (found, revision) = look(&self.claim.shared, vec![own, self.older()]).await?;
+            let (found, revision) = look(&self.claim.client, vec![own, self.older()]).await?;
             let [own, older] = <[Option<KeyValue>; 2]>::try_from(found).unwrap_or_default();
             let own = own.filter(|own| own.create_revision == self.created);
             let modified = own.ok_or_else(|| Status::unknown(lost))?.mod_revision;
-            let is_last_writer = modified == self.claim.modified.get();
+            let is_last_writer = modified == self.claim.modified;
             let Some(older) = older else {
                 if !is_last_writer && !self.claim.take_over(self.created).await? {
                     return Err(Status::unknown(lost));
@@ -134,20 +132,20 @@ impl QueuedKey {
         let of = |key| pb::RangeRequest { key, ..Default::default() };
         let watched = [of(older), of(self.key.clone())];
         let mut watching =
-            KeyWatch::open(&self.claim.shared, &watched, revision + 1, EventKind::Delete).await?;
+            KeyWatch::open(&self.claim.client, &watched, revision + 1, EventKind::Delete)?;
         // None means that a compaction has ended the watch. The caller reads again in any case.
         watching.next().await.map(|_| ())
     }
 
     /// Keeps the key after the end of the call.
     pub(super) fn keep(self) {
-        self.claim.shared.held_keys.keep(&self.key, self.created);
+        self.claim.client.held_keys.keep(&self.key, self.created);
     }
 }
 
 impl Claim {
     async fn enqueue(
-        self,
+        mut self,
         lease: i64,
         value: Option<Bytes>,
         is_cancelled: impl Fn() -> bool,
@@ -170,7 +168,7 @@ impl Claim {
                     self.put_again(created, put.clone()).await?
                 }
                 Some(kv) => {
-                    self.modified.set(kv.mod_revision);
+                    self.modified = kv.mod_revision;
                     self.take_over(created).await?
                 }
             };
@@ -182,11 +180,14 @@ impl Claim {
     }
 
     /// Returns the key if it has existed before, and the revision of the transaction.
-    async fn create_or_find(&self, put: pb::PutRequest) -> Result<(Option<KeyValue>, i64), Status> {
+    async fn create_or_find(
+        &mut self,
+        put: pb::PutRequest,
+    ) -> Result<(Option<KeyValue>, i64), Status> {
         let get = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
         let failure = vec![op(request_op::Request::RequestRange(get))];
         let (reply, revision) =
-            transact(&self.shared, &pb::TxnRequest { failure, ..update(0, put) }).await?;
+            transact(&self.client, &pb::TxnRequest { failure, ..update(0, put) }).await?;
         match reply.responses.first() {
             Some(response) if !reply.succeeded => Ok((first_of(response)?, revision)),
             _ => {
@@ -196,14 +197,14 @@ impl Claim {
         }
     }
 
-    fn note(&self, put: LastPut) {
-        self.modified.set(put.modified);
-        self.shared.held_keys.put(&self.key, put);
+    fn note(&mut self, put: LastPut) {
+        self.modified = put.modified;
+        self.client.held_keys.put(&self.key, put);
     }
 
     /// Voids the deletions that other members may propose. Returns false if one of them has come first.
-    async fn take_over(&self, created: i64) -> Result<bool, Status> {
-        if self.shared.cluster().members.len() == 1 {
+    async fn take_over(&mut self, created: i64) -> Result<bool, Status> {
+        if self.client.member.cluster().members.len() == 1 {
             return Ok(true);
         }
         let key = self.key.clone();
@@ -213,8 +214,8 @@ impl Claim {
     }
 
     /// Returns false if the key with this create revision is gone.
-    async fn put_again(&self, created: i64, put: pb::PutRequest) -> Result<bool, Status> {
-        let (reply, modified) = transact(&self.shared, &update(created, put)).await?;
+    async fn put_again(&mut self, created: i64, put: pb::PutRequest) -> Result<bool, Status> {
+        let (reply, modified) = transact(&self.client, &update(created, put)).await?;
         if reply.succeeded {
             self.note(LastPut { created, modified, precedes_win: false });
         }
@@ -224,9 +225,9 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let Some(last_put) = self.shared.held_keys.leave(&self.key) else { return };
+        let Some(last_put) = self.client.held_keys.leave(&self.key) else { return };
         let key = AbandonedKey { prefix: self.prefix.clone(), key: self.key.clone(), last_put };
-        let cleanup = Cleanup::start(&self.shared, key);
+        let cleanup = Cleanup::start(&self.client.member, key);
         if let Some(guard) = self.guard.take() {
             let _ = guard.send(cleanup);
         }

@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_member::network_thread;
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
 use etched_proto::raw::WatchReply;
@@ -13,8 +15,8 @@ use etched_watch::{Limits, Stream};
 use prost::Message as _;
 use tonic::Status;
 
-use super::client::{Client, broken};
-use crate::state::Api;
+use super::super::reply::mismatch;
+use super::client::Client;
 
 use pb::watch_create_request::FilterType;
 
@@ -29,17 +31,14 @@ pub(super) enum EventKind {
     Any,
 }
 
-/// Events of a watch.
-pub(super) struct WatchedEvents {
-    pub(super) header: Option<pb::ResponseHeader>,
-    pub(super) events: Vec<Event>,
-}
-
 /// Watches of some ranges. Dropping it ends them.
 pub(super) struct KeyWatch {
-    shared: Arc<Api>,
+    member: Arc<MemberState>,
     stream: Stream,
     replies: VecDeque<WatchReply>,
+    /// The header and the remaining events of the current reply.
+    header: pb::ResponseHeader,
+    events: VecDeque<Bytes>,
 }
 
 impl KeyWatch {
@@ -47,15 +46,15 @@ impl KeyWatch {
     ///
     /// # Errors
     /// The caller may not read these keys.
-    pub(super) async fn open(
-        shared: &Client,
+    pub(super) fn open(
+        client: &Client,
         ranges: &[pb::RangeRequest],
         from: i64,
         change: EventKind,
     ) -> Result<Self, Status> {
-        let stream = shared.hub.open_stream(Limits {
+        let stream = client.member.hub.open_stream(Limits {
             outbox_bytes: OUTBOX_BYTES,
-            fragment_bytes: shared.config.message_limit(),
+            fragment_bytes: client.member.config.message_limit(),
             group: network_thread::current(),
         });
         let filters = match change {
@@ -72,28 +71,32 @@ impl KeyWatch {
                 ..Default::default()
             };
             // If the hub refuses the watch, the stream ends.
-            let _ = shared.create_watch(&stream, &shared.credentials, 0, &create)?;
+            let _ = client.member.create_watch(&stream, &client.credentials, 0, &create)?;
         }
-        Ok(Self { shared: Arc::clone(&shared.shared), stream, replies: VecDeque::new() })
+        let (replies, header, events) = Default::default();
+        Ok(Self { member: Arc::clone(&client.member), stream, replies, header, events })
     }
 
-    /// The next events. None if a watch has ended because its revision is compacted, or because its user has lost
+    /// The next event. None if a watch has ended because its revision is compacted, or because its user has lost
     /// the permission.
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub(super) async fn next(&mut self) -> Result<Option<WatchedEvents>, Status> {
+    pub(super) async fn next(&mut self) -> Result<Option<(pb::ResponseHeader, Event)>, Status> {
         loop {
-            while let Some(reply) = self.replies.pop_front() {
+            if let Some(event) = self.events.pop_front() {
+                return Ok(Some((self.header, Event::decode(event).map_err(|_| mismatch())?)));
+            }
+            if let Some(reply) = self.replies.pop_front() {
                 if reply.head.canceled {
                     return Ok(None);
                 }
-                if !reply.events.is_empty() {
-                    return seen(reply).map(Some);
-                }
+                self.header = reply.head.header.unwrap_or_default();
+                self.events = reply.events.into();
+                continue;
             }
             let mut replies = Vec::new();
-            let header = self.shared.header(0);
+            let header = self.member.header(0);
             let open =
                 poll_fn(|cx| self.stream.poll_replies(cx, &header, OUTBOX_BYTES, &mut replies));
             if !open.await {
@@ -102,10 +105,4 @@ impl KeyWatch {
             self.replies.extend(replies);
         }
     }
-}
-
-fn seen(reply: WatchReply) -> Result<WatchedEvents, Status> {
-    let events = reply.events.into_iter().map(Event::decode);
-    let events = events.collect::<Result<_, _>>().map_err(|_| broken())?;
-    Ok(WatchedEvents { header: reply.head.header, events })
 }

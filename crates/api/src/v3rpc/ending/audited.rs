@@ -6,9 +6,9 @@ use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_audit::{Audit, Origin, Outcome, may_change};
 use etched_authentication::Credentials;
+use etched_member::state::member::MemberState;
 use tonic::{Code, Status};
 
-use crate::state::Api;
 use etched_net::grpc::{Method, MethodKind};
 
 /// The error in the log for a call whose client has gone.
@@ -37,7 +37,7 @@ impl AuditedCall {
         self.address
     }
 
-    pub(super) fn received(&mut self, shared: &Api, audit: &Audit, request: &Bytes) {
+    pub(super) fn received(&mut self, shared: &MemberState, audit: &Audit, request: &Bytes) {
         if may_change(self.method.path()) {
             let origin = origin(shared, &self.credentials, self.address);
             audit.begin(&origin, self.method.path(), request);
@@ -49,7 +49,7 @@ impl AuditedCall {
     /// Logs the call, once. Without a result, the client has cancelled it.
     pub(super) fn end(
         &mut self,
-        shared: &Api,
+        shared: &MemberState,
         audit: &Audit,
         result: Option<Result<&Bytes, &Status>>,
     ) {
@@ -81,7 +81,7 @@ impl AuditedCall {
 }
 
 pub(super) fn origin(
-    shared: &Api,
+    shared: &MemberState,
     credentials: &Credentials,
     address: Option<SocketAddr>,
 ) -> Origin {

@@ -14,6 +14,7 @@ use etched_apply::error::Error;
 use etched_audit::Outcome;
 use etched_authentication::Credentials;
 use etched_member::lifecycle::{Impairment, Phase};
+use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use etched_watch::Stream;
 use http::Response;
@@ -56,7 +57,7 @@ impl Ending {
         sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
     ) -> Self {
         let (shared, began, client) = (Arc::clone(shared), shared.stopwatch(), client.clone());
-        let audited = shared.audit().map(|_| {
+        let audited = shared.member.audit.as_ref().map(|_| {
             let (credentials, address) = sender();
             RefCell::new(AuditedCall::new(method, credentials, address))
         });
@@ -71,8 +72,8 @@ impl Ending {
 
     /// Without a result, the client has cancelled the call. Only the first end is logged.
     fn audit(&self, result: Option<Result<&Bytes, &Status>>) {
-        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit()) {
-            call.borrow_mut().end(&self.shared, audit, result);
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.member.audit.as_ref()) {
+            call.borrow_mut().end(&self.shared.member, audit, result);
         }
     }
 
@@ -80,8 +81,8 @@ impl Ending {
     pub(super) fn received(&self, request: &Bytes) {
         self.shared.received(self.method, request.len());
         self.client.add_received(request.len());
-        if let (Some(call), Some(audit)) = (self.audited(), self.shared.audit()) {
-            call.borrow_mut().received(&self.shared, audit, request);
+        if let (Some(call), Some(audit)) = (self.audited(), self.shared.member.audit.as_ref()) {
+            call.borrow_mut().received(&self.shared.member, audit, request);
         }
     }
 
@@ -126,7 +127,7 @@ impl Ending {
         if self.wants_leader {
             let lacks_leader = |phase: Phase| phase.has(Impairment::NoLeader);
             response =
-                end_when(&self.shared.member().lifecycle, lacks_leader, Error::NoLeader, response);
+                end_when(&self.shared.member.lifecycle, lacks_leader, Error::NoLeader, response);
         }
         response.map(|body| match body {
             Body::Stream(source) => Body::Stream(Box::pin(Counted { source, ending: self })),
@@ -151,12 +152,12 @@ pub(super) struct Watching {
 impl Watching {
     pub(super) fn refused(
         &self,
-        shared: &Api,
+        shared: &MemberState,
         credentials: &Credentials,
         create: pb::WatchCreateRequest,
         error: Error,
     ) {
-        let Some(audit) = shared.audit() else { return };
+        let Some(audit) = shared.audit.as_ref() else { return };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let request = pb::WatchRequest { request_union }.encode_to_vec().into();
         let origin = audited::origin(shared, credentials, self.address);

@@ -16,7 +16,7 @@ use message_budget::MessageBudget;
 use network::Network;
 use received_snapshots::ReceivedSnapshots;
 
-pub(crate) struct PeerHandles {
+pub struct PeerHandles {
     /// Sends requests, except raft's messages.
     pub(crate) client: PeerClient,
     /// Sends raft's messages.
@@ -43,5 +43,20 @@ impl PeerHandles {
             received: ReceivedSnapshots::default(),
             hash_turns: Arc::new(Semaphore::new(hashes_max)),
         }
+    }
+
+    /// Takes out the snapshots that the member has received.
+    pub fn take_received(&self) -> ReceivedSnapshots {
+        self.received.take()
+    }
+
+    /// The connections to other members. None in tests without sockets.
+    pub fn transport(&self) -> Option<&etched_transport::Transport> {
+        self.network.transport()
+    }
+
+    /// The time since which another member is connected without a break.
+    pub fn active_since(&self, id: u64) -> Option<std::time::Instant> {
+        self.network.active_since(id)
     }
 }

@@ -2,19 +2,28 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use etched_apply::fatal::Fatal;
 use etched_budgets::Budgets;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::network_thread::Mailbox;
+use crate::network_thread::{self, Mailbox};
 use crate::raft::state::event::Event;
 use crate::raft::state::inbox::Inbox;
 use crate::raft::state::status::RaftStatus;
 use crate::state::request_id::IdGenerator;
 
-pub(crate) struct RaftHandle {
+/// How far the log of a member is.
+#[derive(Debug, Clone, Copy)]
+pub struct LogPosition {
+    pub term: u64,
+    pub commit: u64,
+    pub applied: u64,
+}
+
+pub struct RaftHandle {
     pub(crate) inbox: Inbox<Event>,
     /// One for each network thread.
     pub(crate) mailboxes: Vec<Arc<Mailbox>>,
@@ -29,7 +38,7 @@ pub(crate) struct RaftHandle {
     /// Entries up to this index are older than this start. Their changes are not logged again.
     pub(crate) replayed: u64,
     /// The memory for entries on their way, and for the other uses of this member.
-    pub(crate) budgets: Budgets,
+    pub budgets: Budgets,
 }
 
 impl RaftHandle {
@@ -77,5 +86,43 @@ impl RaftHandle {
                 return false;
             }
         }
+    }
+
+    /// Sends an event to the raft thread.
+    pub fn send(&self, event: Event) {
+        self.inbox.push(event);
+    }
+
+    /// The mailbox of this network thread.
+    pub fn mailbox(&self) -> &Mailbox {
+        &self.mailboxes[network_thread::current()]
+    }
+
+    pub fn is_learner(&self) -> bool {
+        self.status.is_learner.load(Ordering::Relaxed)
+    }
+
+    pub fn log_position(&self) -> LogPosition {
+        let status = &self.status;
+        let [commit, term, applied] =
+            [&status.commit, &status.term, &status.applied].map(|at| at.load(Ordering::Acquire));
+        LogPosition { term, commit, applied }
+    }
+
+    /// An id for a request, which no other member gives.
+    pub fn next_id(&self) -> u64 {
+        self.ids.next()
+    }
+
+    /// An id for a lease whose client has chosen none.
+    pub fn next_lease_id(&self) -> i64 {
+        self.ids.next_lease()
+    }
+
+    /// Notes and logs that a compaction is complete.
+    pub(crate) fn mark_compacted(&self, revision: i64) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.status.compacted_at.store(now.as_secs() as i64, Ordering::Relaxed);
+        tracing::info!("compact-revision" = revision, "finished scheduled compaction");
     }
 }

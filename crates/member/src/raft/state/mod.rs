@@ -1,7 +1,7 @@
 //! What other threads send to the raft thread, and what they may know of it.
 
 pub mod event;
-pub(crate) mod handle;
+pub mod handle;
 pub mod inbox;
 pub(crate) mod lost_entries;
 pub mod status;

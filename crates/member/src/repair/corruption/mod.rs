@@ -125,7 +125,7 @@ pub async fn watch_disputes(shared: Arc<MemberState>, mut stop: watch::Receiver<
                         tracing::warn!(error = reason, "failed to check hash KV");
                     }
                     Err(CheckError::Unreadable(reason)) => {
-                        return shared.tell_raft(Event::unreadable(reason));
+                        return shared.raft.send(Event::unreadable(reason));
                     }
                 }
             }
@@ -219,7 +219,7 @@ async fn check(shared: &Arc<MemberState>) -> Result<(), CheckError> {
     let results = peer_hashes::ask_all(shared, first.revision).await;
     // This goes through the raft thread even if this member is the only voter. After it, this member has applied
     // everything that a learner had applied when it answered.
-    let read = shared.mailbox().read_index(shared.config.request_timeout()).await;
+    let read = shared.raft.mailbox().read_index(shared.config.request_timeout()).await;
     read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
     let (second, _) = hash_on_thread(shared).await?;
     let own = LocalHashes { id: shared.member_id, first, second, comparable };

@@ -37,7 +37,8 @@ pub(super) async fn send(
     let id = request.caller.member_id;
     let audit = |user: String, outcome| {
         let origin = Origin { user, address: from };
-        shared.audit().inspect(|audit| audit.end(&origin, "etched/StoreTransfer", None, outcome));
+        let audit = shared.audit.as_ref();
+        audit.inspect(|audit| audit.end(&origin, "etched/StoreTransfer", None, outcome));
     };
     let (refusal, nothing) = (check_sender(shared, &request, from).await.err(), Bytes::new());
     let text = refusal.as_ref().map(Refusal::to_string).unwrap_or_default();
@@ -52,7 +53,7 @@ pub(super) async fn send(
     }
     check_not_accused(shared)?;
     shared.commit_now().await?;
-    let view = shared.store_view();
+    let view = shared.store.view();
     let mark = send_snapshot::mark(&view);
     tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
     audit(format!("member {id:x}"), Outcome::Done(&nothing));

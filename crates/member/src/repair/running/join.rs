@@ -107,7 +107,7 @@ fn check_members(
         return Err(Refusal::OtherUrls { id: *id, name: name.clone(), urls: peer_urls.join(",") });
     }
     if let Some(old) =
-        old.filter(|old| old.id == shared.member_id || shared.active_since(old.id).is_some())
+        old.filter(|old| old.id == shared.member_id || shared.peers.active_since(old.id).is_some())
     {
         return Err(Refusal::StillConnected(old.id));
     }
@@ -147,7 +147,7 @@ pub(super) fn audit(
     request: &impl Message,
     answer: &impl Message,
 ) {
-    if let Some(audit) = shared.audit() {
+    if let Some(audit) = shared.audit.as_ref() {
         let (request, answer) = (request.encode_to_vec().into(), answer.encode_to_vec().into());
         let method = format!("etcdserverpb.Cluster/{call}");
         audit.end(&Origin::default(), &method, Some(&request), Outcome::Done(&answer));

@@ -42,7 +42,7 @@ pub(crate) async fn run<D: Disk>(
 async fn keep_file<D: Disk>(shared: &MemberState, files: &RepairFiles<D>) {
     let (mut saved, mut writing) = (files.peers(), None::<oneshot::Receiver<()>>);
     loop {
-        if let Some(damage) = shared.store_damage() {
+        if let Some(damage) = shared.store.damage() {
             shared.raft.fail(Fatal::Unreadable(damage));
         }
         if let Some(written) = &mut writing

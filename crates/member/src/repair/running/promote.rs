@@ -85,7 +85,7 @@ pub(crate) async fn run(shared: Arc<MemberState>, mut stop: watch::Receiver<bool
         if !shared.lifecycle.is_published() || shared.wait_for_linearizable_read().await.is_err() {
             continue;
         }
-        if !shared.is_learner() {
+        if !shared.raft.is_learner() {
             return;
         }
         shared.repair.promotes_itself.store(true, Ordering::Relaxed);

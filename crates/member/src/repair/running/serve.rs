@@ -110,7 +110,7 @@ async fn status(shared: &MemberState, request: StatusRequest) -> Status {
         admits: config.has(Gate::AutoJoin),
         promotes_itself: repair.promotes_itself.load(Ordering::Relaxed),
         history: config.has(Gate::SelfRepair).then_some(history),
-        last_index: shared.raft.replayed.max(shared.log_position().commit),
+        last_index: shared.raft.replayed.max(shared.raft.log_position().commit),
         removals,
         alarms,
         has_little_space: shared.store.flush.fitting_bytes() < LITTLE_FITTING_BYTES

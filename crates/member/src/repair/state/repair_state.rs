@@ -27,7 +27,7 @@ const UNDER_REPAIR_FOR: Duration = Duration::from_secs(30);
 pub struct RepairState {
     /// Set when a comparison with the others stops this member.
     pub(crate) finding: OnceLock<Finding>,
-    pub(crate) past_repairs: Vec<PastRepair>,
+    pub past_repairs: Vec<PastRepair>,
     /// Tells this run of the member from others.
     pub(crate) nonce: u64,
     pub(crate) secret: Option<JoinSecret>,

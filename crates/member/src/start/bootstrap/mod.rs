@@ -535,8 +535,8 @@ mod tests {
             parts.expect("a member").shared
         });
         assert_eq!(first.member_id, second.member_id);
-        assert!(first.next_id().abs_diff(second.next_id()) > 100_000);
-        assert!(first.next_lease_id().abs_diff(second.next_lease_id()) > 100_000);
+        assert!(first.raft.next_id().abs_diff(second.raft.next_id()) > 100_000);
+        assert!(first.raft.next_lease_id().abs_diff(second.raft.next_lease_id()) > 100_000);
     }
 
     /// The mark was written when a snapshot arrived. A crash lost the snapshot, and later the leader sent the entries

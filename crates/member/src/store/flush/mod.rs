@@ -116,7 +116,7 @@ impl Flusher {
         left
     }
 
-    /// Runs until [`MemberState::stop_flusher`], and ends with a checkpoint.
+    /// Runs until `Store::stop_flusher`, and ends with a checkpoint.
     ///
     /// # Errors
     /// The store's file failed: the process must stop. The log still holds everything.

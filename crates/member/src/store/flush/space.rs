@@ -1,7 +1,5 @@
 //! The free space on the volumes of the store and of the log, and how much of it may be used.
 
-use std::sync::atomic::Ordering;
-
 use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::state::config::Config;
@@ -25,12 +23,6 @@ pub(super) fn available_bytes(shared: &MemberState) -> u64 {
 }
 
 impl MemberState {
-    /// Whether a full volume has stopped the log or the store. A new start continues with what was durable.
-    pub fn has_failed_for_space(&self) -> bool {
-        self.store.disk.log_lacked_space.load(Ordering::Acquire)
-            || self.store.storage.has_failed_for_space()
-    }
-
     /// Free bytes on the volume of the store or on that of the log, whichever has less.
     pub fn disk_available_bytes(&self) -> u64 {
         available_bytes(self)

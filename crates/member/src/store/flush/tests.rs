@@ -212,7 +212,7 @@ fn records_that_are_in_the_file_and_still_in_memory_count_once() {
     member.propose(Field::Put, &put).expect("a working disk");
     let shared = Arc::clone(&member.shared);
     let check = |when| {
-        for bytes in [shared.store.live_bytes(), shared.sizes().1] {
+        for bytes in [shared.store.live_bytes(), shared.store.sizes().1] {
             assert!((1_000_000..1_100_000).contains(&bytes), "{bytes} bytes {when}");
         }
     };

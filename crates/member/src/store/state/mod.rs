@@ -19,7 +19,7 @@ use crate::store::state::file_sizes::FileSizes;
 use crate::store::state::flush_queue::FlushQueue;
 use crate::store::state::own_alarm::OwnAlarm;
 
-pub(crate) struct Store {
+pub struct Store {
     pub(crate) storage: Arc<Storage>,
     pub(crate) flush: FlushQueue,
     pub(crate) disk: DiskState,
@@ -57,13 +57,13 @@ impl Store {
     }
 
     /// Bytes that count for the quota: of the data in the store's file, and of the records that are not there yet.
-    pub(crate) fn live_bytes(&self) -> u64 {
+    pub fn live_bytes(&self) -> u64 {
         self.file_sizes.for_quota()
     }
 
     /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
     /// etcd's file has new data after a tenth of a second, and dashboards expect that.
-    pub(crate) fn sizes(&self) -> (u64, u64) {
+    pub fn sizes(&self) -> (u64, u64) {
         let file = self.storage.sizes().unwrap_or_default().file_bytes;
         let in_use = self.file_sizes.in_use();
         (file.max(in_use), in_use)
@@ -101,5 +101,30 @@ impl Store {
         if let Ok(sizes) = self.storage.sizes() {
             self.file_sizes.update(sizes);
         }
+    }
+
+    /// The store's file at its last commit.
+    pub fn view(&self) -> Arc<etched_storage::View> {
+        self.storage.view()
+    }
+
+    /// The first damage that was found in the store's file.
+    pub fn damage(&self) -> Option<String> {
+        self.storage.damage()
+    }
+
+    /// Whether the store's file is damaged, and that may concern only its saved key index. A start finds out.
+    pub fn may_have_damaged_index(&self) -> bool {
+        self.storage.damage().is_some() && self.storage.index_status().bytes > 0
+    }
+
+    /// Whether a full volume has stopped the log or the store. A new start continues with what was durable.
+    pub fn has_failed_for_space(&self) -> bool {
+        self.disk.log_lacked_space.load(Ordering::Acquire) || self.storage.has_failed_for_space()
+    }
+
+    /// Tells the flusher to make a last checkpoint and to end, and other background work to end.
+    pub fn stop_flusher(&self) {
+        self.flush.stop();
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn difference(here: &Facts, there: &Facts) -> Option<String> {
 /// of what was compacted.
 pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
     let mut rows = Rows { bucket: "", is_swept, facts: Facts::new() };
-    buckets::write_to(&shared.store_view(), &mut rows).expect("a whole file");
+    buckets::write_to(&shared.store.view(), &mut rows).expect("a whole file");
     let mut facts = rows.facts;
     of_keys(shared, &mut facts);
     check_snapshot(shared, is_swept);
@@ -44,7 +44,7 @@ pub(super) fn of(shared: &MemberState, is_swept: bool) -> Facts {
 
 /// A snapshot is the same whether the index or the file measures it. Its last part is its hash.
 fn check_snapshot(shared: &MemberState, is_swept: bool) {
-    let view = shared.store_view();
+    let view = shared.store.view();
     if is_swept && let Some(last) = view.last().expect("a whole file") {
         assert!(shared.reader.record_sizes(last, view.counts().records as usize).is_some());
     }

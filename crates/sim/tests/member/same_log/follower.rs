@@ -243,7 +243,7 @@ impl Follower {
     /// A snapshot of its state at `index`.
     pub(super) fn snapshot(&mut self, leader: &Leader, index: u64) -> Snapshot {
         self.stand(leader, index);
-        let (mark, bodies) = received::sent(&self.member().shared.store_view());
+        let (mark, bodies) = received::sent(&self.member().shared.store.view());
         Snapshot { mark, bodies }
     }
 

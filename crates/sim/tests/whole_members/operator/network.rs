@@ -190,7 +190,7 @@ impl Wires {
             };
             if to.shared.cluster().removed.contains(&own.member_id) {
                 own.leave();
-            } else if own.active_since(member.id).is_none()
+            } else if own.peers.active_since(member.id).is_none()
                 && accepts(&to.shared, own)
                 && accepts(own, &to.shared)
                 && to.shared.member_id == member.id
@@ -239,11 +239,11 @@ impl Wires {
                             .expect("no panic")
                             .is_err()
                     });
-                    sender.tell_raft(Event::SnapshotSent(message.to(), to.is_some()));
+                    sender.raft.send(Event::SnapshotSent(message.to(), to.is_some()));
                 }
                 match to {
                     Some(to) => drop(peers::receive(&to.shared, message)),
-                    None => sender.tell_raft(Event::Unreachable(message.to())),
+                    None => sender.raft.send(Event::Unreachable(message.to())),
                 }
             }
         });

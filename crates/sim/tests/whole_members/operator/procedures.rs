@@ -82,7 +82,7 @@ async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
     let (kept, mut bytes) = (site.record.borrow().kept.clone(), Vec::new());
     let shared = site.member(0).await;
     shared.commit_now().await.expect("it runs");
-    let written = etched_datadir::snapshot::write(&shared.store_view(), |part| {
+    let written = etched_datadir::snapshot::write(&shared.store.view(), |part| {
         bytes.extend_from_slice(&part.bytes);
         Ok(())
     });
@@ -341,7 +341,7 @@ async fn diverge(site: &mut Site, order: &[usize]) {
     .await;
     let repair = site
         .repeat(order[0], "repair itself", async |shared| {
-            shared.past_repairs().get(before).cloned()
+            shared.repair.past_repairs.get(before).cloned()
         })
         .await;
     assert_eq!(repair.kind, Kind::Divergence);

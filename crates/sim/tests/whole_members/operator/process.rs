@@ -140,7 +140,7 @@ impl Host for Process {
             StopMode::Exit | StopMode::Restart => {
                 let shared = Arc::clone(&member.shared);
                 let ended = member.end();
-                assert!(ended.is_ok() || shared.store_damage().is_some(), "{ended:?}");
+                assert!(ended.is_ok() || shared.store.damage().is_some(), "{ended:?}");
             }
         }
         self.close();

@@ -129,7 +129,7 @@ impl Site {
     /// The member on a machine, if it answers a linearizable read as a voter.
     pub(super) async fn serving(&self, at: usize) -> Option<Arc<MemberState>> {
         let shared = Arc::clone(&self.wires.member_at(&initial(at).peer_urls[0])?.shared);
-        let is_ready = shared.lifecycle.is_published() && !shared.is_learner();
+        let is_ready = shared.lifecycle.is_published() && !shared.raft.is_learner();
         let read = timeout(Duration::from_secs(2), shared.wait_for_linearizable_read());
         (is_ready && read.await == Ok(Ok(()))).then(|| Arc::clone(&shared))
     }

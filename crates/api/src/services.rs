@@ -1,0 +1,33 @@
+//! The traits and servers that tonic generates from `proto/` (`cargo codegen`), and their codec.
+
+#![allow(unreachable_pub, unused_qualifications, clippy::all, reason = "generated code")]
+
+use std::marker::PhantomData;
+
+use prost::Message;
+use tonic::codec::{BufferSettings, Codec};
+use tonic_prost::{ProstDecoder, ProstEncoder};
+
+include!("generated/etcdserverpb.rs");
+include!("generated/v3electionpb.rs");
+include!("generated/v3lockpb.rs");
+
+/// prost's codec with buffers that grow as needed. By default, each call that waits for a lock would keep 8 KiB. It yields
+/// each message as a frame of its own, so that the metrics can count messages.
+#[derive(Default)]
+struct SmallCodec<E, D>(PhantomData<(E, D)>);
+
+impl<E: Message + 'static, D: Message + Default + 'static> Codec for SmallCodec<E, D> {
+    type Encode = E;
+    type Decode = D;
+    type Encoder = ProstEncoder<E>;
+    type Decoder = ProstDecoder<D>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(BufferSettings::new(0, 0))
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstDecoder::new(BufferSettings::new(0, 0))
+    }
+}

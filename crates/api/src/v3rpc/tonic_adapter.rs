@@ -1,0 +1,130 @@
+//! Passes calls of Auth, Cluster, Maintenance, Lock and Election to tonic's generated servers.
+//!
+//! ```text
+//! Call: limits, gzip, Go's decoding rules ──one valid message──> generated server ──> method of its trait
+//! Call: deadline, gzip, metrics, audit log <──messages or a status──┘
+//! ```
+//! tonic gets neither headers nor bad input, so none of its error texts reaches a client. A service is made for one call,
+//! with the caller and the handles that it uses. It runs on the network thread, and is dropped if the client leaves.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etched_authentication::Credentials;
+use etched_net::grpc::{Body, GrpcRequestBody, Method, PREFIX};
+use etched_net::origin::Origin;
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use prost::Message;
+use tokio::task::coop::unconstrained;
+use tonic::codegen::{BoxFuture, Service as _};
+use tonic::{Code, Status};
+
+use super::answer_stream::{self, Answers};
+use super::auth::AuthService;
+use super::call::{Call, ResponseFuture, as_etcd_reads, malformed, stopped};
+use super::cluster::ClusterService;
+use super::concurrency::Client;
+use super::maintenance::MaintenanceService;
+use super::reply::{check_length, mismatch};
+use crate::services::auth_server::{self, AuthServer};
+use crate::services::cluster_server::{self, ClusterServer};
+use crate::services::election_server::ElectionServer;
+use crate::services::lock_server::{self, LockServer};
+use crate::services::maintenance_server::{self, MaintenanceServer};
+use crate::state::Api;
+
+/// Serves a call with one response.
+pub(super) fn unary(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> ResponseFuture {
+    let method = call.method;
+    call.unary_bytes(request, move |api, origin, body| async move {
+        // The call keeps `body` anyway, so an equal copy is dropped.
+        let rewritten = Some(as_etcd_reads(method, &body).map_err(malformed)?);
+        let body = rewritten.filter(|rewritten| *rewritten != body).unwrap_or(body);
+        let Ok(mut response) = route(&api, method, origin, credentials, body).await;
+        // This must not yield: if the call ended here, a lock would be kept for a client that gets an error.
+        let message = unconstrained(next_message(&mut response)).await?.ok_or_else(mismatch)?;
+        check_length(message.len() - PREFIX)?;
+        Ok(message.into())
+    })
+}
+
+/// Serves a call with a request of type `M` and a stream of responses.
+pub(super) async fn stream<M: Message + Default>(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> Response<Body> {
+    let body = match call.in_time(call.only_message::<M>(request)).await {
+        Ok(message) => message.encode_to_vec().into(),
+        Err(status) => return call.finish(Err(status)),
+    };
+    let Call { shared, connection, origin, method, encoding, deadline, ending, .. } = call;
+    let response = route(&shared, method, origin, credentials, body);
+    let (sender, answers) = Answers::new(shared, method);
+    let forward = async move |sender: &mut answer_stream::Sender| {
+        let Ok(mut response) = response.await;
+        while let Some(message) = next_message(&mut response).await? {
+            if sender.send_framed(message).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    };
+    tokio::task::spawn_local(answer_stream::run(forward, sender, stopped(connection)));
+    ending.stream(answers, encoding, deadline)
+}
+
+/// Calls the generated server of `method` with the message `body`.
+fn route(
+    api: &Api,
+    method: Method,
+    origin: Origin,
+    credentials: Credentials,
+    body: Bytes,
+) -> BoxFuture<Response<tonic::body::Body>, Infallible> {
+    let framed = Bytes::from([&[0][..], &(body.len() as u32).to_be_bytes(), &body].concat());
+    let request = Request::post(format!("/{}", method.path())).body(Full::new(framed));
+    let request = request.expect("the path of a method is a valid URI");
+    // The servers have no common trait for this setting. The size is checked already.
+    macro_rules! call {
+        ($server:expr) => {
+            $server.max_decoding_message_size(usize::MAX).call(request)
+        };
+    }
+    let member = Arc::clone(&api.member);
+    match method.service() {
+        auth_server::SERVICE_NAME => {
+            let writes = api.writes.clone();
+            call!(AuthServer::new(AuthService { member, writes, origin, credentials, body }))
+        }
+        cluster_server::SERVICE_NAME => {
+            call!(ClusterServer::new(ClusterService { member, credentials }))
+        }
+        maintenance_server::SERVICE_NAME => {
+            let hashes = Arc::clone(&api.hashes);
+            let service = MaintenanceService { member, hashes, origin, credentials, body };
+            call!(MaintenanceServer::new(service))
+        }
+        lock_server::SERVICE_NAME => call!(LockServer::new(Client::new(api, origin, credentials))),
+        // A server responds to a method of another service with Unimplemented.
+        _ => call!(ElectionServer::new(Client::new(api, origin, credentials))),
+    }
+}
+
+/// The next message with its prefix. None is the successful end.
+async fn next_message(response: &mut Response<tonic::body::Body>) -> Result<Option<Bytes>, Status> {
+    let end = |headers: &HeaderMap| {
+        let error = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
+        error.map_or(Ok(None), Err)
+    };
+    match response.body_mut().frame().await.transpose()? {
+        Some(frame) => frame.trailers_ref().map_or_else(|| Ok(frame.data_ref().cloned()), end),
+        None => end(response.headers()),
+    }
+}
