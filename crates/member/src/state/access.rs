@@ -109,7 +109,7 @@ impl MemberState {
     /// The other members in standby, with their reasons. Each of their rounds takes up to three election timeouts.
     pub fn others_waiting(&self) -> Vec<(u64, &'static str)> {
         let recent = self.config.request_timeout() + self.config.election_timeout;
-        self.repair.others_waiting(recent, |id| self.active_since(id))
+        self.repair.others_waiting(recent, |id| self.peers.active_since(id))
     }
 
     /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an
