@@ -59,6 +59,8 @@ pub enum Impairment {
     CutOff,
     /// Committed entries wait, and none was applied for an election timeout.
     Behind,
+    /// One of the last three has ended, but it has not applied a read index since.
+    Recovering,
     /// Only with the gate `StopGRPCServiceOnDefrag`.
     Defragmenting,
 }
@@ -154,7 +156,10 @@ impl Phase {
 
     /// Whether calls that need a quorum would wait here, while another member may serve them.
     pub fn is_unfit(self) -> bool {
-        self.lacks_quorum() || self.has(Impairment::Unpublished) || self.has(Impairment::Behind)
+        self.lacks_quorum()
+            || [Impairment::Unpublished, Impairment::Behind, Impairment::Recovering]
+                .iter()
+                .any(|one| self.has(*one))
     }
 
     /// Whether other members can end this phase, so that it needs no person.
@@ -222,13 +227,14 @@ impl WaitReason {
 }
 
 impl Impairment {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Unpublished,
         Self::NoLeader,
         Self::Stalled,
         Self::Electing,
         Self::CutOff,
         Self::Behind,
+        Self::Recovering,
         Self::Defragmenting,
     ];
 
@@ -239,6 +245,7 @@ impl Impairment {
             Self::CutOff => ("cut_off", "gets no responses from its leader"),
             Self::Behind => ("behind", "does not apply committed writes; check its disk"),
             Self::Stalled => ("stalled", "applies no writes; check the disks of all members"),
+            Self::Recovering => ("recovering", "catches up after an interruption"),
             Self::Defragmenting => ("defragmenting", "defragments its store"),
         }
     }

@@ -1,6 +1,6 @@
 //! Finds out that this member cannot serve, and sets the impairments of its phase.
 //!
-//! Each wait grows with the ticks, so a pause of the process is not counted. Progress ends an impairment at once.
+//! Each wait grows with the ticks, so a pause of the process is not counted.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,6 +23,8 @@ pub(super) struct Waits {
     committed: Duration,
     /// The last read index. It shows commits that the own log lacks.
     read_index: u64,
+    /// After an impairment, the index that must be applied: the next read index, and `u64::MAX` until that comes.
+    recovers_at: u64,
     /// Set by a tick, and while an impairment holds.
     needs_update: bool,
 }
@@ -34,6 +36,9 @@ impl Waits {
 
     pub(super) const fn on_read_index(&mut self, index: u64) {
         (self.confirmation, self.read_index) = (Duration::ZERO, index);
+        if self.recovers_at == u64::MAX {
+            self.recovers_at = index;
+        }
     }
 
     pub(super) const fn on_new_leader(&mut self) {
@@ -49,6 +54,7 @@ impl<D: Disk> RaftThread<D> {
         };
         let is_probing = waits.confirmation >= shared.config.election_timeout / 2;
         let needs_leader = is_probing
+            || waits.recovers_at == u64::MAX
             || shared.raft.status.pending.load(Ordering::Relaxed) > 0
             || self.reads.next_attempt().is_some()
             || shared.leases.renewals.lock().tasks > 0;
@@ -58,7 +64,7 @@ impl<D: Disk> RaftThread<D> {
         count(&mut waits.appended, self.applied < self.node.last_index());
         let is_behind = self.applied < self.node.commit().max(waits.read_index);
         count(&mut waits.committed, is_behind && !self.node.is_sole_voter());
-        if is_probing {
+        if is_probing || waits.recovers_at == u64::MAX {
             // A link that works only towards this member still brings heartbeats and entries.
             self.node.read_index();
         }
@@ -72,17 +78,27 @@ impl<D: Disk> RaftThread<D> {
         }
         let (config, lifecycle) = (&self.shared.config, &self.shared.lifecycle);
         let election = config.election_timeout;
+        let is_electing = self.waits.leader >= 3 * election / 2;
+        // A follower gives a silent leader up within two election timeouts.
+        let is_cut_off = self.waits.confirmation >= 2 * election;
+        let is_behind = self.waits.committed >= election;
+        if self.node.is_sole_voter() {
+            self.waits.recovers_at = 0;
+        } else if (is_electing || is_cut_off || is_behind) && lifecycle.is_published() {
+            self.waits.recovers_at = u64::MAX;
+        }
         for (impairment, holds) in [
             // etcd ends the streams that require a leader after two to three election timeouts.
             (Impairment::NoLeader, self.waits.leader >= 3 * election),
-            (Impairment::Electing, self.waits.leader >= 3 * election / 2),
-            // A follower gives a silent leader up within two election timeouts.
-            (Impairment::CutOff, self.waits.confirmation >= 2 * election),
             (Impairment::Stalled, self.waits.appended >= config.request_timeout()),
-            (Impairment::Behind, self.waits.committed >= election),
+            (Impairment::Electing, is_electing),
+            (Impairment::CutOff, is_cut_off),
+            (Impairment::Behind, is_behind),
+            (Impairment::Recovering, self.applied < self.waits.recovers_at),
         ] {
             self.waits.needs_update |= holds;
-            if lifecycle.advance(Transition::Set(impairment, holds)) && holds {
+            let has_begun = lifecycle.advance(Transition::Set(impairment, holds)) && holds;
+            if has_begun && !matches!(impairment, Impairment::NoLeader | Impairment::Recovering) {
                 tracing::warn!(
                     "applied-index" = self.applied,
                     "commit-index" = self.node.commit(),
