@@ -1,0 +1,115 @@
+package faults
+
+// A client of the JSON gateway.
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"testing"
+)
+
+type gatewayClient struct {
+	url  string
+	http *http.Client
+}
+
+type object = map[string]any
+
+type gatewayKV struct {
+	Revision int64 `json:"mod_revision,string"`
+	Version  int64 `json:",string"`
+}
+
+// gatewayResponse has the fields of all responses that the client reads.
+type gatewayResponse struct {
+	ID     int64 `json:",string"`
+	Kvs    []gatewayKV
+	Error  any
+	Result struct {
+		TTL      int64 `json:",string"`
+		Canceled bool
+		Events   []struct{ Kv gatewayKV }
+	}
+}
+
+func newGatewayClient(t *testing.T, url string) gatewayClient {
+	c := gatewayClient{url, &http.Client{Transport: &http.Transport{}}}
+	t.Cleanup(c.http.CloseIdleConnections)
+	return c
+}
+
+// stream passes on each object of the response. An error object fails the call, also after a result.
+func (c gatewayClient) stream(ctx context.Context, path string, body object, each func(gatewayResponse)) error {
+	encoded, err := json.Marshal(body)
+	if err != nil {
+		return err
+	}
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, c.url+"/v3/"+path, bytes.NewReader(encoded))
+	if err != nil {
+		return err
+	}
+	response, err := c.http.Do(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		text, _ := io.ReadAll(io.LimitReader(response.Body, 300))
+		return fmt.Errorf("%s: %s", response.Status, text)
+	}
+	for decoder, count := json.NewDecoder(response.Body), 0; ; count++ {
+		var one gatewayResponse
+		switch err := decoder.Decode(&one); {
+		case err == io.EOF && count > 0:
+			return nil
+		case err != nil:
+			return err
+		case one.Error != nil || one.Result.Canceled:
+			return fmt.Errorf("the stream has ended with the error %v", one.Error)
+		}
+		each(one)
+	}
+}
+
+func (c gatewayClient) call(ctx context.Context, path string, body object) (response gatewayResponse, err error) {
+	err = c.stream(ctx, path, body, func(one gatewayResponse) { response = one })
+	return response, err
+}
+
+func (c gatewayClient) put(ctx context.Context, key string) error {
+	_, err := c.call(ctx, "kv/put", object{"key": []byte(key)})
+	return err
+}
+
+func (c gatewayClient) get(ctx context.Context, key string, serializable bool) (int64, error) {
+	response, err := c.call(ctx, "kv/range", object{"key": []byte(key), "serializable": serializable})
+	if len(response.Kvs) == 0 {
+		return 0, err
+	}
+	return response.Kvs[0].Revision, err
+}
+
+func (c gatewayClient) watch(ctx context.Context, key string, from int64, each func(event)) error {
+	return c.stream(ctx, "watch", object{"create_request": object{"key": []byte(key), "start_revision": from}}, func(one gatewayResponse) {
+		for _, e := range one.Result.Events {
+			each(event{e.Kv.Revision, e.Kv.Version})
+		}
+	})
+}
+
+func (c gatewayClient) lock(ctx context.Context, name string) (int64, error) {
+	lease, err := c.call(ctx, "lease/grant", object{"TTL": leaseTTL})
+	if err == nil {
+		_, err = c.call(ctx, "lock/lock", object{"name": []byte(lockPrefix + name), "lease": fmt.Sprint(lease.ID)})
+	}
+	return lease.ID, err
+}
+
+func (c gatewayClient) renew(ctx context.Context, lease int64) (int64, error) {
+	response, err := c.call(ctx, "lease/keepalive", object{"ID": fmt.Sprint(lease)})
+	return response.Result.TTL, err
+}

@@ -1,0 +1,105 @@
+package faults
+
+// When a cell is worse than etcd's. Two runs of the same server differ too, for three reasons:
+//
+//   - Time. Raft draws its election timeout from a range of one second, and clients reconnect once a second. So a cell may
+//     have what its clients do in one second more. That does not hold for clients with a choice at a follower's fault,
+//     which wait for neither.
+//   - Calls in flight. Two may be at a member when its fault begins.
+//   - The choice of a member. If chance sends each call to the target, the difference of two counts has a variance of at
+//     most their sum. A cell of a client with a choice may have two standard deviations more.
+//
+// Closed streams and lost leases have no allowance. Rarer luck remains, such as a split vote. So a row with a complaint
+// plays again, and fails if three plays have the same complaint. A violation fails at once: a doubled or lost write, a
+// stale linearizable read, a gap in a watch, two holders of a lock, or a lost lease of a client with all endpoints.
+
+import (
+	"fmt"
+	"math"
+	"slices"
+)
+
+const (
+	callsInFlight = 2
+	// badShareMax is the share of settled calls that may fail or be slow with RedirectClients.
+	badShareMax = 0.002
+)
+
+// outcomes has the cells of each variant.
+type outcomes map[string][]cell
+
+// complaint has the same subject in each play.
+type complaint struct{ subject, numbers string }
+
+func (c complaint) String() string { return c.subject + ": " + c.numbers }
+
+// line is a row with its last play, and the complaints that all plays have had.
+type line struct {
+	row        row
+	plays      int
+	outcomes   outcomes
+	complaints []complaint
+	hasFailed  bool
+}
+
+func (l *line) add(play outcomes) {
+	l.complaints = slices.DeleteFunc(judge(l.row, play), func(now complaint) bool {
+		return l.plays > 0 && !slices.ContainsFunc(l.complaints, func(before complaint) bool { return before.subject == now.subject })
+	})
+	l.outcomes = play
+	l.plays++
+}
+
+func judge(r row, play outcomes) (all []complaint) {
+	if play[onEtcd] != nil {
+		for at, ours := range play[onEtched] {
+			all = append(all, compare(r, kinds[at], ours, play[onEtcd][at])...)
+		}
+	}
+	for _, name := range []string{onEtched, onRedirect} {
+		if r.isBeyondHelp || play[name] == nil {
+			continue
+		}
+		c, subject := play[name][goAll], kinds[goAll].name+" on "+name
+		// The play itself reports this only if the machine has not stalled.
+		if c.lostLeases > 0 {
+			all = append(all, complaint{subject + ": lost leases", fmt.Sprintf("%d of %d", c.lostLeases, c.leases)})
+		}
+		if name == onRedirect && (c.settled == 0 || float64(c.settledBad) > badShareMax*float64(c.settled)) {
+			all = append(all, complaint{subject + ": failed or slow after 5 s", fmt.Sprintf("%d of %d", c.settledBad, c.settled)})
+		}
+	}
+	return all
+}
+
+func compare(r row, k kind, ours, etcd cell) (all []complaint) {
+	check := func(what string, ours, etcd, allowed int) {
+		if ours > etcd+allowed {
+			all = append(all, complaint{k.name + ": " + what, fmt.Sprintf("%d, etcd %d, allowance %d", ours, etcd, allowed)})
+		}
+	}
+	checkRate := func(what string, ours, etcd, perSecond int) {
+		allowed := callsInFlight
+		if r.atLeader || !k.hasChoice {
+			allowed += perSecond
+		}
+		if k.hasChoice {
+			allowed += int(2 * math.Sqrt(float64(ours+etcd)))
+		}
+		check(what, ours, etcd, allowed)
+	}
+	calls := k.rounds * len(round)
+	checkRate("failed calls", ours.failed, etcd.failed, calls)
+	// A slow response is better than none.
+	checkRate("failed or slow calls", ours.failed+ours.slow, etcd.failed+etcd.slow, calls)
+	if !k.hasChoice || r.isBeyondHelp {
+		// So is an old value, for a client that has asked for a serializable read and has no better member.
+		ours.old -= max(0, etcd.failed+etcd.slow-ours.failed-ours.slow, etcd.failed-ours.failed)
+	}
+	checkRate("old values", ours.old, etcd.old, calls/3)
+	checkRate("silent new watches", ours.silentWatches, etcd.silentWatches, 1)
+	checkRate("late events", ours.lateEvents, etcd.lateEvents, pulsesPerSecond)
+	check("closed streams", ours.closedStreams, etcd.closedStreams, 0)
+	check("lost leases", ours.lostLeases, etcd.lostLeases, 0)
+	return all
+}
