@@ -10,7 +10,6 @@ import (
 	"errors"
 	"io"
 	"net"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -66,7 +65,7 @@ const (
 )
 
 var kinds = []kind{
-	goAll:      {"Go, all endpoints", 6, true},
+	goAll:      {"Go, all endpoints", 5, true},
 	goOne:      {"Go, one endpoint", 1, false},
 	goBalancer: {"Go, TCP balancer", 1, false},
 	goProxy:    {"Go, gRPC proxy", 2, true},
@@ -191,7 +190,7 @@ func forward(caller net.Conn, endpoints []string, first int) {
 // startProxy starts the gRPC proxy of etched, also in front of etcd. It returns its address.
 func startProxy(c *cluster) string {
 	address := harness.FreePort(c.t)
-	cmd := exec.Command(harness.Binary(string(harness.Etched)), "grpc-proxy", "start", "--listen-addr="+address,
+	cmd := inOwnSession(harness.Binary(string(harness.Etched)), "grpc-proxy", "start", "--listen-addr="+address,
 		"--advertise-client-url="+address, "--endpoints="+strings.Join(c.endpoints(), ","))
 	cmd.Dir = c.t.TempDir()
 	var log process.Log

@@ -120,7 +120,7 @@ func (m *member) start() {
 		start = m.disk.Start
 	}
 	var err error
-	m.process, err = process.StartBy(start, exec.Command(command[0], command[1:]...), &m.log)
+	m.process, err = process.StartBy(start, inOwnSession(command...), &m.log)
 	require.NoError(m.t, err)
 }
 

@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -62,6 +63,7 @@ func TestFaults(t *testing.T) {
 	harness.Needs(t, "namespaces", "ip", "tc", "nft", "nsenter", "$ETCD3_PYTHON")
 	harness.NeedsEtched(t)
 	createBridges(t)
+	debug.SetGCPercent(400)
 	go machine.observe(t.Context())
 	all, chosen := rows(), chosenVariants(t)
 	lines := make([]line, len(all))

@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"sync"
 	"syscall"
 	"testing"
@@ -37,7 +36,7 @@ type pythonResponse struct {
 }
 
 func startPython(t *testing.T, endpoint string) *pythonClient {
-	cmd := exec.Command(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, endpoint, fmt.Sprint(callDeadline.Seconds()))
+	cmd := inOwnSession(os.Getenv("ETCD3_PYTHON"), "-c", pythonSource, endpoint, fmt.Sprint(callDeadline.Seconds()))
 	var log process.Log
 	cmd.Stderr, cmd.SysProcAttr = &log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	in, err := cmd.StdinPipe()

@@ -3,6 +3,7 @@ package faults
 // The faults.
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -97,7 +98,7 @@ func diskFaults() []row {
 
 // returnFaults are those of a member that has been away.
 func returnFaults() []row {
-	shortLog := []string{"--snapshot-count=100", "--snapshot-catchup-entries=300"}
+	shortLog := []string{"--snapshot-count=50", "--snapshot-catchup-entries=200"}
 	unthrottle := func(c *cluster) { c.target.unthrottle() }
 	behind := restartAfter(func(c *cluster) { writeBulk(c); c.target.throttle() })
 	const received = "received and saved database snapshot"
@@ -204,14 +205,14 @@ func fallBehind(c *cluster) {
 	reconnect(c)
 }
 
-// writeBulk writes 800 entries, which take eight seconds on a throttled link.
+// writeBulk writes 400 entries with 4 MB, which take eight seconds on a throttled link.
 func writeBulk(c *cluster) {
-	failures := make([]error, 40)
+	failures := make([]error, 100)
 	var writers sync.WaitGroup
 	for writer := range failures {
 		writers.Go(func() {
-			value := make([]byte, 5000)
-			for n := 0; n < 20 && failures[writer] == nil; n++ {
+			value := make([]byte, 10_000)
+			for n := 0; n < 4 && failures[writer] == nil; n++ {
 				_, _ = rand.Read(value)
 				failures[writer] = retry(c.t.Context(), func(ctx context.Context) error {
 					_, err := c.members[1].admin.Put(ctx, fmt.Sprint("bulk/", writer, "/", n), string(value))
@@ -221,7 +222,7 @@ func writeBulk(c *cluster) {
 		})
 	}
 	writers.Wait()
-	require.NoError(c.t, errors.Join(failures...))
+	require.NoError(c.t, cmp.Or(failures...))
 }
 
 // damageStore makes the target fetch all data. etcd cannot repair itself, so an operator replaces its member at once.

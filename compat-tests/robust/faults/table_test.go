@@ -54,6 +54,10 @@ func summary(lines []line, chosen []variant) string {
 	if complaints != "" {
 		text += "\n## Complaints\n\n" + complaints
 	}
+	text += "\n## Where etched may be worse\n\n"
+	for _, e := range exceptions {
+		text += fmt.Sprintf("- %s, in the rows `%s`: %s\n", strings.Join(e.counts, " and "), e.rows, e.reason)
+	}
 	return text
 }
 

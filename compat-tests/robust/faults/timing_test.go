@@ -4,6 +4,7 @@ package faults
 
 import (
 	"context"
+	"os/exec"
 	"slices"
 	"sync"
 	"time"
@@ -59,6 +60,10 @@ func (s *stalls) stalled(from, to time.Time) bool {
 	defer s.mu.Unlock()
 	return slices.ContainsFunc(s.spans, func(span [2]time.Time) bool { return span[0].Before(to) && span[1].After(from) })
 }
+
+// inOwnSession prepares a program that stands for another machine. Linux can share the CPUs among sessions. In one
+// session, all clusters together would then get only as much as one compiler beside them.
+func inOwnSession(command ...string) *exec.Cmd { return exec.Command("setsid", command...) }
 
 // pause returns false if the context ends first.
 func pause(ctx context.Context, span time.Duration) bool {

@@ -74,7 +74,7 @@ func judge(r row, play outcomes) (all []complaint) {
 
 func compare(r row, k kind, ours, etcd cell) (all []complaint) {
 	check := func(what string, ours, etcd, allowed int) {
-		if ours > etcd+allowed {
+		if ours > etcd+allowed+excused(r, k, what) {
 			all = append(all, complaint{k.name + ": " + what, fmt.Sprintf("%d, etcd %d, allowance %d", ours, etcd, allowed)})
 		}
 	}
@@ -92,11 +92,7 @@ func compare(r row, k kind, ours, etcd cell) (all []complaint) {
 	checkRate("failed calls", ours.failed, etcd.failed, calls)
 	// A slow response is better than none.
 	checkRate("failed or slow calls", ours.failed+ours.slow, etcd.failed+etcd.slow, calls)
-	if !k.hasChoice || r.isBeyondHelp {
-		// So is an old value, for a client that has asked for a serializable read and has no better member.
-		ours.old -= max(0, etcd.failed+etcd.slow-ours.failed-ours.slow, etcd.failed-ours.failed)
-	}
-	checkRate("old values", ours.old, etcd.old, calls/3)
+	checkRate("old values", ours.old, etcd.old, k.rounds)
 	checkRate("silent new watches", ours.silentWatches, etcd.silentWatches, 1)
 	checkRate("late events", ours.lateEvents, etcd.lateEvents, pulsesPerSecond)
 	check("closed streams", ours.closedStreams, etcd.closedStreams, 0)

@@ -38,7 +38,7 @@ const (
 	newWatch operation = "new watch"
 )
 
-var round = []operation{write, read, serializableRead, renewal, read, serializableRead}
+var round = []operation{write, read, serializableRead, renewal}
 
 type call struct {
 	operation    operation
@@ -86,7 +86,7 @@ func startWorkload(c *cluster) *workload {
 	for _, k := range kinds {
 		w.groups = append(w.groups, &group{workload: w, kind: k, givenUp: map[int64]time.Time{}})
 	}
-	c.must("the first pulse", func(ctx context.Context) error { return w.pulse(ctx) })
+	c.must("the first pulse", w.pulse)
 	w.repeat(pulsesPerSecond, func(ctx context.Context, _ int) { _ = w.pulse(ctx) })
 	w.startClients()
 	return w
