@@ -60,7 +60,7 @@ func (k *kept) watches() []*watch {
 func (k *kept) check() (result, error) {
 	found, err := k.checkModel()
 	found.holds, found.renewals, found.attempts = k.Promises.Holds, len(k.Promises.Renewals), len(k.Attempts)
-	return found, errors.Join(k.Promises.Check(), validateRights(k.Attempts), err)
+	return found, errors.Join(k.Promises.Check(), validateRights(k.Attempts), validateWrittenOnce(k.Promises.Changes), err)
 }
 
 // checkModel holds operations and watches against the model; it gives the first thing that is wrong.

@@ -15,7 +15,7 @@
 // addresses pass between members and to a second cluster: see pool.go.
 //
 // Each round also has clients of locks, elections and leases: see package promises. With users, rights are revoked and
-// then tried: see rights.go.
+// then tried: see rights.go. A third of the rounds have the feature gate RedirectClients: see redirect.go.
 //
 // Disks are made slow or hung for the log, the store or both, and failing or full. For that this program needs root
 // (CAP_SYS_ADMIN) and Linux 5.19; without them it leaves out those rounds and counts them as skipped. Only syncs wait:

@@ -136,6 +136,9 @@ func (m *member) launch(all programs) error {
 	if all.clock != "" {
 		cmd.Env = append(os.Environ(), "LD_PRELOAD="+all.clock, "CLOCK_SHIFT="+m.clock())
 	}
+	if redirects(m.plan.Seed) {
+		cmd.Env = append(cmd.Environ(), redirectVariable)
+	}
 	start := (*exec.Cmd).Start
 	if m.disk != nil {
 		start = m.disk.Start

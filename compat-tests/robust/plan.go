@@ -225,6 +225,9 @@ func (p plan) String() string {
 	if p.Users {
 		text += " with users"
 	}
+	if redirects(p.Seed) {
+		text += " with RedirectClients"
+	}
 	if slices.Contains(p.Kinds, etcd) {
 		text += fmt.Sprint(" ", p.Kinds)
 	}

@@ -87,6 +87,11 @@ func (r *round) play() []error {
 	if r.plan.Users && !r.plan.Calm {
 		workers.Go(func() { r.attempts = r.cluster.revokeRights(working) })
 	}
+	var unwritten error
+	// In a round of progress, clients leave one member alone.
+	if addresses := r.addresses(); redirects(r.plan.Seed) && r.plan.Progress == nil {
+		workers.Go(func() { unwritten = r.plan.writeOnce(working, addresses) })
+	}
 	if r.plan.Progress != nil {
 		err = r.checkProgress()
 	} else if r.plan.Names {
@@ -97,7 +102,7 @@ func (r *round) play() []error {
 	endWork()
 	workers.Wait()
 	r.cluster.promises.Stop()
-	if err != nil {
+	if err := errors.Join(err, unwritten); err != nil {
 		return []error{err}
 	}
 	return []error{r.settle(watching, &watchers)}
