@@ -14,6 +14,8 @@ const settleTime = 5 * time.Second
 // cell counts from the fault until the clients end. It leaves out what has met a stall of the machine.
 type cell struct {
 	calls, failed, slow, old int
+	// badSerializable are the serializable reads among the failed and slow calls.
+	badSerializable int
 	// settled calls began after settleTime, and settledBad are those of them that failed or were slow.
 	settled, settledBad int
 	// silentWatches are new watches without an event in time. lateEvents are those of standing watches.
@@ -76,6 +78,9 @@ func (g *group) countCalls(log *clientLog) (c cell) {
 			continue
 		}
 		c.calls++
+		if one.operation == serializableRead {
+			c.badSerializable += bad
+		}
 		if one.began.Sub(log.began) >= settleTime {
 			c.settled++
 			c.settledBad += bad

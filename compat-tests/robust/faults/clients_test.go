@@ -211,7 +211,13 @@ func (w *workload) startClients() {
 		m.filter("tcp dport 2379 tcp flags == syn reject with tcp reset")
 	}
 	proxy := startProxy(c)
-	w.groups[goProxy].startInGo(watchByNewClient(proxy), proxy)
+	proxied := w.groups[goProxy].startInGo(watchByNewClient(proxy), proxy)[0]
+	// A watch without a start revision opens the proxy's shared stream now. The others join it later.
+	select {
+	case <-proxied.Watch(w.streaming, pulseKey):
+	case <-time.After(stepDeadline):
+		c.t.Fatal("the shared watch of the proxy gets no event")
+	}
 	for _, m := range c.others {
 		m.filter("")
 	}

@@ -38,6 +38,8 @@ type member struct {
 	// disk is nil unless the row delays syncs.
 	disk    *disks.Disk
 	process *process.Process
+	// stopped is when the last graceful stop has ended.
+	stopped time.Time
 	// log has the output of all starts.
 	log process.Log
 	// admin is the test's own client of this member.
@@ -126,6 +128,7 @@ func (m *member) start() {
 
 func (m *member) stop() {
 	require.True(m.t, m.process.Stop(stepDeadline), "%s does not exit on SIGTERM", m.name)
+	m.stopped = time.Now()
 }
 
 func (c *cluster) endpoints() (all []string) {

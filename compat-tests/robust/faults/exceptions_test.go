@@ -1,35 +1,43 @@
 package faults
 
-// The cells in which etched is worse than etcd on purpose. None is of a client with a choice.
+// The cells in which etched is worse than etcd on purpose.
 
-import (
-	"math"
-	"regexp"
-	"slices"
-)
+import "regexp"
 
 type exception struct {
 	// rows is a regular expression for their names.
-	rows   string
-	counts []string
+	rows, count string
 	// more is how many more than etcd a cell may have.
-	more   int
+	more   func(k kind, etcd cell) int
 	reason string
 }
 
-const unlimited = math.MaxInt32
-
 var exceptions = []exception{
-	{"snapshot-while-running", []string{"closed streams"}, 1,
+	{"snapshot-while-running", "closed streams", oneWithoutChoice,
 		"A member closes its connections when it has received a snapshot (decision 0034)."},
-	{"restart-firewall|restart-wrong-certificate|all-start-apart", []string{"old values"}, unlimited,
-		"A member that starts without a quorum serves serializable reads to clients without a choice. On etcd these reads fail."},
+	{"snapshot-while-running", "failed calls", whereEtcdIsSlow,
+		"The calls that wait at the member end with its connections. Only as many may fail as are slow on etcd."},
+	{"restart-firewall|restart-wrong-certificate|all-start-apart", "old values", whereEtcdHasNone,
+		"A member that starts without a quorum serves serializable reads. Only as many may be old as fail or wait on etcd."},
+	{"hanging-disk", "old values", whereEtcdHasNone,
+		"A serializable read does not wait for a sync. Only as many may be old as fail or wait on etcd."},
 }
 
-func excused(r row, k kind, count string) int {
+func oneWithoutChoice(k kind, _ cell) int {
+	if k.hasChoice {
+		return 0
+	}
+	return 1
+}
+
+func whereEtcdIsSlow(_ kind, etcd cell) int { return etcd.slow }
+
+func whereEtcdHasNone(_ kind, etcd cell) int { return etcd.badSerializable }
+
+func excused(r row, k kind, count string, etcd cell) int {
 	for _, e := range exceptions {
-		if !k.hasChoice && slices.Contains(e.counts, count) && regexp.MustCompile(e.rows).MatchString(r.name) {
-			return e.more
+		if e.count == count && regexp.MustCompile(e.rows).MatchString(r.name) {
+			return e.more(k, etcd)
 		}
 	}
 	return 0

@@ -67,7 +67,7 @@ func TestFaults(t *testing.T) {
 	go machine.observe(t.Context())
 	all, chosen := rows(), chosenVariants(t)
 	lines := make([]line, len(all))
-	permits := make(chan struct{}, setting(t, "ETCHED_FAULTS_AT_ONCE", 3))
+	permits := make(chan struct{}, setting(t, "ETCHED_FAULTS_AT_ONCE", 2))
 	var running sync.WaitGroup
 	for at, r := range all {
 		permits <- struct{}{}

@@ -55,7 +55,7 @@ func rows() (all []row) {
 func processFaults() []row {
 	signal := func(s syscall.Signal) func(*cluster) { return func(c *cluster) { c.target.process.Signal(s) } }
 	return []row{
-		{name: "stopped", inject: func(c *cluster) { c.target.stop() }, heal: startAll},
+		{name: "stopped", inject: func(c *cluster) { c.target.stop() }, heal: startAfterMaintenance},
 		{name: "restarted", inject: func(c *cluster) { c.target.stop(); c.target.start() }, heal: nothing},
 		{name: "killed", inject: func(c *cluster) { kill(c.target) }, heal: startAll},
 		{name: "frozen", isBeyondHelp: true, inject: signal(syscall.SIGSTOP), heal: signal(syscall.SIGCONT)},
@@ -110,7 +110,7 @@ func returnFaults() []row {
 		{name: "restart-wrong-certificate", inject: restartAfter(func(c *cluster) { c.target.certify(harness.NewAuthority(c.t)) }),
 			heal: func(c *cluster) { kill(c.target); c.target.certify(c.authority); c.target.start() }},
 		{name: "snapshot-while-running", flags: shortLog, inject: fallBehind, heal: nothing, confirm: hasSnapshot},
-		{name: "repair", prepare: writeBulk, inject: restartAfter(damageStore), heal: unthrottle,
+		{name: "repair", prepare: writeBulk, inject: restartAfter(damageStore), heal: endRepair,
 			confirm: func(c *cluster) { c.expectInLog("repairs itself", c.variant.kind == harness.Etched) }},
 	}
 }
@@ -128,6 +128,12 @@ func startAll(c *cluster) {
 	for _, m := range c.members {
 		m.start()
 	}
+}
+
+// startAfterMaintenance counts from the exit, because etcd serves its open connections for seven seconds after SIGTERM.
+func startAfterMaintenance(c *cluster) {
+	time.Sleep(time.Until(c.target.stopped.Add(faultSpan)))
+	c.target.start()
 }
 
 func startApart(c *cluster) {
@@ -225,14 +231,19 @@ func writeBulk(c *cluster) {
 	require.NoError(c.t, cmp.Or(failures...))
 }
 
-// damageStore makes the target fetch all data. etcd cannot repair itself, so an operator replaces its member at once.
 func damageStore(c *cluster) {
+	c.target.throttle()
+	require.NoError(c.t, os.Truncate(filepath.Join(c.target.dataDir, "member", "snap", "db"), 5000))
+}
+
+// endRepair replaces a member of etcd, which cannot repair itself.
+func endRepair(c *cluster) {
 	m, admin := c.target, c.others[0].admin
-	m.throttle()
+	m.unthrottle()
 	if c.variant.kind == harness.Etched {
-		require.NoError(c.t, os.Truncate(filepath.Join(m.dataDir, "member", "snap", "db"), 5000))
 		return
 	}
+	kill(m)
 	c.must("the member is removed", func(ctx context.Context) error {
 		_, err := admin.MemberRemove(ctx, m.id)
 		return unless(err, rpctypes.ErrMemberNotFound)
@@ -247,6 +258,7 @@ func damageStore(c *cluster) {
 	})
 	require.NoError(c.t, os.RemoveAll(m.dataDir))
 	m.command = append(m.command, "--initial-cluster-state=existing")
+	m.start()
 }
 
 func unless(err, expected error) error {

@@ -56,7 +56,7 @@ func summary(lines []line, chosen []variant) string {
 	}
 	text += "\n## Where etched may be worse\n\n"
 	for _, e := range exceptions {
-		text += fmt.Sprintf("- %s, in the rows `%s`: %s\n", strings.Join(e.counts, " and "), e.rows, e.reason)
+		text += fmt.Sprintf("- %s, in the rows `%s`: %s\n", e.count, e.rows, e.reason)
 	}
 	return text
 }

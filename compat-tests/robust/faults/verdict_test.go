@@ -73,9 +73,9 @@ func judge(r row, play outcomes) (all []complaint) {
 }
 
 func compare(r row, k kind, ours, etcd cell) (all []complaint) {
-	check := func(what string, ours, etcd, allowed int) {
-		if ours > etcd+allowed+excused(r, k, what) {
-			all = append(all, complaint{k.name + ": " + what, fmt.Sprintf("%d, etcd %d, allowance %d", ours, etcd, allowed)})
+	check := func(what string, ours, theirs, allowed int) {
+		if allowed += excused(r, k, what, etcd); ours > theirs+allowed {
+			all = append(all, complaint{k.name + ": " + what, fmt.Sprintf("%d, etcd %d, allowance %d", ours, theirs, allowed)})
 		}
 	}
 	checkRate := func(what string, ours, etcd, perSecond int) {
@@ -92,6 +92,10 @@ func compare(r row, k kind, ours, etcd cell) (all []complaint) {
 	checkRate("failed calls", ours.failed, etcd.failed, calls)
 	// A slow response is better than none.
 	checkRate("failed or slow calls", ours.failed+ours.slow, etcd.failed+etcd.slow, calls)
+	if k.hasChoice && !r.isBeyondHelp {
+		// By then the election is over.
+		checkRate("failed or slow calls after 5 s", ours.settledBad, etcd.settledBad, 0)
+	}
 	checkRate("old values", ours.old, etcd.old, k.rounds)
 	checkRate("silent new watches", ours.silentWatches, etcd.silentWatches, 1)
 	checkRate("late events", ours.lateEvents, etcd.lateEvents, pulsesPerSecond)

@@ -98,8 +98,7 @@ func (w *workload) record(change func()) {
 	change()
 }
 
-// repeat begins one call at a random moment of each interval. With a fixed order, a client that takes its endpoints in
-// turn would send all writes to the same member.
+// repeat begins one call at a random moment of each interval.
 func (w *workload) repeat(perSecond int, do func(ctx context.Context, n int)) {
 	interval := time.Second / time.Duration(perSecond)
 	w.callers.Go(func() {
@@ -155,6 +154,10 @@ func (g *group) start(watchAnew watchFunc, clients ...client) {
 	for at, what := range round {
 		g.repeat(g.kind.rounds, func(ctx context.Context, n int) {
 			by, one := clients[(n+at)%len(clients)], call{operation: what, began: time.Now()}
+			if g.kind.hasChoice {
+				// The library takes its endpoints in turn. With a fixed order, it would send all writes to the same member.
+				by = clients[rand.Intn(len(clients))]
+			}
 			switch what {
 			case write:
 				one.key = fmt.Sprint(writesPrefix, g.kind.name, "/", n)
