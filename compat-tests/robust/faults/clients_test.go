@@ -212,11 +212,14 @@ func (w *workload) startClients() {
 	}
 	proxy := startProxy(c)
 	proxied := w.groups[goProxy].startInGo(watchByNewClient(proxy), proxy)[0]
-	// A watch without a start revision opens the proxy's shared stream now. The others join it later.
-	select {
-	case <-proxied.Watch(w.streaming, pulseKey):
-	case <-time.After(stepDeadline):
-		c.t.Fatal("the shared watch of the proxy gets no event")
+	// The proxy opens a shared stream when a second watcher is up to date. That stream must begin at the target too.
+	second := proxied.Watch(w.streaming, pulseKey)
+	for range 2 {
+		select {
+		case <-second:
+		case <-time.After(stepDeadline):
+			c.t.Fatal("the second watch through the proxy gets no event")
+		}
 	}
 	for _, m := range c.others {
 		m.filter("")
@@ -242,6 +245,7 @@ func (w *workload) startClients() {
 	for _, one := range all {
 		one.SetEndpoints(c.endpoints()...)
 	}
+	w.hasAllClients.Store(true)
 	time.Sleep(leaseTTL * time.Second / 12)
 }
 

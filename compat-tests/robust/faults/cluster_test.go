@@ -142,7 +142,7 @@ func (c *cluster) endpoints() (all []string) {
 func retry(ctx context.Context, call func(ctx context.Context) error) error {
 	step, cancel := context.WithTimeout(ctx, stepDeadline)
 	defer cancel()
-	for timeout := time.Second; ; timeout += 100 * time.Millisecond {
+	for timeout := time.Second; ; timeout *= 2 {
 		attempt, cancel := context.WithTimeout(step, timeout)
 		err := call(attempt)
 		cancel()

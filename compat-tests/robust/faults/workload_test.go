@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"math/rand"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -57,6 +58,8 @@ type workload struct {
 	calling, streaming   context.Context
 	endCalls, endStreams context.CancelFunc
 	callers, streams     sync.WaitGroup
+	// Until all clients have started, they only renew and watch.
+	hasAllClients atomic.Bool
 
 	// mu also guards what the groups record.
 	mu     sync.Mutex
@@ -145,7 +148,10 @@ func (g *group) start(watchAnew watchFunc, clients ...client) {
 		g.keepWatch(one)
 	}
 	var lease int64
-	g.cluster.must(g.kind.name+" takes its lock", func(ctx context.Context) (err error) {
+	g.cluster.must(g.kind.name+" takes its lock", func(context.Context) (err error) {
+		// An attempt that gives up early leaves a key, behind which the next one waits.
+		ctx, cancel := context.WithTimeout(g.calling, stepDeadline)
+		defer cancel()
 		lease, err = clients[0].lock(ctx, g.kind.name)
 		return err
 	})
@@ -153,6 +159,9 @@ func (g *group) start(watchAnew watchFunc, clients ...client) {
 	g.streams.Go(g.contendForLock)
 	for at, what := range round {
 		g.repeat(g.kind.rounds, func(ctx context.Context, n int) {
+			if what != renewal && !g.hasAllClients.Load() {
+				return
+			}
 			by, one := clients[(n+at)%len(clients)], call{operation: what, began: time.Now()}
 			if g.kind.hasChoice {
 				// The library takes its endpoints in turn. With a fixed order, it would send all writes to the same member.
@@ -171,6 +180,9 @@ func (g *group) start(watchAnew watchFunc, clients ...client) {
 		})
 	}
 	g.repeat(1, func(ctx context.Context, _ int) {
+		if !g.hasAllClients.Load() {
+			return
+		}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		one := call{operation: newWatch, began: time.Now()}
