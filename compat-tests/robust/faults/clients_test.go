@@ -246,7 +246,8 @@ func (w *workload) startClients() {
 		one.SetEndpoints(c.endpoints()...)
 	}
 	w.hasAllClients.Store(true)
-	time.Sleep(leaseTTL * time.Second / 12)
+	// The first leases are renewed meanwhile, and not at the moment of the fault.
+	time.Sleep(leaseTTL * time.Second / 6)
 }
 
 // startInGo starts a client at each of these endpoints.

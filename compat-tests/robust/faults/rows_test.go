@@ -139,7 +139,7 @@ func startAfterMaintenance(c *cluster) {
 func startApart(c *cluster) {
 	kill(c.members...)
 	for at, m := range c.members {
-		c.waitUntil(time.Duration(1+4*at) * time.Second)
+		c.waitUntil(time.Duration(1+3*at) * time.Second)
 		m.start()
 	}
 }

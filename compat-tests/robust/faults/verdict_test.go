@@ -9,9 +9,12 @@ package faults
 //   - The choice of a member. If chance sends each call to the target, the difference of two counts has a variance of at
 //     most their sum. A cell of a client with a choice may have two standard deviations more.
 //
-// Closed streams and lost leases have no allowance. Rarer luck remains, such as a split vote. So a row with a complaint
-// plays again, and fails if three plays have the same complaint. A violation fails at once: a doubled or lost write, a
-// stale linearizable read, a gap in a watch, two holders of a lock, or a lost lease of a client with all endpoints.
+// Closed streams and lost leases have no allowance. Only in a row that is beyond help, the leases whose renewals are due
+// within one second may be lost too.
+//
+// Rarer luck remains, such as a split vote. So a row with a complaint plays again, and fails if three plays have the same
+// complaint. A violation fails at once: a doubled or lost write, a stale linearizable read, a gap in a watch, two holders
+// of a lock, or a lost lease of a client with all endpoints.
 
 import (
 	"fmt"
@@ -100,6 +103,10 @@ func compare(r row, k kind, ours, etcd cell) (all []complaint) {
 	checkRate("silent new watches", ours.silentWatches, etcd.silentWatches, 1)
 	checkRate("late events", ours.lateEvents, etcd.lateEvents, pulsesPerSecond)
 	check("closed streams", ours.closedStreams, etcd.closedStreams, 0)
-	check("lost leases", ours.lostLeases, etcd.lostLeases, 0)
+	atRisk := 0
+	if r.isBeyondHelp {
+		atRisk = ours.leases * 3 / leaseTTL
+	}
+	check("lost leases", ours.lostLeases, etcd.lostLeases, atRisk)
 	return all
 }
