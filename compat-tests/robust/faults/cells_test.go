@@ -4,6 +4,7 @@ package faults
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 )
@@ -112,8 +113,8 @@ func (g *group) violations(versions map[string]int64) (all []string) {
 		case one.operation == read && one.value < g.pulseAt(one.began):
 			all = append(all, fmt.Sprintf("a linearizable read has returned revision %d after %d", one.value, g.pulseAt(one.began)))
 		case one.operation == renewal && one.value > 0 && !g.rivalWon.IsZero() && g.rivalWon.Before(heldUntil):
-			all = append(all, fmt.Sprintf("the lock has had two holders for %v", heldUntil.Sub(g.rivalWon)))
+			all = append(all, fmt.Sprint("the lock has had two holders at ", g.rivalWon.UTC()))
 		}
 	}
-	return all
+	return slices.Compact(all)
 }
