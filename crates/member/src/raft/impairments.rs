@@ -10,9 +10,13 @@ use etched_wal::disk::Disk;
 use super::RaftThread;
 use crate::lifecycle::{Impairment, Transition};
 
+/// Ticks between two probes. Each one costs a round of heartbeats, on links that may be overloaded.
+const PROBE_TICKS: u64 = 3;
+
 /// For how long this member has waited for each kind of progress.
 #[derive(Debug, Default)]
 pub(super) struct Waits {
+    ticks: u64,
     leader: Duration,
     /// For a read index, since a client of this follower has needed the leader.
     confirmation: Duration,
@@ -64,7 +68,9 @@ impl<D: Disk> RaftThread<D> {
         count(&mut waits.appended, self.applied < self.node.last_index());
         let is_behind = self.applied < self.node.commit().max(waits.read_index);
         count(&mut waits.committed, is_behind && !self.node.is_sole_voter());
-        if is_probing || waits.recovers_at == u64::MAX {
+        waits.ticks += 1;
+        if (is_probing || waits.recovers_at == u64::MAX) && waits.ticks.is_multiple_of(PROBE_TICKS)
+        {
             // A link that works only towards this member still brings heartbeats and entries.
             self.node.read_index();
         }
