@@ -38,6 +38,7 @@ import concurrent.futures
 import json
 import os
 import re
+import runpy
 import shutil
 import signal
 import subprocess
@@ -48,6 +49,7 @@ from fnmatch import translate
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 ROOT = os.path.dirname(os.path.dirname(HERE))
+acquire_slots = runpy.run_path(os.path.join(HERE, "..", "python", "slots.py"))["acquire"]
 SUITE = "go.etcd.io/etcd/tests/v3/common"
 TLS_KINDS = ("TLS", "AutoTLS")
 # How the suite calls its clusters: one member, three with TLS, three of two versions.
@@ -206,6 +208,7 @@ class Bench:
     def __init__(self, built, server, logs, shape):
         self.suite, self.fixtures = build(built, shape.own, shape.proxy)
         self.environment = {**without_etcd_variables(), **shape.environment}
+        self.members = shape.members or 3
         self.logs = os.path.join(logs, shape.name)
         os.makedirs(self.logs, exist_ok=True)
         self.bin = tempfile.mkdtemp(prefix="etched-suite-bin-")
@@ -253,7 +256,7 @@ class Bench:
             command += ["-test.skip", "|".join(skip)]
         log_path = os.path.join(self.logs, test + ".log")
         began = time.monotonic()
-        with open(log_path, "wb") as log:
+        with acquire_slots(self.members), open(log_path, "wb") as log:
             child = subprocess.Popen(command, cwd=self._workplace(scratch), stdout=log,
                                      stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL,
                                      env={**self.environment, "TMPDIR": scratch})

@@ -17,6 +17,8 @@ import (
 	"path/filepath"
 	"regexp"
 	"time"
+
+	"etched.local/compat-tests/slots"
 )
 
 type settings struct {
@@ -95,7 +97,10 @@ func main() {
 		os.Exit(2)
 	}
 	if !*inside {
-		os.Exit(isolate(append(os.Args[1:], "-inside", fmt.Sprintf("-seed=%d", s.seed))))
+		permit := slots.Acquire(1)
+		status := isolate(append(os.Args[1:], "-inside", fmt.Sprintf("-seed=%d", s.seed)))
+		permit.Release()
+		os.Exit(status)
 	}
 	if err := settleIn(); err != nil {
 		fmt.Fprintln(os.Stderr, "crash: namespaces:", err)

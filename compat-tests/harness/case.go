@@ -49,6 +49,7 @@ type Case struct {
 func OnBoth(t *testing.T, body func(c *Case), flags ...string) {
 	t.Helper()
 	t.Parallel()
+	Admit(t, 1)
 	rules, err := loadRules()
 	require.NoError(t, err)
 	var etcd *Transcript
@@ -108,7 +109,7 @@ func (c *Case) Crash() {
 
 // Context ends at the deadline of one call.
 func (c *Case) Context() context.Context {
-	ctx, cancel := context.WithTimeout(c.T.Context(), Deadline)
+	ctx, cancel := context.WithTimeout(c.T.Context(), Patience(Deadline))
 	c.Cleanup(cancel)
 	return ctx
 }
@@ -215,11 +216,11 @@ func Eventually(t testing.TB, what string, holds func() bool) {
 	Within(t, Deadline, what, holds)
 }
 
-// Within asks until the condition holds or this time is over.
+// Within asks until the condition holds or this time is over. See Patience.
 func Within(t testing.TB, limit time.Duration, what string, holds func() bool) {
 	t.Helper()
-	for end := time.Now().Add(limit); !holds(); time.Sleep(20 * time.Millisecond) {
-		if time.Now().After(end) {
+	for began := time.Now(); !holds(); time.Sleep(20 * time.Millisecond) {
+		if time.Since(began) > Patience(limit) {
 			t.Fatalf("not within %v: %s", limit, what)
 		}
 	}

@@ -38,6 +38,7 @@ func StartCluster(t testing.TB, kinds []Kind, flags ...string) *Cluster {
 // PrepareCluster chooses ports and directories, so that there can be something in these when the cluster begins.
 func PrepareCluster(t testing.TB, kinds []Kind, flags ...string) *Cluster {
 	t.Helper()
+	Admit(t, len(kinds))
 	c := &Cluster{flags: flags}
 	for number, kind := range kinds {
 		c.Members = append(c.Members, c.prepare(t, number, kind))
@@ -149,7 +150,7 @@ func (c *Cluster) prepare(t testing.TB, number int, kind Kind) *Server {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data")}
+	s := &Server{Kind: kind, DataDir: filepath.Join(dir, "data"), admission: admit(t, 1)}
 	s.Client, s.Peer = freePorts(t)
 	s.flags = append([]string{"--name", fmt.Sprintf("m%d", number)}, c.flags...)
 	s.flags = append(s.flags, "--listen-peer-urls", s.PeerURL(), "--initial-advertise-peer-urls", s.PeerURL())
