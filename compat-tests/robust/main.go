@@ -37,6 +37,7 @@ import (
 	"etched.local/compat-tests/disks"
 	"etched.local/compat-tests/harness"
 	"etched.local/compat-tests/robust/promises"
+	"etched.local/compat-tests/slots"
 )
 
 type settings struct {
@@ -170,6 +171,9 @@ func (s *settings) round(seed int64, all *totals) {
 			fmt.Printf("SKIP seed %d: [needs root]\n", seed)
 		}
 		return
+	}
+	if !harness.HasOwnNetwork() {
+		defer slots.Acquire(len(p.Kinds)).Release()
 	}
 	if p.ownNetwork() && !harness.HasOwnNetwork() {
 		s.roundInOwnNetwork(seed, all)

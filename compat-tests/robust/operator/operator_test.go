@@ -147,8 +147,6 @@ func TestAnOperatorFaresNoWorseThanWithEtcd(t *testing.T) {
 	wanted, err := regexp.Compile(*only)
 	require.NoError(t, err)
 	require.True(t, slices.ContainsFunc(procedures, func(p procedure) bool { return wanted.MatchString(p.name) }), "no such procedure")
-	// Each seed runs nine servers or more.
-	turns := make(chan struct{}, fixedSeeds)
 	for seed := *firstSeed; seed < *firstSeed+*rounds; seed++ {
 		steps := slices.DeleteFunc(script(seed), func(s step) bool { return !wanted.MatchString(s.name) })
 		if len(steps) == 0 {
@@ -156,8 +154,7 @@ func TestAnOperatorFaresNoWorseThanWithEtcd(t *testing.T) {
 		}
 		t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) {
 			t.Parallel()
-			turns <- struct{}{}
-			defer func() { <-turns }()
+			harness.Admit(t, 9)
 			logs, err := filepath.Abs(fmt.Sprint("../../../target/robust/operator-", seed))
 			require.NoError(t, err)
 			require.NoError(t, os.RemoveAll(logs))
