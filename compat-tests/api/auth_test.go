@@ -406,6 +406,7 @@ func TestRangeStreamsAreForReaders(t *testing.T) {
 	}, cheap...)
 }
 
+//test:timed
 func TestLeasesBelongToThoseWhoMayWriteTheirKeys(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		a := nobody(c)
@@ -501,6 +502,7 @@ func TestWatchesAreAllowedWhenTheyBegin(t *testing.T) {
 	}, cheap...)
 }
 
+//test:timed
 func TestTokensEndWithWhatTheyStandFor(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		a := nobody(c)

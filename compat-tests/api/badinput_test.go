@@ -285,6 +285,7 @@ func TestLargeHeadersPassUpToTheLimit(t *testing.T) {
 	})
 }
 
+//test:timed
 func TestAThousandSilentConnectionsDisturbNobody(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		stillServes(c)

@@ -19,6 +19,7 @@ import (
 	. "etched.local/compat-tests/harness"
 )
 
+//test:timed
 func TestACallEndsOnTheServerWhenTheClientsTimeoutHasPassed(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		watch, err := proto.Marshal(CreateRequest(watchKey("a")))

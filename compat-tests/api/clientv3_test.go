@@ -105,13 +105,14 @@ func TestClientWatchResumesAfterTheServerWasKilled(t *testing.T) {
 					}
 					next++
 				}
-			case <-time.After(Deadline):
+			case <-time.After(Patience(Deadline)):
 				c.Fatalf("revision %d did not come", next)
 			}
 		}
 	})
 }
 
+//test:timed
 func TestClientKeepsALeaseAliveAcrossARestart(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		client, ctx := openClient(c), c.T.Context()
@@ -124,7 +125,7 @@ func TestClientKeepsALeaseAliveAcrossARestart(t *testing.T) {
 				if answer == nil || answer.TTL != 5 {
 					c.Fatalf("%s: %v", step, answer)
 				}
-			case <-time.After(Deadline):
+			case <-time.After(Patience(Deadline)):
 				c.Fatalf("%s: not kept alive", step)
 			}
 		}

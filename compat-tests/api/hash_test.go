@@ -123,6 +123,7 @@ func (r *random) must(err error) {
 }
 
 func TestHashKVIsEqualAfterTheSameRandomHistory(t *testing.T) {
+	t.Parallel()
 	for seed := int64(1); seed <= 6; seed++ {
 		t.Run(fmt.Sprint("seed", seed), func(t *testing.T) {
 			OnBoth(t, func(c *Case) {

@@ -162,6 +162,7 @@ func TestLeaseKeepAliveAnswersEachRequestOfTheStream(t *testing.T) {
 	})
 }
 
+//test:timed
 func TestLeaseExpiryDeletesItsKeysInOneRevision(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(6, 600)
@@ -188,6 +189,7 @@ func TestLeaseExpiryDeletesItsKeysInOneRevision(t *testing.T) {
 	})
 }
 
+//test:timed
 func TestLeaseKeptAliveDoesNotExpire(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(5, 2)

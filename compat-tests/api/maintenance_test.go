@@ -193,6 +193,7 @@ func setAlarm(c *Case, action pb.AlarmRequest_AlarmAction, kind pb.AlarmType) {
 	Ask(c, "alarm "+action.String(), c.Maintenance.Alarm, request)
 }
 
+//test:timed
 func TestALeaseThatEndsUnderCorruptIsRevokedWhenTheAlarmIsCleared(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(5, 2)

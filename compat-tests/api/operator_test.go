@@ -14,6 +14,8 @@ import (
 )
 
 // Dashboards, alerts and jobs that defragment ask for it.
+//
+//test:timed
 func TestTheSizeThatIsReportedFollowsWhatIsWritten(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		// A store may pack what repeats itself.

@@ -20,6 +20,7 @@ import (
 	. "etched.local/compat-tests/harness"
 )
 
+//test:timed
 func TestWhatWasAcceptedIsAnsweredWhenTheServerEnds(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		put, err := c.Conn.NewStream(c.Context(), &grpc.StreamDesc{ClientStreams: true}, "/etcdserverpb.KV/Put")
@@ -66,6 +67,8 @@ func TestWhatWasAcceptedIsAnsweredWhenTheServerEnds(t *testing.T) {
 }
 
 // A call that could wait forever gets an error at once, so that its client can use another member.
+//
+//test:timed
 func TestWaitingCallsDoNotHoldUpTheEndOfTheServer(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		c.Grant(7, 600)

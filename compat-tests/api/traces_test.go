@@ -364,6 +364,8 @@ func TestAProposalsSpansSayWhereItsTimeWent(t *testing.T) {
 }
 
 // Neither requests nor the stop wait for a collector, and the log tells once that spans are lost.
+//
+//test:timed
 func TestNobodyWaitsForACollector(t *testing.T) {
 	for name, answers := range map[string]bool{"that is not there": false, "that does not answer": true} {
 		t.Run(name, func(t *testing.T) {

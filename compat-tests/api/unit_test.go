@@ -84,7 +84,7 @@ func serveUnit(t *testing.T, files folder, which *regexp.Regexp) string {
 func writeAndRead(t *testing.T, client string, identity credentials.TransportCredentials) {
 	t.Helper()
 	kv := pb.NewKVClient((&Server{Client: client}).Dial(t, grpc.WithTransportCredentials(identity)))
-	ctx, cancel := context.WithTimeout(t.Context(), Deadline)
+	ctx, cancel := context.WithTimeout(t.Context(), Patience(Deadline))
 	defer cancel()
 	if _, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("color"), Value: []byte("red")}); err != nil {
 		t.Fatal(err)

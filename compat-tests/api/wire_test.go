@@ -237,6 +237,8 @@ func TestHeadRequestsOverTlsHaveNoBody(t *testing.T) {
 }
 
 // A client whose time is over in the middle of a message must not read a status there: that would be a broken server.
+//
+//test:timed
 func TestAStatusNeverFollowsHalfAMessage(t *testing.T) {
 	OnBoth(t, func(c *Case) {
 		value := string(make([]byte, 1<<20))

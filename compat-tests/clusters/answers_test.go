@@ -14,7 +14,7 @@ import (
 
 func TestEachMemberListsTheKeysOfALargeLease(t *testing.T) {
 	t.Parallel()
-	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader).Members
 	first := client(t, members[0])
 	put(t, first, "ready", "v")
 	lease, err := first.Grant(soon(t), 600)

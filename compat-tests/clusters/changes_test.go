@@ -41,7 +41,7 @@ func TestMembersChangeByWayOfEitherKindWhileEitherLeads(t *testing.T) {
 	for _, kind := range []Kind{Etched, Etcd} {
 		t.Run(fmt.Sprint(kind, " leads"), func(t *testing.T) {
 			t.Parallel()
-			cluster := StartCluster(t, []Kind{kind, Etched, Etcd})
+			cluster := StartCluster(t, []Kind{kind, Etched, Etcd}, StableLeader)
 			stay := cluster.Members
 			for _, by := range stay {
 				lead(t, stay, stay[0])
@@ -120,6 +120,8 @@ func TestWritesWaitForTheNextLeaderWhereTheLeaderWasRemoved(t *testing.T) {
 }
 
 // A cluster without a leader waits for an election timeout, which is long here, before it has another one.
+//
+//test:timed
 func TestWritesGoOnWhileTheLeaderIsRemoved(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {

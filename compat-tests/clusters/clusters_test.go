@@ -45,7 +45,7 @@ func client(t *testing.T, s *Server) *clientv3.Client {
 }
 
 func soon(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), Patience(Deadline))
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -54,7 +54,7 @@ func soon(t *testing.T) context.Context {
 func put(t *testing.T, c *clientv3.Client, key, value string) {
 	t.Helper()
 	Within(t, 20*time.Second, "put of "+key, func() bool {
-		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+		ctx, cancel := context.WithTimeout(context.Background(), Patience(2*time.Second))
 		defer cancel()
 		_, err := c.Put(ctx, key, value)
 		return err == nil
@@ -162,7 +162,7 @@ func TestWhatIsWrittenAtOneMemberIsReadAtEach(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
 		// All of it goes over /raft of the peer ports.
-		members := StartCluster(t, kinds).Members
+		members := StartCluster(t, kinds, StableLeader).Members
 		for number, s := range members {
 			put(t, client(t, s), fmt.Sprint("k", number), fmt.Sprint("v", number))
 		}
@@ -214,7 +214,7 @@ func TestWritesGoOnWhenTheLeaderIsKilledAndItCatchesUp(t *testing.T) {
 func TestLeadershipMovesToWhoeverIsAsked(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
-		members := StartCluster(t, kinds).Members
+		members := StartCluster(t, kinds, StableLeader).Members
 		for _, s := range members {
 			from, to := leader(t, members), id(t, s)
 			if _, err := client(t, from).MoveLeader(soon(t), to); err != nil {
@@ -233,6 +233,8 @@ func TestLeadershipMovesToWhoeverIsAsked(t *testing.T) {
 }
 
 // Without that the others would wait for ten seconds before one of them asks for votes.
+//
+//test:timed
 func TestALeaderThatIsStoppedHandsOverFirst(t *testing.T) {
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etcd}, "--election-timeout=10000").Members
@@ -248,7 +250,7 @@ func TestALeaderThatIsStoppedHandsOverFirst(t *testing.T) {
 func TestLeasesAreKeptAliveByWayOfAnyMember(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
-		members := StartCluster(t, kinds).Members
+		members := StartCluster(t, kinds, StableLeader).Members
 		for number, s := range members {
 			c := client(t, s)
 			lease, err := c.Grant(soon(t), 60)
@@ -348,7 +350,7 @@ func TestMembersComeAndGo(t *testing.T) {
 func TestMembersTalkOverTLS(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
-		members := StartCluster(t, kinds, "--peer-auto-tls").Members
+		members := StartCluster(t, kinds, StableLeader, "--peer-auto-tls").Members
 		for number, s := range members {
 			put(t, client(t, s), fmt.Sprint("k", number), "v")
 		}

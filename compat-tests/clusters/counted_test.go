@@ -21,7 +21,7 @@ func TestAStreamThatLostTheLeaderIsCountedAsItsClientHearsIt(t *testing.T) {
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
-			members := StartCluster(t, []Kind{kind, kind}).Members
+			members := StartCluster(t, []Kind{kind, kind}, StableLeader).Members
 			stays, conn := members[0], members[0].Dial(t)
 			wants := metadata.AppendToOutgoingContext(t.Context(), "hasleader", "true")
 			create := CreateRequest(&pb.WatchCreateRequest{Key: []byte("k")})
@@ -45,7 +45,7 @@ func TestAMemberIsAKnownPeerUntilItIsRemoved(t *testing.T) {
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
-			members := StartCluster(t, []Kind{kind, kind, kind}, "--strict-reconfig-check=false").Members
+			members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader, "--strict-reconfig-check=false").Members
 			stays := members[0]
 			expect := func(known, removed int) {
 				t.Helper()

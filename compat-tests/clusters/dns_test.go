@@ -48,6 +48,7 @@ func hosts(names *Names, domain string, members []*Server) {
 }
 
 func TestMembersFindEachOtherByDNSAndOneIsReplaced(t *testing.T) {
+	t.Parallel()
 	WithNames(t, func(names *Names) {
 		each(t, func(t *testing.T, kinds []Kind) {
 			domain := strings.ReplaceAll(strings.Trim(fmt.Sprint(kinds), "[]"), " ", "-") + ".test"
@@ -99,6 +100,7 @@ func TestMembersFindEachOtherByDNSAndOneIsReplaced(t *testing.T) {
 }
 
 func TestMembersFindEachOtherByASlowNameServer(t *testing.T) {
+	t.Parallel()
 	WithNames(t, func(names *Names) {
 		for _, kind := range []Kind{Etcd, Etched} {
 			t.Run(string(kind), func(t *testing.T) {
@@ -123,6 +125,7 @@ func TestMembersFindEachOtherByASlowNameServer(t *testing.T) {
 
 // etcd leaves out members without an address. Then each member can form a cluster of its own.
 func TestAMemberDoesNotStartAloneWhileTheOthersHaveNoAddress(t *testing.T) {
+	t.Parallel()
 	WithNames(t, func(names *Names) {
 		const domain = "half.test"
 		members := PrepareCluster(t, []Kind{Etched, Etched, Etched}, "--discovery-srv="+domain).Members
@@ -145,6 +148,7 @@ func TestAMemberDoesNotStartAloneWhileTheOthersHaveNoAddress(t *testing.T) {
 var sourcePort = regexp.MustCompile(`read udp \S+->\S+: (read: )?`)
 
 func TestADomainThatDoesNotListTheMemberIsRefusedInTheWordsOfEtcd(t *testing.T) {
+	t.Parallel()
 	WithNames(t, func(names *Names) {
 		const domain = "wrong.test"
 		other := dnsmessage.SRVResource{Port: 1, Target: dnsmessage.MustNewName("other.wrong.test.")}
@@ -196,6 +200,7 @@ func fatal(t *testing.T, log string) string {
 
 // Without a CA file for peers, the CAs of the system count, and certificates must be for the domain.
 func TestCertificatesOfPeersAreForTheDomainThatListsThem(t *testing.T) {
+	t.Parallel()
 	WithNames(t, func(names *Names) {
 		const domain = "secure.test"
 		authority := NewAuthority(t)

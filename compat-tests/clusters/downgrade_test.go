@@ -23,7 +23,7 @@ func TestAMemberOfEtcd36TakesThePlaceOfAnotherAfterADowngrade(t *testing.T) {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
 			// The entry that says 3.7 would end an etcd 3.6, so the log has to begin behind it.
-			cluster := StartCluster(t, []Kind{kind, kind, kind},
+			cluster := StartCluster(t, []Kind{kind, kind, kind}, StableLeader,
 				"--snapshot-count=50", "--snapshot-catchup-entries=5", "--strict-reconfig-check=false")
 			members := cluster.Members
 			first, gone := members[0], members[2]

@@ -110,6 +110,7 @@ func term(t *testing.T, s *Server) uint64 {
 	return status.RaftTerm
 }
 
+//test:timed
 func TestClientsOfTheFollowersDoNotNoticeThatTheLeaderIsKilled(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -207,7 +208,7 @@ func TestResetLinksAndRestartedProxiesCauseNoElectionAndLoseNoWrite(t *testing.T
 func TestAMemberThatAvoidsTheLeadershipLeadsOnlyForAMoment(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader).Members
 	small := members[0]
 	small.Stop(t)
 	small.RestartWith(t, "--feature-gates=AvoidLeadership=true")

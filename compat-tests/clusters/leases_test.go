@@ -93,6 +93,7 @@ func keptFor(t *testing.T, span time.Duration, members []*Server, lease clientv3
 	})
 }
 
+//test:timed
 func TestAnOldLeaderThatWasPausedRevokesNothing(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
@@ -117,6 +118,7 @@ func TestAnOldLeaderThatWasPausedRevokesNothing(t *testing.T) {
 	})
 }
 
+//test:timed
 func TestALeaderWithoutItsQuorumRevokesNothing(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
@@ -181,6 +183,7 @@ func hang(t *testing.T, s *Server, threads ...string) (goOn func()) {
 	}
 }
 
+//test:timed
 func TestAnOldLeaderWhoseDiskHungRevokesNothing(t *testing.T) {
 	t.Parallel()
 	if Binary(string(Etched)) == Binary(string(Etcd)) {

@@ -274,6 +274,7 @@ func TestMembersIgnoreTheVariablesForProxies(t *testing.T) {
 	})
 }
 
+//test:timed
 func TestAPauseOfTheServerDoesNotCountAgainstALease(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()

@@ -17,7 +17,7 @@ func TestAMemberWhoseOwnQuotaIsUsedUpRaisesNoSpace(t *testing.T) {
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
-			members := StartCluster(t, []Kind{Etcd, Etcd, kind}).Members
+			members := StartCluster(t, []Kind{Etcd, Etcd, kind}, StableLeader).Members
 			small := members[2]
 			small.Stop(t)
 			small.RestartWith(t, "--quota-backend-bytes", fmt.Sprint(1<<20))

@@ -87,6 +87,7 @@ func TestWhoIsLeftOfTwoComesBackAfterAKillAtTheMomentOfTheAnswer(t *testing.T) {
 }
 
 func TestWhoIsLeftOfAClusterIsForcedIntoANewOneThatGrowsAgain(t *testing.T) {
+	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
 		cluster := StartCluster(t, kinds)
 		left := cluster.Members[2]
@@ -128,6 +129,7 @@ func TestWhoIsLeftOfAClusterIsForcedIntoANewOneThatGrowsAgain(t *testing.T) {
 
 // With an empty directory it would vote again on what it has agreed to. Etcd lets it with "existing".
 func TestAMemberWhoseDataIsGoneDoesNotComeBackAsWhoItWas(t *testing.T) {
+	t.Parallel()
 	cluster := StartCluster(t, []Kind{Etched, Etched, Etched})
 	put(t, client(t, cluster.Members[0]), "a", "b")
 	// Whichever member it asks must know that it has started before.

@@ -17,7 +17,7 @@ import (
 func TestAMemberThatWasRemovedWhileItWasDownEndsWithStatusZeroAtEachStart(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, kinds []Kind) {
-		members := StartCluster(t, kinds).Members
+		members := StartCluster(t, kinds, StableLeader).Members
 		first, third := members[0], members[2]
 		gone := id(t, third)
 		third.Stop(t)

@@ -63,11 +63,13 @@ func lost(alive []<-chan *clientv3.LeaseKeepAliveResponse) (count int) {
 	return count
 }
 
+//test:timed
 func TestAClientWithThousandsOfLeasesKeepsThemAll(t *testing.T) {
+	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
-			members := StartCluster(t, []Kind{kind, kind, kind}).Members
+			members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader).Members
 			first := leader(t, members)
 			kept := map[string][]<-chan *clientv3.LeaseKeepAliveResponse{}
 			by := map[string]*Server{"the leader": first}
@@ -124,7 +126,7 @@ func renewedInOrder(t *testing.T, s *Server, leases []clientv3.LeaseID, times in
 // The rates are noted, for a look at both servers side by side: `run -v --only RenewalsOfOneStream clusters`.
 func TestRenewalsOfOneStreamAreAnsweredInTheirOrder(t *testing.T) {
 	etcd, etched := EachAlone(t, func(t *testing.T, kind Kind) string {
-		members := StartCluster(t, []Kind{kind, kind, kind}).Members
+		members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader).Members
 		first := leader(t, members)
 		leases := granted(t, client(t, first), 600, nil)
 		leases[len(leases)/2] = 1 // There is none of that name.
@@ -133,7 +135,7 @@ func TestRenewalsOfOneStreamAreAnsweredInTheirOrder(t *testing.T) {
 		return fmt.Sprintf("%.0f a second by way of the leader, %.0f of a follower", leader, follower)
 	})
 	// A follower of ours asks for many at a time, which an etcd that leads does not know.
-	members := StartCluster(t, []Kind{Etcd, Etcd, Etched}).Members
+	members := StartCluster(t, []Kind{Etcd, Etcd, Etched}, StableLeader).Members
 	lead(t, members, members[0])
 	leases := granted(t, client(t, members[0]), 600, nil)[:1000]
 	leases[0], leases[500] = 1, 1

@@ -242,7 +242,7 @@ func awaitKnown(t *testing.T, s, other *Server) {
 func TestWithoutTheSettingADamagedLogEndsTheMemberWithTheCommands(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members := StartCluster(t, threeEtched).Members
+	members := StartCluster(t, threeEtched, StableLeader).Members
 	victim := members[0]
 	own := id(t, victim)
 	Eventually(t, "the file with the members", func() bool {
@@ -263,7 +263,7 @@ func TestWithoutTheSettingADamagedLogEndsTheMemberWithTheCommands(t *testing.T) 
 func TestAmongMembersOfEtcdADamagedMemberEndsWithAdvice(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	victim := StartCluster(t, []Kind{Etched, Etcd, Etcd}).Members[0]
+	victim := StartCluster(t, []Kind{Etched, Etcd, Etcd}, StableLeader).Members[0]
 	victim.Stop(t)
 	require.NoError(t, os.Truncate(storeOf(victim), 5000))
 	log := victim.Refused(t)

@@ -24,7 +24,7 @@ func inUse(t *testing.T, s *Server) int64 {
 func TestAMemberThatMissedManyCompactionsRaisesNoAlarmForItsQuota(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	members := StartCluster(t, []Kind{Etched, Etched, Etched}, "--quota-backend-bytes=8000000").Members
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader, "--quota-backend-bytes=8000000").Members
 	lead(t, members, members[0])
 	members[2].Stop(t)
 	u := newTenant(t, members[:2], 1)

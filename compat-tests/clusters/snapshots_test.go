@@ -122,7 +122,7 @@ func TestAMemberOfOneKindIsBroughtUpToDateByASnapshotOfTheOther(t *testing.T) {
 	for _, kinds := range [][]Kind{{Etched, Etcd, Etched}, {Etcd, Etched, Etcd}, {Etched, Etched, Etcd}} {
 		t.Run(fmt.Sprint(kinds[0], " to ", kinds[1]), func(t *testing.T) {
 			t.Parallel()
-			members := StartCluster(t, kinds, "--snapshot-count=50", "--snapshot-catchup-entries=5").Members
+			members := StartCluster(t, kinds, StableLeader, "--snapshot-count=50", "--snapshot-catchup-entries=5").Members
 			leads, lags := members[0], members[1]
 			put(t, client(t, lags), "before", "v")
 			lags.Kill()
@@ -248,7 +248,7 @@ func TestAWatchAtAMemberThatGetsASnapshotTellsEachRevisionOnceAndInOrder(t *test
 	if Binary(string(Etched)) == Binary(string(Etcd)) {
 		return // for the same reason as above
 	}
-	members := StartCluster(t, []Kind{Etched, Etched, Etched}, "--snapshot-catchup-entries=5").Members
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader, "--snapshot-catchup-entries=5").Members
 	leads, lags := members[0], members[1]
 	lead(t, members, leads)
 	writer := client(t, leads)

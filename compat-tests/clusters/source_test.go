@@ -49,6 +49,7 @@ func address(t *testing.T, text string) string {
 }
 
 func TestAMemberConnectsToOthersFromItsAdvertisedAddressWhenToldBySetMemberLocalAddr(t *testing.T) {
+	t.Parallel()
 	WithNames(t, func(*Names) {
 		hosts := []string{"192.0.2.1", "192.0.2.2"}
 		for number, host := range hosts {

@@ -25,6 +25,8 @@ func leaderSeenBy(t *testing.T, c *clientv3.Client, s *Server) uint64 {
 }
 
 // Apply waits like this when it reads a store whose disk does not answer.
+//
+//test:timed
 func TestALeaderWhoseApplyHangsKeepsWritesAndLeasesGoingAndThenHandsOver(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -51,6 +53,8 @@ func TestALeaderWhoseApplyHangsKeepsWritesAndLeasesGoingAndThenHandsOver(t *test
 }
 
 // A network thread waits like this when it reads a store whose disk does not answer.
+//
+//test:timed
 func TestALeaseStaysWhileItsRenewalWaitsInTheConnection(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -120,7 +124,7 @@ func TestAlarmNoSpaceIsVisibleWhenAWriteIsRefused(t *testing.T) {
 	for _, kind := range []Kind{Etcd, Etched} {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
-			members := StartCluster(t, []Kind{kind, kind, kind}, "--quota-backend-bytes", fmt.Sprint(1<<20)).Members
+			members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader, "--quota-backend-bytes", fmt.Sprint(1<<20)).Members
 			follower := without(members, leader(t, members))[0]
 			c, value := client(t, follower), strings.Repeat("v", 1<<20)
 			for range 10 {

@@ -19,7 +19,7 @@ func withStrayLease(t *testing.T) ([]*Server, clientv3.LeaseID) {
 	plain := saveSnapshot(t, source)
 	lease, err := client(t, source).Grant(soon(t), 3600)
 	require.NoError(t, err)
-	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etcd})
+	cluster := PrepareCluster(t, []Kind{Etched, Etched, Etcd}, StableLeader)
 	members := cluster.Members
 	for i, file := range []string{saveSnapshot(t, source), plain, plain} {
 		runTool(t, "etcdutl", "snapshot", "restore", file, "--name", members[i].Name(), "--data-dir", members[i].DataDir,

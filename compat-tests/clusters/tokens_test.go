@@ -15,7 +15,7 @@ import (
 // Clients log in once and then go from member to member: their streams cannot log in again.
 func TestATokenOfOneMemberIsGoodAtEach(t *testing.T) {
 	t.Parallel()
-	members := StartCluster(t, []Kind{Etcd, Etched, Etched}).Members
+	members := StartCluster(t, []Kind{Etcd, Etched, Etched}, StableLeader).Members
 	c := client(t, members[0])
 	_, added := c.UserAdd(soon(t), "root", "secret")
 	_, made := c.RoleAdd(soon(t), "root")

@@ -15,7 +15,7 @@ import (
 func TestTracedRequestsSayHowLongTheOtherMembersTook(t *testing.T) {
 	t.Parallel()
 	spans := collector.Start(t)
-	cluster := StartCluster(t, []Kind{Etched, Etched, Etched},
+	cluster := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader,
 		"--enable-distributed-tracing", "--distributed-tracing-address="+spans.Address)
 	for number, member := range cluster.Members {
 		parent := fmt.Sprintf("00-%032x-%016x-01", number+1, 1)

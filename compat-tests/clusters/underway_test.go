@@ -257,6 +257,8 @@ func TestCallsUnderWayWhenMembersGoEndAsOnEtcd(t *testing.T) {
 
 // A follower may have forwarded a write to the paused leader, and then become leader itself. When the old leader wakes up, it
 // forwards the write to the new one. etcd loses some of these writes.
+//
+//test:timed
 func TestWritesThatAPausedLeaderHadAreDoneWhenItWakesUp(t *testing.T) {
 	t.Parallel()
 	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members

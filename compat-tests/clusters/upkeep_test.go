@@ -50,7 +50,7 @@ func TestAnAlarmThatAPersonRaisedOutlastsARestartAndTheAlarmOfAMember(t *testing
 func TestAMemberThatMissedManyWritesGetsThemAndNoSnapshot(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	members := StartCluster(t, []Kind{Etched, Etched, Etched}).Members
+	members := StartCluster(t, []Kind{Etched, Etched, Etched}, StableLeader).Members
 	lead(t, members, members[0])
 	put(t, client(t, members[2]), "before", "v")
 	members[2].Stop(t)
@@ -77,7 +77,7 @@ func TestAMemberThatMissedManyWritesGetsThemAndNoSnapshot(t *testing.T) {
 func TestTheAlarmOfARemovedMemberEnds(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	members := StartCluster(t, []Kind{Etched, Etcd, Etched}, "--strict-reconfig-check=false").Members
+	members := StartCluster(t, []Kind{Etched, Etcd, Etched}, StableLeader, "--strict-reconfig-check=false").Members
 	lead(t, members, members[1])
 	exceedQuota(t, members[2])
 	_, err := client(t, members[1]).MemberRemove(soon(t), id(t, members[2]))

@@ -271,7 +271,7 @@ func TestAServerThatStartsOnAFullDiskDisarmsItsAlarmWhenThereIsSpace(t *testing.
 func TestWritesThatAnAlarmRefusesTakeNoSpaceInTheLog(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
-	members := StartCluster(t, threeEtched).Members
+	members := StartCluster(t, threeEtched, StableLeader).Members
 	alarm := func(action pb.AlarmRequest_AlarmAction) {
 		request := &pb.AlarmRequest{Action: action, MemberID: id(t, members[0]), Alarm: pb.AlarmType_NOSPACE}
 		untilAccepted(t, func(ctx context.Context) (*pb.AlarmResponse, error) {

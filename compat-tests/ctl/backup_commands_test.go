@@ -341,7 +341,7 @@ func TestABackupStoresPiecesAtItsIntervalAndWhenTheClusterIsLost(t *testing.T) {
 func TestARecoveryPassesOverAMemberWithTheAlarmCorrupt(t *testing.T) {
 	t.Parallel()
 	harness.NeedsEtched(t)
-	members := harness.StartCluster(t, []harness.Kind{harness.Etched, harness.Etcd, harness.Etched}).Members
+	members := harness.StartCluster(t, []harness.Kind{harness.Etched, harness.Etcd, harness.Etched}, harness.StableLeader).Members
 	corrupt := caseOn(t, members[0]).Put("a", "1").Header.MemberId
 	for _, member := range members {
 		alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: corrupt, Alarm: pb.AlarmType_CORRUPT}

@@ -32,6 +32,7 @@ func (b backups) timelines(t *testing.T) (all []timeline) {
 
 // The second server has the id and the term of the first one, and a higher revision.
 func TestABackupDoesNotContinueWithAnotherHistoryOfTheSameCluster(t *testing.T) {
+	t.Parallel()
 	for name, change := range map[string]func(from *Case){
 		"after a put":      func(from *Case) { from.Put("a", "first") },
 		"after a deletion": func(from *Case) { from.Delete("a") },

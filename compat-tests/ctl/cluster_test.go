@@ -50,7 +50,7 @@ func onBothClusters(t *testing.T, body func(c *three)) {
 				c := &three{T: t, kind: kind, said: map[string]string{}}
 				both[number] = c
 				// The output says who leads, so a pause of two seconds must cause no election.
-				c.Cluster = harness.StartCluster(t, []harness.Kind{kind, kind, kind}, "--election-timeout=3000")
+				c.Cluster = harness.StartCluster(t, []harness.Kind{kind, kind, kind}, harness.StableLeader)
 				c.mask()
 				body(c)
 			})
@@ -80,7 +80,7 @@ func (c *three) client(number int) *clientv3.Client {
 }
 
 func (c *three) soon() context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), harness.Deadline)
+	ctx, cancel := context.WithTimeout(context.Background(), harness.Patience(harness.Deadline))
 	c.Cleanup(cancel)
 	return ctx
 }

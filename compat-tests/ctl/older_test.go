@@ -235,8 +235,13 @@ func TestATakeOverThatWasKilledIsDoneByTheNextStart(t *testing.T) {
 	}
 	from := source(t)
 	value := strings.Repeat("x", 10_000)
-	for i := range 1000 {
-		from.Put(fmt.Sprint("key", i), value)
+	for batch := range 20 {
+		puts := &pb.TxnRequest{}
+		for i := range 50 {
+			put := &pb.PutRequest{Key: fmt.Append(nil, "key", 50*batch+i), Value: []byte(value)}
+			puts.Success = append(puts.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+		}
+		harness.Call(from.Case, from.KV.Txn, puts)
 	}
 	from.Server.Stop(t)
 	data := from.Server.DataDir

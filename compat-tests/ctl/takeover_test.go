@@ -87,6 +87,7 @@ func (c *Case) lives() {
 }
 
 func TestADirectoryThatEtcdutlRestoredIsServed(t *testing.T) {
+	t.Parallel()
 	for name, flags := range map[string][]string{
 		"as it was": nil, "with a raised revision": {"--bump-revision", "1000", "--mark-compacted"},
 	} {
@@ -109,6 +110,7 @@ func TestADirectoryThatEtcdutlRestoredIsServed(t *testing.T) {
 }
 
 func TestADirectoryOfAnEtcdThatEndedIsServed(t *testing.T) {
+	t.Parallel()
 	for name, stop := range map[string]func(*harness.Server, *testing.T){
 		"on SIGTERM": func(s *harness.Server, t *testing.T) { s.Stop(t) },
 		"by a kill":  func(s *harness.Server, _ *testing.T) { s.Kill() },

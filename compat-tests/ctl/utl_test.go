@@ -106,6 +106,7 @@ func TestASnapshotOfEtcdIsRestoredAndServed(t *testing.T) {
 }
 
 func TestARestoreMayRaiseTheRevisionAndCallAllBeforeCompacted(t *testing.T) {
+	t.Parallel()
 	for _, kind := range append([]harness.Kind{harness.Etcd}, older...) {
 		t.Run("a snapshot of "+string(kind), func(t *testing.T) {
 			needs(t, kind)

@@ -14,7 +14,7 @@ func TestACompactionAskedOfUsTakesNoKeyFromMembersOfEtcd(t *testing.T) {
 		if (&Server{Kind: Etched}).Real() {
 			t.Skip("it ends an etcd")
 		}
-		cluster := StartCluster(t, []Kind{Etched, Etcd, Etcd})
+		cluster := StartCluster(t, []Kind{Etched, Etcd, Etcd}, StableLeader)
 		ours := newClient(t, cluster.Members[0])
 		ours.put("0", "stays")
 		ours.put("a", "old")
