@@ -22,21 +22,35 @@ pub(super) struct Failures {
 impl Failures {
     /// Returns whether the line belongs to a report.
     pub(super) fn line(&mut self, line: &str) -> bool {
-        self.since_report =
-            if is_report(line) { Some(0) } else { self.since_report.map(|lines| lines + 1) };
+        let continued = self.since_report.filter(|_| !is_progress(line)).map(|lines| lines + 1);
+        self.since_report = if is_report(line) { Some(0) } else { continued };
         let is_within = |most| self.since_report.is_some_and(|lines| lines < most);
-        if is_within(LINES_EACH) && self.kept.len() < LINES_AT_MOST {
-            self.kept.push(line.to_owned());
+        let (is_kept, is_shown) = (is_within(LINES_EACH), is_within(SHOWN_EACH));
+        if is_kept {
+            self.keep(line);
         }
-        if self.last_lines.len() == SHOWN_EACH {
-            self.last_lines.pop_front();
+        if is_shown {
+            self.last_lines.clear();
+        } else {
+            if self.last_lines.len() == SHOWN_EACH {
+                self.last_lines.pop_front();
+            }
+            self.last_lines.push_back(line.to_owned());
         }
-        self.last_lines.push_back(line.to_owned());
-        is_within(SHOWN_EACH)
+        is_shown
     }
 
-    /// The end of a command's output, which is all there is if it fails without a report.
-    pub(super) fn take_last_lines(&mut self) -> String {
+    /// Keeps a text for the summary.
+    pub(super) fn keep(&mut self, text: &str) {
+        if self.kept.len() < LINES_AT_MOST {
+            self.kept.push(text.to_owned());
+        }
+    }
+
+    /// Ends the current report. Returns the command's last lines that were not shown: they are all there is if it fails
+    /// without a report.
+    pub(super) fn end_command(&mut self) -> String {
+        self.since_report = None;
         Vec::from(std::mem::take(&mut self.last_lines)).join("\n")
     }
 
@@ -49,7 +63,14 @@ impl Failures {
 fn is_report(line: &str) -> bool {
     let line = line.trim_start();
     let of_cargo = line.starts_with("---- ") && line.ends_with(" stdout ----");
-    of_cargo || ["FAIL ", "--- FAIL: ", "error"].iter().any(|start| line.starts_with(start))
+    of_cargo
+        || ["FAIL ", "fail  ", "--- FAIL: ", "error"].iter().any(|start| line.starts_with(start))
+}
+
+/// True for a line with which a runner goes on to other tests.
+fn is_progress(line: &str) -> bool {
+    let starts = ["-- ", "--- PASS: ", "=== RUN ", "ok  ", "pass ", "test result: "];
+    starts.iter().any(|start| line.starts_with(start))
 }
 
 #[cfg(test)]
@@ -69,6 +90,15 @@ mod tests {
             assert_eq!(kept(&lines), lines[1..]);
         }
         assert!(kept(&["--- PASS: TestFAIL (0.0s)", "0 failed"]).is_empty());
+    }
+
+    #[test]
+    fn a_report_ends_with_its_command_or_the_next_test_and_is_not_repeated() {
+        let mut failures = Failures::default();
+        assert_eq!(["built", "error: a", "b"].map(|line| failures.line(line)), [false, true, true]);
+        assert_eq!(failures.end_command(), "");
+        assert!(!failures.line("the next command"));
+        assert_eq!(kept(&["FAIL seed 1", "why", "ok   seed 2", "more"]), ["FAIL seed 1", "why"]);
     }
 
     #[test]

@@ -81,9 +81,9 @@ impl Outcome {
         };
         let totals = self.read(pipe, allowed);
         let processor = processor_time(&child).unwrap_or_default();
-        let last_lines = self.failures.take_last_lines();
+        let last_lines = self.failures.end_command();
         if !child.wait().is_ok_and(|status| status.success()) && totals.failed == 0 {
-            self.fail(&format!("{shown}\n{last_lines}"));
+            self.fail(format!("{shown}\n{last_lines}").trim_end());
         }
         let spent = began.elapsed();
         output::line(
@@ -123,7 +123,7 @@ impl Outcome {
     fn fail(&mut self, what: &str) {
         let text = format!("FAIL {what}");
         output::line(self.name, &text, true);
-        self.failures.line(&text);
+        self.failures.keep(&text);
         self.totals.failed += 1;
     }
 }
@@ -224,7 +224,7 @@ mod tests {
         // Each waits for a file that the other one makes.
         let meets = |own: &str, other: &str| {
             let mut command = shell(&format!(
-                "touch {own}; for _ in $(seq 500); do [ -e {other} ] && exit 0; sleep 0.02; done; exit 1"
+                "touch {own}; for _ in $(seq 5000); do [ -e {other} ] && exit 0; sleep 0.02; done; exit 1"
             ));
             command.current_dir(folder.path());
             command

@@ -1,12 +1,5 @@
 //! `cargo xtask test [--strict] [gate | all | STAGE...]`: chooses stages, runs them, and prints their sum.
 //!
-//! Tests of servers mostly wait, so stages run side by side. All programs are compiled before those tests start:
-//!
-//! ```text
-//! rust, lint, publish                compat
-//! server  profile `tested`    ──>    crash, robust    ──>    kube, console, common, ...
-//! tools   etcd, Go's tests
-//! ```
 //! The server has a build of its own, because that of `cargo test` has smaller limits and does not abort on a panic.
 //!
 //! A stage's totals are read from what its programs print; the last line printed is the sum. A stage goes on after a
@@ -14,7 +7,9 @@
 
 mod failures;
 mod lanes;
+mod noise;
 mod output;
+mod schedule;
 mod skips;
 mod stages;
 mod stalls;
@@ -25,15 +20,12 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::tools;
-use lanes::{Job, Outcome};
-use skips::Allowed;
-use stages::{Lane, Plan, STAGES, Set, Stage, debug_server};
+use lanes::Outcome;
+use schedule::Schedule;
+use stages::{Lane, STAGES, Set, Stage, debug_server};
 
 /// The stage `compat` has all tests of this one.
 const PART_OF_COMPAT: &str = "compat-main";
-/// A run of several stages mostly builds once, so it omits what only later builds and debuggers need.
-const BUILT_ONCE: [(&str, &str); 2] =
-    [("CARGO_INCREMENTAL", "0"), ("CARGO_PROFILE_DEV_DEBUG", "false")];
 
 /// `cargo xtask compare`: builds the programs without optimisation, and passes its arguments to `compat-tests/run`. A
 /// `--server` among them names another build.
@@ -53,16 +45,47 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let (strict, names): (Vec<&str>, Vec<&str>) =
         arguments.iter().map(String::as_str).partition(|word| *word == "--strict");
     let chosen = choose(&names)?;
+    prepare()?;
+    let began = Instant::now();
+    report(&Schedule::new(&chosen, !strict.is_empty()).run(), began)
+}
+
+/// `cargo xtask stress RUNS [STAGE...]`: builds once, and then repeats the tests of the gate, or of these stages, on a busy
+/// machine. It stops after the first run with a failure.
+pub(crate) fn stress(arguments: &[String]) -> Result<(), String> {
+    let runs = arguments.first().and_then(|word| word.parse::<u32>().ok()).filter(|runs| *runs > 0);
+    let runs = runs.ok_or("usage: cargo xtask stress RUNS [STAGE...]")?;
+    let names: Vec<&str> = arguments[1..].iter().map(String::as_str).collect();
+    let mut chosen = choose(if names.is_empty() { &["gate"] } else { &names })?;
+    chosen.retain(|stage| stage.lane != Lane::Background || names.contains(&stage.name));
+    prepare()?;
+    let began = Instant::now();
+    let built = Schedule::new(&chosen, false).build();
+    if built.iter().any(|outcome| outcome.totals.failed > 0) {
+        return report(&built, began);
+    }
+    for run in 1..=runs {
+        output::line("stress", &format!("== run {run} of {runs}"), true);
+        let (schedule, began) = (Schedule::new(&chosen, false).for_busy_machine(), Instant::now());
+        let outcomes = noise::during(|| schedule.run());
+        report(&outcomes.map_err(|error| format!("cannot keep the disk busy: {error}"))?, began)?;
+    }
+    Ok(())
+}
+
+fn prepare() -> Result<(), String> {
     tools::require(&[&tools::CC, &tools::GIT, &tools::GO, &tools::PYTHON, &tools::UTIL_LINUX])?;
     output::open()?;
     println!("all output goes to {}", output::path().display());
-    let began = Instant::now();
-    let outcomes = run_stages(&chosen, !strict.is_empty());
+    Ok(())
+}
+
+fn report(outcomes: &[Outcome], began: Instant) -> Result<(), String> {
     let is_left = |stage: &&Stage| outcomes.iter().all(|outcome| outcome.name != stage.name);
     let left = STAGES.iter().filter(|stage| stage.set <= Set::All).filter(is_left);
     let left: Vec<_> =
         left.map(|stage| stage.name).filter(|name| *name != PART_OF_COMPAT).collect();
-    let sum = summary::print(&outcomes, &left, began.elapsed());
+    let sum = summary::print(outcomes, &left, began.elapsed());
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
 }
 
@@ -87,51 +110,6 @@ fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
         chosen.retain(|stage| stage.name != PART_OF_COMPAT);
     }
     Ok(chosen)
-}
-
-fn run_stages(chosen: &[&Stage], is_strict: bool) -> Vec<Outcome> {
-    let job = |name, set, mut commands: Vec<Command>| {
-        if chosen.len() > 1 {
-            for command in &mut commands {
-                command.envs(BUILT_ONCE);
-            }
-        }
-        let allowed = Allowed { of_machine: !is_strict, of_all: set != Set::All };
-        Job { name, commands, allowed }
-    };
-    let (mut for_tools, mut for_server) = (Vec::new(), Vec::new());
-    let [mut sources, mut first, mut second, mut alone] = [const { Vec::new() }; 4];
-    for stage in chosen {
-        let Plan { builds, tests } = (stage.plan)();
-        for_tools.extend(builds);
-        let lane = match stage.lane {
-            Lane::Sources => &mut sources,
-            Lane::First => &mut first,
-            Lane::Second => &mut second,
-            Lane::Alone => &mut alone,
-        };
-        lane.push(job(stage.name, stage.set, tests));
-    }
-    if sources.len() < chosen.len() && std::env::var_os("ETCHED_BIN").is_none() {
-        for_server.push(tools::cargo(&["build", "--profile=tested", "--package=etched"]));
-    }
-    let mut lanes = vec![sources];
-    for (name, builds) in [("server", for_server), ("tools", for_tools)] {
-        if !builds.is_empty() {
-            lanes.push(vec![job(name, Set::Default, with_low_priority(&builds))]);
-        }
-    }
-    let mut outcomes = lanes::run(lanes);
-    // After a failed build, the tests would run an older server.
-    if outcomes.iter().all(|outcome| outcome.name != "server" || outcome.totals.failed == 0) {
-        outcomes.extend(lanes::run(vec![first, second]));
-        outcomes.extend(lanes::run(vec![alone]));
-    }
-    outcomes
-}
-
-fn with_low_priority(commands: &[Command]) -> Vec<Command> {
-    commands.iter().map(|command| tools::through(&["nice", "-n", "5"], command)).collect()
 }
 
 #[cfg(test)]

@@ -16,6 +16,17 @@ const RELEASES: [(&str, &str); 4] = [
 /// With the same packages and features, cargo's commands share one build. The feature adds the tests of generated sources.
 const WORKSPACE: [&str; 2] = ["--workspace", "--features=xtask/codegen"];
 
+/// Filters for the long Rust tests that have a simulated disk and no real deadline.
+const SIMULATIONS: [&str; 3] = ["simulated_", "a_crash_at_any_step", "members_on_small_volumes"];
+/// Filters for the Rust tests that are about real time.
+const TIMED: [&str; 5] = [
+    "stall_tests::",
+    "stop_tests::",
+    "a_member_stops_at_once",
+    "members_that_have_stopped_leave_nothing",
+    "a_cluster_in_one_process",
+];
+
 /// One group of tests.
 pub(super) struct Stage {
     pub(super) name: &'static str,
@@ -25,10 +36,15 @@ pub(super) struct Stage {
 }
 
 /// The commands of a stage, in order.
+#[derive(Default)]
 pub(super) struct Plan {
     /// They compile and install, before any stage starts a server.
     pub(super) builds: Vec<Command>,
     pub(super) tests: Vec<Command>,
+    /// They run in the lane `Background`.
+    pub(super) simulations: Vec<Command>,
+    /// The tests about time. They run alone, at the end.
+    pub(super) timed: Vec<Command>,
 }
 
 /// The smallest set of stages that has a stage. Each set includes those before it.
@@ -49,13 +65,14 @@ pub(super) enum Set {
 pub(super) enum Lane {
     /// Beside the builds. It does not need the optimised server.
     Sources,
-    /// After the builds, because some of its tests measure time.
+    /// After the builds.
     First,
     /// Beside `First`. Its stages need little processor time.
     Second,
-    /// After all others. Tests of `common` and `kube` fail if a request takes seconds. Chromium raises its own priority,
-    /// so it would delay the tests that measure time.
-    Alone,
+    /// After those two. Each of its stages needs the CPUs for programs other than servers, such as Chromium.
+    Last,
+    /// Beside those three, with the lowest priority. It starts no server, and does not depend on the clock.
+    Background,
 }
 
 pub(super) const STAGES: &[Stage] = &[
@@ -63,27 +80,27 @@ pub(super) const STAGES: &[Stage] = &[
     stage("compat-main", Set::Default, Lane::First, compat_main),
     stage("crash", Set::Default, Lane::Second, crash),
     stage("robust", Set::Default, Lane::Second, robust),
-    stage("kube", Set::Default, Lane::Alone, || parts(&["kube-apiserver"])),
+    stage("kube", Set::Default, Lane::Last, || parts(&["kube-apiserver"])),
     stage("compat", Set::Gate, Lane::First, compat),
-    stage("lint", Set::Gate, Lane::Sources, lint),
-    stage("publish", Set::Gate, Lane::Sources, || only_tests(publish())),
-    stage("console", Set::Gate, Lane::Alone, || parts(&["console"])),
-    stage("operator", Set::Gate, Lane::Alone, || parts(&["operator"])),
-    stage("fixtures", Set::Gate, Lane::Alone, fixtures),
-    stage("common", Set::Gate, Lane::Alone, || common(&[])),
+    stage("lint", Set::Gate, Lane::Background, lint),
+    stage("publish", Set::Gate, Lane::Background, || only_tests(publish())),
+    stage("console", Set::Gate, Lane::Last, || parts(&["console"])),
+    stage("operator", Set::Gate, Lane::Last, || parts(&["operator"])),
+    stage("fixtures", Set::Gate, Lane::Last, fixtures),
+    stage("common", Set::Gate, Lane::Last, || common(&[])),
     stage("systems", Set::All, Lane::Sources, || only_tests(systems())),
     stage("macos-amd64", Set::All, Lane::Sources, || only_tests(macos_amd64())),
-    stage("common-tls", Set::All, Lane::Alone, || common(&["--tls=TLS"])),
-    stage("clients", Set::All, Lane::Alone, || parts(&["clients"])),
-    stage("etcd-newest", Set::All, Lane::Alone, etcd_newest),
-    stage("etcd-older", Set::All, Lane::Alone, etcd_older),
-    stage("kube-newest", Set::All, Lane::Alone, || parts(&["kube"])),
-    stage("upgrades", Set::All, Lane::Alone, upgrades),
-    stage("dist", Set::All, Lane::Alone, dist),
+    stage("common-tls", Set::All, Lane::Last, || common(&["--tls=TLS"])),
+    stage("clients", Set::All, Lane::Last, || parts(&["clients"])),
+    stage("etcd-newest", Set::All, Lane::Last, etcd_newest),
+    stage("etcd-older", Set::All, Lane::Last, etcd_older),
+    stage("kube-newest", Set::All, Lane::Last, || parts(&["kube"])),
+    stage("upgrades", Set::All, Lane::Last, upgrades),
+    stage("dist", Set::All, Lane::Last, dist),
     stage("quick", Set::Named, Lane::Sources, quick),
-    stage("search", Set::Named, Lane::Alone, search),
-    stage("kube-suites", Set::Named, Lane::Alone, kube_suites),
-    stage("machine", Set::Named, Lane::Alone, machine),
+    stage("search", Set::Named, Lane::Last, search),
+    stage("kube-suites", Set::Named, Lane::Last, kube_suites),
+    stage("machine", Set::Named, Lane::Last, machine),
 ];
 
 const fn stage(name: &'static str, set: Set, lane: Lane, plan: fn() -> Plan) -> Stage {
@@ -91,7 +108,7 @@ const fn stage(name: &'static str, set: Set, lane: Lane, plan: fn() -> Plan) -> 
 }
 
 fn only_tests(tests: Vec<Command>) -> Plan {
-    Plan { builds: Vec::new(), tests }
+    Plan { tests, ..Plan::default() }
 }
 
 fn in_workspace(arguments: &[&str]) -> Command {
@@ -109,8 +126,14 @@ fn rust() -> Plan {
             tests.env(variable, shell.program());
         }
     }
+    tests.arg("--").args(SIMULATIONS.iter().chain(&TIMED).map(|filter| format!("--skip={filter}")));
     commands.push(tests);
-    only_tests(commands)
+    let only = |filters: &[&str]| {
+        let mut tests = in_workspace(&["test", "--no-fail-fast", "--tests"]);
+        tests.arg("--").args(filters);
+        vec![tests]
+    };
+    Plan { simulations: only(&SIMULATIONS), timed: only(&TIMED), ..only_tests(commands) }
 }
 
 fn lint() -> Plan {
@@ -197,7 +220,7 @@ fn runner(program: &str, arguments: &[&str]) -> Command {
 /// The plan of a runner that has the option `--build`.
 fn built_first(program: &str, arguments: &[&str]) -> Plan {
     let build = runner(program, &[arguments, &["--build"]].concat());
-    Plan { builds: vec![build], tests: vec![runner(program, arguments)] }
+    Plan { builds: vec![build], tests: vec![runner(program, arguments)], ..Plan::default() }
 }
 
 fn parts(arguments: &[&str]) -> Plan {
@@ -234,7 +257,12 @@ fn compat() -> Plan {
 fn compat_of(names: &[&str]) -> Plan {
     let mut plan = parts(names);
     plan.builds.push(in_workspace(&["build", "--example=voter", "--example=grants"]));
-    plan.tests[0].env("ETCHED_EXAMPLES", debug_server().with_file_name("examples"));
+    plan.timed.push(runner("./run", names));
+    for (command, timed) in
+        [(&mut plan.tests[0], "--timed=skip"), (&mut plan.timed[0], "--timed=only")]
+    {
+        command.arg(timed).env("ETCHED_EXAMPLES", debug_server().with_file_name("examples"));
+    }
     plan.with_go("compat-tests/descriptors", "./...").with_go("compat-tests", "./load")
 }
 
@@ -245,7 +273,7 @@ fn common(arguments: &[&str]) -> Plan {
 fn crashes(seed: u64) -> Plan {
     let program = tools::target().join("compat").join("crash");
     let run = runner(&program.to_string_lossy(), &[&format!("-seed={seed}")]);
-    Plan { builds: vec![tools::go_build("./crash", &program)], tests: vec![run] }
+    Plan { builds: vec![tools::go_build("./crash", &program)], tests: vec![run], ..Plan::default() }
         .in_namespaces("crashes")
 }
 
@@ -255,7 +283,7 @@ fn crash() -> Plan {
 
 fn robust() -> Plan {
     let rounds = parts(&["--seed=1", "--rounds=30", "--minutes=60", "robust"]);
-    let packages = ["./disks", "./relay", "./robust", "./robust/promises"];
+    let packages = ["./disks", "./relay", "./slots", "./robust", "./robust/promises"];
     packages.iter().fold(rounds, |plan, package| plan.with_go("compat-tests", package))
 }
 
@@ -321,7 +349,8 @@ fn search() -> Plan {
     let operator = parts(&["--rounds=12", "operator"]);
     for plan in [rust(), compat(), crashes(seed), operator, parts(&["--minutes=15", "robust"])] {
         all.builds.extend(plan.builds);
-        all.tests.extend(plan.tests.iter().map(|command| through(&seeded, command)));
+        let tests = plan.tests.iter().chain(&plan.simulations).chain(&plan.timed);
+        all.tests.extend(tests.map(|command| through(&seeded, command)));
     }
     all
 }

@@ -25,19 +25,25 @@ pub(super) struct Tally {
     added: Totals,
     /// The last plain line: a command that prints several closes with their sum.
     plain: Option<Totals>,
+    /// The skips since cargo's last result. Cargo counts a test that skips itself as passed.
+    recent_skips: u64,
 }
 
 impl Tally {
     pub(super) fn line(&mut self, line: &str) {
         if let Some(result) = line.strip_prefix("test result:") {
             let counts = result.split_once(". ").map_or(result, |(_, counts)| counts);
-            let counts = counts_in(counts.split(';'), "ignored").unwrap_or_default();
+            let mut counts = counts_in(counts.split(';'), "ignored").unwrap_or_default();
+            counts.passed = counts.passed.saturating_sub(std::mem::take(&mut self.recent_skips));
             self.added = self.added.plus(counts);
         } else if let Some(outcome) = line.strip_prefix("--- ") {
             match outcome.split_once(": ") {
                 Some(("PASS", _)) => self.added.passed += 1,
                 Some(("FAIL", _)) => self.added.failed += 1,
-                Some(("SKIP", _)) => self.added.skipped += 1,
+                Some(("SKIP", _)) => {
+                    self.added.skipped += 1;
+                    self.recent_skips += 1;
+                }
                 _ => {}
             }
         } else {
@@ -86,6 +92,13 @@ mod tests {
         let second = "test result: FAILED. 3 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.01s";
         let sum = Totals { passed: 15, failed: 2, skipped: 1 };
         assert_eq!(totals(&[first, "running 5 tests", second]), sum);
+    }
+
+    #[test]
+    fn a_rust_test_that_skips_itself_has_not_passed() {
+        let result = "test result: ok. 2 passed; 0 failed; 0 ignored";
+        let sum = Totals { passed: 3, failed: 0, skipped: 1 };
+        assert_eq!(totals(&["--- SKIP: a: [needs zsh]", result, result]), sum);
     }
 
     #[test]

@@ -22,6 +22,7 @@ mod programs;
 mod sources;
 mod texts;
 
+use std::path::Path;
 use std::process::Command;
 
 /// Prints what a reviewer should look at and fails on what must not be.
@@ -75,10 +76,32 @@ pub(crate) fn tracked_files() -> Result<Vec<TextFile>, String> {
     Ok(tracked_paths()?.into_iter().filter_map(read).collect())
 }
 
-/// All files that git knows.
+/// All files that git knows. Without git or a clone, all files of the source tree.
 fn tracked_paths() -> Result<Vec<String>, String> {
-    let listing = output("git", &["ls-files", "-z"])?;
+    let listing = output("git", &["ls-files", "-z"]).unwrap_or_default();
+    if listing.is_empty() {
+        return source_paths(&crate::root(), "")
+            .map_err(|error| format!("cannot list the sources: {error}"));
+    }
     Ok(listing.split('\0').filter(|path| !path.is_empty()).map(str::to_owned).collect())
+}
+
+/// The files below `root` whose paths start with the directory `prefix`.
+fn source_paths(root: &Path, prefix: &str) -> std::io::Result<Vec<String>> {
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(root.join(prefix))? {
+        let entry = entry?;
+        let path = format!("{prefix}{}", entry.file_name().display());
+        match path.as_str() {
+            ".git" | "target" => {}
+            _ if entry.file_type()?.is_dir() => {
+                paths.extend(source_paths(root, &format!("{path}/"))?)
+            }
+            _ => paths.push(path),
+        }
+    }
+    paths.sort();
+    Ok(paths)
 }
 
 /// Standard output of a command run at the root of the workspace.
@@ -121,4 +144,19 @@ pub(crate) fn file(path: &str, text: &str) -> TextFile {
 #[cfg(test)]
 pub(crate) fn nothing_in(failures: &[String]) {
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_git_the_sources_are_all_files_but_those_that_were_built() {
+        let root = tempfile::tempdir().unwrap();
+        for directory in ["target", ".git", "a/target"] {
+            std::fs::create_dir_all(root.path().join(directory)).unwrap();
+            std::fs::write(root.path().join(directory).join("file"), "").unwrap();
+        }
+        assert_eq!(source_paths(root.path(), "").unwrap(), ["a/target/file"]);
+    }
 }
