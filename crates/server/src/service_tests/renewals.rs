@@ -16,6 +16,7 @@ const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const ENDING: i64 = 7;
 /// A lease that lives for another day.
 const LIVING: i64 = 8;
+const DAY: i64 = 24 * 3600;
 
 /// After so long a renewal is too old to be answered.
 const TOO_OLD: Duration = Duration::from_millis(200);
@@ -25,8 +26,8 @@ const MANY: usize = 40_000;
 
 /// A stream that has asked for both leases and is not answered yet.
 async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
-    let (hour, day) = (3600, 24 * 3600);
-    let leases = [(ENDING, hour), (LIVING, day)];
+    let hour = 3600;
+    let leases = [(ENDING, hour), (LIVING, DAY)];
     member.load(Field::LeaseGrant, leases.map(|(id, ttl)| pb::LeaseGrantRequest { id, ttl }));
     let shared = &member.shared;
     let later = shared.now() + Duration::from_secs(2 * hour as u64);
@@ -44,6 +45,14 @@ async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
     stream
 }
 
+async fn expect_responses(stream: &mut Call, count: usize, id: i64, ttl: i64) {
+    for _ in 0..count {
+        let response = stream.next_message().await.expect("a response");
+        let response = pb::LeaseKeepAliveResponse::decode(response).expect("a message");
+        assert_eq!((response.id, response.ttl), (id, ttl));
+    }
+}
+
 fn revoke(member: &mut Member, id: i64) {
     member.load(Field::LeaseRevoke, [pb::LeaseRevokeRequest { id }]);
 }
@@ -56,9 +65,7 @@ fn a_client_hears_of_no_time_that_its_lease_lost_while_another_renewal_took_long
         tokio::time::sleep(TOO_OLD).await;
         revoke(member, ENDING);
         for id in [ENDING, LIVING] {
-            let answer = stream.next_message().await.expect("an answer");
-            let answer = pb::LeaseKeepAliveResponse::decode(answer).expect("a message");
-            assert_eq!((answer.id, answer.ttl), (id, 0));
+            expect_responses(&mut stream, 1, id, 0).await;
         }
     });
 }
@@ -73,8 +80,9 @@ fn a_client_may_send_any_number_of_renewals_while_one_takes_long() {
             stream.send(&pb::LeaseKeepAliveRequest { id: LIVING });
             other.send(&pb::LeaseKeepAliveRequest { id: LIVING });
         }
-        other.skip(MANY).await;
+        expect_responses(&mut other, MANY, LIVING, DAY).await;
         revoke(member, ENDING);
-        stream.skip(MANY + 2).await;
+        expect_responses(&mut stream, 1, ENDING, 0).await;
+        expect_responses(&mut stream, MANY + 1, LIVING, DAY).await;
     });
 }
