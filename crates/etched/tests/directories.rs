@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -199,9 +200,13 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
         "migrate --to etcd --data-dir data --out-dir etcd",
         "migrate --check --data-dir etcd",
     ] {
-        if let Some(shown) = on_terminal(&folder, line) {
-            assert!(shown.contains("100 %, "), "{line}: {shown}");
-        }
+        let Some(shown) = on_terminal(&folder, line) else {
+            // The harness would hide what `println!` prints.
+            let report = b"\n--- SKIP: long_work_shows_a_bar_on_a_terminal: [needs script]\n";
+            std::io::stdout().write_all(report).unwrap();
+            break;
+        };
+        assert!(shown.contains("100 %, "), "{line}: {shown}");
     }
     for output in [
         restored,

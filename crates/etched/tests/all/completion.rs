@@ -104,6 +104,7 @@ const ECHO: &str = "etchedutl() { printf 'called:%s;' \"$@\"; }\n";
 
 #[test]
 fn a_tab_in_bash_completes() {
+    let Some(_) = program("script", "a_tab_in_bash_completes") else { return };
     let (_kept, folder) = folder("bash");
     let keys = format!(
         "source ./script\n{ECHO}etchedutl sna\tsta\tsnap\t\netchedutl def\t--da\tda\t\nexit\n"
@@ -115,6 +116,7 @@ fn a_tab_in_bash_completes() {
 
 #[test]
 fn a_tab_in_zsh_completes() {
+    let Some(_) = program("script", "a_tab_in_zsh_completes") else { return };
     let Some(zsh) = program("zsh", "a_tab_in_zsh_completes") else { return };
     let (_kept, folder) = folder("zsh");
     assert_eq!(text(&run(&folder, &zsh, &["-n", "script"])), "");
