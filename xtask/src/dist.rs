@@ -24,7 +24,20 @@ pub(crate) fn program() -> Command {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
+
+    /// Whether there is a Python. If not, it reports that this test is skipped.
+    fn has_python(test: &str) -> bool {
+        let is_there = tools::require(&[&tools::PYTHON]).is_ok();
+        if !is_there {
+            // The harness would hide what `println!` prints.
+            let report = format!("\n--- SKIP: {test}: [needs python3]\n");
+            std::io::stdout().write_all(report.as_bytes()).expect("an open output");
+        }
+        is_there
+    }
 
     /// What the program says when it refuses these arguments.
     fn refusal(arguments: &[&str]) -> String {
@@ -35,11 +48,17 @@ mod tests {
 
     #[test]
     fn a_folder_without_the_programs_is_named() {
+        if !has_python("a_folder_without_the_programs_is_named") {
+            return;
+        }
         assert_eq!(refusal(&["--programs", "docs"]), "dist: docs/etched is not there\n");
     }
 
     #[test]
     fn programs_are_not_packed_for_another_processor() {
+        if !has_python("programs_are_not_packed_for_another_processor") {
+            return;
+        }
         let this_test = std::env::current_exe().expect("a path");
         let folder = this_test.with_extension("programs");
         std::fs::create_dir_all(&folder).expect("a folder");
