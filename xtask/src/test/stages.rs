@@ -88,6 +88,8 @@ pub(super) const STAGES: &[Stage] = &[
     stage("operator", Set::Gate, Lane::Last, || parts(&["operator"])),
     stage("fixtures", Set::Gate, Lane::Last, fixtures),
     stage("common", Set::Gate, Lane::Last, || common(&[])),
+    stage("faults-main", Set::Gate, Lane::Last, faults_main),
+    stage("faults", Set::All, Lane::Last, || timed_parts(&["faults"])),
     stage("systems", Set::All, Lane::Sources, || only_tests(systems())),
     stage("macos-amd64", Set::All, Lane::Sources, || only_tests(macos_amd64())),
     stage("common-tls", Set::All, Lane::Last, || common(&["--tls=TLS"])),
@@ -285,6 +287,17 @@ fn robust() -> Plan {
     let rounds = parts(&["--seed=1", "--rounds=30", "--minutes=60", "robust"]);
     let packages = ["./disks", "./relay", "./slots", "./robust", "./robust/promises"];
     packages.iter().fold(rounds, |plan, package| plan.with_go("compat-tests", package))
+}
+
+/// Two rows of the table, which play at the same time, and the tests of its verdict.
+fn faults_main() -> Plan {
+    timed_parts(&["--only=./^(leader-cut-off|follower-restart-firewall)$", "faults"])
+}
+
+/// Parts whose tests are all about time.
+fn timed_parts(arguments: &[&str]) -> Plan {
+    let Plan { builds, tests, .. } = parts(arguments);
+    Plan { builds, timed: tests, ..Plan::default() }
 }
 
 /// The ways to start a server in a test: the fixture for pytest, from its source, and the package for Go.
