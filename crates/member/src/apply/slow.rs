@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etched_apply::answer::Answer;
 use etched_apply::error::Error;
+use etched_apply::raft_request::Field;
 use etched_consensus::Entry;
 use etched_proto::etcdserverpb::ResponseHeader;
 use etched_proto::raw::Wire as _;
@@ -40,6 +41,9 @@ impl AppliedEntry<'_> {
     /// the line is written.
     #[cold]
     pub(crate) fn report_failed(&self, error: &Error) {
+        if self.repeats_creation_of_root(error) {
+            return;
+        }
         tracing::warn!(
             took = ?self.took,
             request = %EntryRequest(self.entry),
@@ -47,6 +51,15 @@ impl AppliedEntry<'_> {
             error = error.status().1,
             "failed to apply request"
         );
+    }
+
+    /// All members of a new cluster try to create the user root, and only one can be the first.
+    fn repeats_creation_of_root(&self, error: &Error) -> bool {
+        let steps = [Field::AuthUserAdd, Field::AuthUserGrantRole, Field::AuthEnable];
+        self.revision <= 1
+            && matches!(error, Error::UserAlreadyExists | Error::UserEmpty)
+            && prost::encoding::decode_key(&mut &self.entry.data[..])
+                .is_ok_and(|(tag, _)| steps.iter().any(|step| *step as u32 == tag))
     }
 
     fn response(&self) -> String {

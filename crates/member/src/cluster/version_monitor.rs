@@ -42,13 +42,16 @@ async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, O
     let wait = config.request_timeout();
     let mut found = Vec::with_capacity(members.len());
     for member in members {
+        // New members start one after the other. The prober reports one that stays away.
+        let has_served = !member.client_urls.is_empty();
         let version = if member.id == proposer.member_id() {
             proposer.own_version()
         } else {
-            let versions = versions_of(&proposer.client_for(member.id), &member, wait).await;
+            let client = proposer.client_for(member.id).with_warnings(has_served);
+            let versions = versions_of(&client, &member, wait).await;
             versions.and_then(|versions| Version::parse(&versions.server))
         };
-        if version.is_none() {
+        if version.is_none() && has_served {
             let id = format!("{:x}", member.id);
             tracing::warn!("remote-member-id" = id, "failed to get version");
         }

@@ -51,7 +51,7 @@ gates! {
     AutoDisarm, Own, true, "disarm NOSPACE when there is space again";
     AutoDefrag, Own, true, "defragment when much of the store's file is unused";
     CompactNearQuota, Own, false, "compact the oldest revisions near the quota";
-    KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of log in memory for them";
+    KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of log in memory for members that are away";
     HoldClusterVersion, Own, false, "keep the cluster version of an older etcd, so that this etcd can come back";
     ReplaceUselessLeader, Own, true, "transfer the leadership if the leader is starved, or its links lose large packets";
     NonBlockingDefrag, Newer, true, "serve requests during a defragmentation, as etcd 3.8 does; changes nothing here";

@@ -29,6 +29,8 @@ pub struct PeerClient {
     turns: Arc<Semaphore>,
     /// None only for requests that ask who is at a URL.
     recipient: Option<Recipient>,
+    /// Whether a URL that does not respond is logged.
+    warns: bool,
 }
 
 impl Default for PeerClient {
@@ -95,6 +97,7 @@ impl PeerClient {
             calls: Arc::new(calls),
             turns: Arc::new(Semaphore::new(WAITING_MAX)),
             recipient: None,
+            warns: true,
         }
     }
 
@@ -111,6 +114,11 @@ impl PeerClient {
         history: Option<String>,
     ) -> Self {
         self.for_recipient(Recipient { cluster_id, member_id, history, needs_proof: false })
+    }
+
+    /// Chooses whether a URL that does not respond is logged.
+    pub(crate) fn with_warnings(self, warns: bool) -> Self {
+        Self { warns, ..self }
     }
 
     /// Lets requests use at most an eighth of this many open files.
@@ -171,6 +179,7 @@ impl PeerClient {
         for url in urls {
             match self.ask(url, question.clone(), wait).await {
                 Ok(told) => return Some(told),
+                Err(_) if !self.warns => {}
                 Err(error) => {
                     tracing::warn!(address = url, error = %error, "failed to reach the peer URL");
                 }

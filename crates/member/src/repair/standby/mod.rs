@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use etched_datadir::error::StartError;
 use etched_wal::disk::Disk;
 
-use crate::lifecycle::{Phase, Transition};
+use crate::lifecycle::{Phase, Transition, WaitReason};
 use crate::raft::state::lost_entries;
 use crate::repair::corruption;
 use crate::repair::running::monitor;
@@ -285,12 +285,16 @@ async fn step<D: Disk>(
 fn report(wait: &Wait, survey: &Survey, next: &mut Instant) {
     if clock::now() >= *next {
         *next = clock::now() + REPORT_INTERVAL;
+        let awaited = match wait.reason {
+            WaitReason::FullDisk => "space on the disk",
+            _ => "the other members",
+        };
         tracing::error!(
             "this-member-has" = wait.has,
             others = ?survey.describe(),
             error = wait.why,
             "what-to-do" = wait.advice,
-            "waiting for the other members; no file was changed"
+            "waiting for {awaited}; no file was changed"
         );
     }
 }
