@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{Error as RustlsError, InconsistentKeys};
 use x509_parser::pem::Pem;
+use x509_parser::public_key::PublicKey;
 
 use crate::{Error, converted};
 
@@ -99,7 +100,7 @@ pub(crate) fn pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result
     let secret = PrivateKeyDer::from_pem_slice(&read(key)?)
         .map_err(|_| refused("failed to find any PEM data in key input"))?;
     let load = provider.key_provider.load_private_key(secret);
-    let key = load.map_err(|_| refused("unsupported or malformed private key"))?;
+    let key = load.map_err(|_| refused(&why_unsupported(&chain[0])))?;
     let readable = converted::readable(&chain[0]).into_owned().into_owned();
     match CertifiedKey::new(vec![readable], Arc::clone(&key)).keys_match() {
         // An unknown consistency is none of ours to refuse.
@@ -114,6 +115,21 @@ pub(crate) fn pair(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result
         }
         Err(_) => Err(refused("unsupported or malformed private key")),
     }
+}
+
+/// Why the key of this certificate cannot be loaded. The size comes from the certificate, which is public.
+fn why_unsupported(certificate: &[u8]) -> String {
+    match rsa_bits(certificate).filter(|bits| !(2048..=8192).contains(bits)) {
+        Some(bits) => format!("the RSA key has {bits} bits, and needs 2048 to 8192"),
+        None => "unsupported or malformed private key".to_owned(),
+    }
+}
+
+fn rsa_bits(certificate: &[u8]) -> Option<usize> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let PublicKey::RSA(key) = parsed.public_key().parsed().ok()? else { return None };
+    let first = key.modulus.iter().position(|byte| *byte != 0)?;
+    Some((key.modulus.len() - first) * 8 - key.modulus[first].leading_zeros() as usize)
 }
 
 #[cfg(test)]

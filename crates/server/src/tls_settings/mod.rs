@@ -35,6 +35,20 @@ fn dialer(config: &Config, client: Arc<etched_tls::Client>) -> Dialer {
     Dialer::new(timeout, Some(tls)).with_local_address(local_address(config))
 }
 
+fn warn_of_shared_ca(client: &Side, peer: &Side) {
+    if let Some(ca) =
+        etched_tls::shared_ca(client.acceptor.tls().info(), peer.acceptor.tls().info())
+    {
+        tracing::warn!(
+            ca,
+            "what-to-do" = "give the members a CA of their own, or name them in --peer-cert-allowed-cn: \
+                            docs/CERTIFICATES.md#separate-a-shared-ca",
+            "clients and members share a CA, so a client's certificate can give access to all data at the peer port, \
+             whatever its user may do"
+        );
+    }
+}
+
 /// The settings for clients and for members, if they have certificates.
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
@@ -54,6 +68,9 @@ impl TlsSettings {
         warn_of_suites(
             &[&config.client_tls, &config.peer_tls].map(|tls| &tls.info.cipher_suites[..]).concat(),
         );
+        if let (Some(client), Some(peer)) = (&client, &peer) {
+            warn_of_shared_ca(client, peer);
+        }
         let sides = client.iter().chain(&peer).cloned().collect();
         Ok(Self { client, peer, _monitor: monitor::start(sides) })
     }
