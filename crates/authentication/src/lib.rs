@@ -72,7 +72,8 @@ impl TokenProvider {
         Ok(match &config.token {
             TokenKind::Off => Self::Off,
             TokenKind::Simple => {
-                tracing::warn!("simple token is not cryptographically signed");
+                // etcd warns. But such a token is random, and only the members know it.
+                tracing::debug!("simple token is not cryptographically signed");
                 Self::Simple(Mutex::new(SimpleTokens::new(config.token_ttl)))
             }
             TokenKind::Jwt(options) => Self::Jwt(Arc::new(Jwt::new(options.clone())?)),

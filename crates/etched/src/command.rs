@@ -205,7 +205,7 @@ fn plan_start(arguments: &[String], values: &Values, environment: &Environment) 
             info!(args = ?arguments::without_secrets(arguments), "Running: ");
             if values.text("data-dir").is_empty() {
                 let data_dir = settings.config.data_dir.display().to_string();
-                warn!("data-dir" = data_dir, "'data-dir' was empty; using default");
+                info!("data-dir" = data_dir, "'data-dir' was empty; using default");
             }
             let initialized = start::has_log(&settings.config.paths().wal);
             starting::report(&settings, values, initialized);

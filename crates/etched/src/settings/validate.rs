@@ -49,7 +49,8 @@ pub(super) fn combinations(
     if check_time.0 <= 0 {
         return Err(Refused::CompactHashCheckTime(check_time));
     }
-    if settings.config.name == "default" {
+    // The name of a single server cannot be confused with another one.
+    if settings.config.name == "default" && settings.config.initial_cluster.len() != 1 {
         warn!(
             name = settings.config.name,
             "it isn't recommended to use default name, please set a value for --name. Note that \
@@ -97,11 +98,6 @@ fn check_urls(settings: &Settings) -> Result<(), Refused> {
         if url.bind_address().is_none() {
             return Err(Refused::BindPort(url.clone()));
         }
-    }
-    if settings.urls.listen_client_http.is_empty() {
-        warn!(
-            "Running http and grpc server on single port. This is not recommended for production."
-        );
     }
     let no_host = |urls: &[Url]| {
         urls.iter().find(|url| !url.scheme().is_unix() && url.host().is_empty()).cloned()
