@@ -5,6 +5,7 @@ use etched_cli::completion::{CompletionContext, Tool, Value};
 use etched_cli::manual::Page;
 
 use crate::output::FORMATS;
+use crate::reference::EXIT_CODES;
 use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
 use crate::{Failure, descriptions};
 
@@ -71,6 +72,8 @@ pub(crate) fn manual(root: &Command) -> String {
         .section("COMMANDS");
     let page = root.subcommands.iter().fold(page, |page, command| describe(page, command, ""));
     let page = GLOBAL.iter().fold(page.section("OPTIONS OF ALL COMMANDS"), option);
+    let exit = |page: Page, (code, meaning): &(u8, &str)| page.entry(&code.to_string(), meaning);
+    let page = EXIT_CODES.iter().fold(page.section("EXIT STATUS"), exit);
     page.section("SEE ALSO").text("etched(1)").into_text()
 }
 

@@ -127,6 +127,12 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     if arguments == ["man"] {
         return Ok(about::manual(&ROOT));
     }
+    if arguments == ["man", "--markdown"] {
+        return Ok(crate::reference::page(&ROOT));
+    }
+    if arguments == ["--version"] {
+        return Ok(version());
+    }
     let (command, path, mut rest) = find(arguments)?;
     let is_cluster_status = path == TOOL && command.name() == CLUSTER_STATUS.name();
     if is_cluster_status {
@@ -273,6 +279,7 @@ mod tests {
             etched_server::ETCD_VERSION
         );
         assert!(version.starts_with(&begins));
+        assert_eq!(run_line("--version").unwrap(), version);
         assert_eq!(run_line("snap stat --help").unwrap(), STATUS.help("etchedutl snapshot"));
         assert_eq!(run_line("-w json snapshot").unwrap(), SNAPSHOT.usage("etchedutl"));
         assert!(STATUS.usage("etchedutl snapshot").starts_with(
@@ -350,6 +357,7 @@ mod tests {
             let failure = run_line(line).unwrap_err();
             assert!(failure.to_string().starts_with(text), "{line}: {failure}");
             assert_eq!(failure.code(), code, "{line}");
+            assert!(crate::reference::EXIT_CODES.iter().any(|(listed, _)| *listed == code));
         }
     }
 }

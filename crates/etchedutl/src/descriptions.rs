@@ -58,7 +58,7 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "cluster",
-        "Makes and maintains the certificates and settings of a cluster with TLS and users. It only writes\nfiles into one folder, and never replaces a key.",
+        "Makes and maintains the certificates and settings of a cluster with TLS and users. It only writes\nfiles into one folder, and never replaces a key. The script manage.sh in that folder brings them to the machines.",
         &["cluster init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3", "cluster list"],
     ),
     (

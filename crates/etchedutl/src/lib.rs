@@ -9,7 +9,7 @@
 //!                  │    ├──> recover ──> report
 //!                  │    ├──> backup
 //!                  │    ├──> cluster
-//!                  │    └──> about (completion, man)
+//!                  │    └──> about (completion, man), reference
 //!                  └──> usage ──> descriptions
 //! ```
 //! Commands, flags, texts and exit codes are etcdutl's (3.7.1), so that scripts work unchanged. The tool refuses by
@@ -27,6 +27,7 @@ mod offline;
 mod output;
 mod progress;
 mod recover;
+mod reference;
 mod restore;
 mod status;
 mod usage;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cluster.json   the plan
+//! manage.sh      the procedures, with machine.sh and members.txt
 //! ca/            peer-N and client-N: the CAs, with their keys
 //! admin/         the client root, and its first password
 //! clients/NAME/  client.crt, client.key, ca.crt, etcdctl.env
@@ -97,6 +98,9 @@ impl Folder {
         }
         for client in self.plan.all_clients() {
             self.save_client(&client, renews(&client.name))?;
+        }
+        for (name, text) in settings::procedures(&self.plan) {
+            files::write(&self.path.join(name), PUBLIC, &text)?;
         }
         let text = serde_json::to_string_pretty(&self.plan).expect("it has only texts and numbers");
         files::write(&self.path.join(PLAN), PUBLIC, &(text + "\n"))

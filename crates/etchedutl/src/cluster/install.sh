@@ -1,5 +1,6 @@
 # Installs the certificates and settings of one member of etched. Run it with sh, as root, on the member's machine.
-# With the argument `start`, it also enables and starts the unit. This file contains the member's keys.
+# With the argument `start`, it also enables and starts the unit. With `check` as the first argument, it changes nothing.
+# This file contains the member's keys.
 set -eu
 umask 077
 
@@ -46,13 +47,16 @@ install_settings() {
 }
 
 main() {
-    case $* in '' | start) ;; *) fail "the only argument is start." ;; esac
+    case $* in '' | start | check | 'check start') ;; *) fail "the only arguments are check and start." ;; esac
+    only_check=
+    if [ "${1:-}" = check ]; then only_check=yes; shift; fi
     id etched >/dev/null || fail "install the package of etched first."
     each_file check_file
     # A server with data ignores the list of members, and does not create the user root.
     if [ "$*" = start ] && [ -e /var/lib/etched/member/snap ] && [ ! -e /etc/etched/peer.key ]; then
         fail "/var/lib/etched has the data of an earlier server. Stop it and move them away, or leave out start to keep them."
     fi
+    [ -z "$only_check" ] || return 0
     install -d -m 755 /etc/etched
     each_file install_file
     install_settings

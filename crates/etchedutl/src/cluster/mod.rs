@@ -85,8 +85,7 @@ pub(crate) const CLUSTER: Command = Command {
     )
 };
 
-const INSTALL_ALL: &str =
-    "Run install.sh of each member on its machine, and give each client its files.\n";
+const INSTALL_ALL: &str = "Install the files with manage.sh install, or with install.sh of each member. Give each client its files.\n";
 
 /// Runs a subcommand.
 ///
@@ -143,11 +142,18 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
     };
     let folder = Folder::create(path, plan)?;
     folder.save(|_| true)?;
-    let starts: String = folder.plan.members.iter().map(|one| start(&folder, one)).collect();
+    let script = settings::quoted(&path.join("manage.sh"));
+    let advice = match folder.plan.members.len() {
+        2 => "Warning: two members stop serving when either one fails. Use one or three.\n",
+        count if count.is_multiple_of(2) => {
+            "Warning: an even number of members survives no more failures than one member less.\n"
+        }
+        _ => "",
+    };
     let variables = settings::quoted(&folder.of_client(plan::ROOT).join("etcdctl.env"));
     Ok(format!(
-        "Wrote {}. It has the keys of the CAs: keep it secret, and keep a copy.\n\
-         Start the members, and set the variables of etcdctl:\n{starts}  . {variables}\n",
+        "{advice}Wrote {}. It has the keys of the CAs: keep it secret, and keep a copy.\n\
+         Start the members, and set the variables of etcdctl:\n  sh {script} start\n  . {variables}\n",
         path.display()
     ))
 }
@@ -222,11 +228,15 @@ fn renew(mut folder: Folder, given: &ParsedArguments) -> Result<String, Failure>
 }
 
 fn change_ca(mut folder: Folder, step: &str) -> Result<String, Failure> {
-    folder.plan.change_ca(step)?;
-    if let ("trust", Some(new)) = (step, folder.plan.other_ca) {
-        folder.make_authorities(new)?;
+    // A procedure that has failed after this command must be able to run again.
+    let is_repeated = folder.plan.last_step() == Some(step);
+    if !is_repeated {
+        folder.plan.change_ca(step)?;
+        if let ("trust", Some(new)) = (step, folder.plan.other_ca) {
+            folder.make_authorities(new)?;
+        }
     }
-    folder.save(|_| step == "sign")?;
+    folder.save(|_| step == "sign" && !is_repeated)?;
     Ok(match folder.plan.next_step() {
         "trust" => INSTALL_ALL.to_owned(),
         next => format!("{INSTALL_ALL}Only then run: etchedutl cluster change-ca {next}\n"),

@@ -125,6 +125,15 @@ impl Plan {
         }
     }
 
+    /// The step of a change of the CAs that was taken last.
+    pub(super) fn last_step(&self) -> Option<&'static str> {
+        match self.next_step() {
+            "sign" => Some("trust"),
+            "finish" => Some("sign"),
+            _ => (self.signing_ca > 1).then_some("finish"),
+        }
+    }
+
     pub(super) fn change_ca(&mut self, step: &str) -> Result<(), Failure> {
         let (next, signing) = (self.next_step(), self.signing_ca);
         if step != next {

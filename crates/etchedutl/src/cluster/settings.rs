@@ -1,4 +1,4 @@
-//! The texts of the settings: the variables of a member and of etcdctl, and the script that installs a member's files.
+//! The texts of the settings: the variables of a member and of etcdctl, and the scripts that use them.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -61,6 +61,19 @@ pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
         (files.iter().map(line).collect::<String>(), quoted(&variables.trim_end()));
     let contents = format!("each_file() {{\n{files}}}\nvariables={variables}\n");
     include_str!("install.sh").replacen("# CONTENTS\n", &contents, 1)
+}
+
+/// The scripts of the procedures and their table of members, by the names of their files.
+pub(super) fn procedures(plan: &Plan) -> [(&'static str, String); 3] {
+    let row = |member: &Member| {
+        let (peer, client) = (member.url(plan.peer_port), member.url(plan.client_port));
+        format!("{} {} {peer} {client}\n", member.name, member.hosts[0])
+    };
+    [
+        ("members.txt", plan.members.iter().map(row).collect()),
+        ("machine.sh", include_str!("machine.sh").to_owned()),
+        ("manage.sh", include_str!("manage.sh").to_owned()),
+    ]
 }
 
 /// The text as one word for a shell.

@@ -128,3 +128,25 @@ fn a_key_that_had_to_be_made_again_is_named() {
     }
     assert!(!run(folder.path(), "renew").unwrap().contains("missing"));
 }
+
+#[test]
+fn a_repeated_step_of_a_change_of_the_cas_changes_no_file() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), "init a=192.0.2.1").unwrap();
+    for line in ["change-ca trust", "change-ca sign", "change-ca finish"] {
+        run(folder.path(), line).unwrap();
+        let before = contents(folder.path());
+        run(folder.path(), line).unwrap();
+        assert!(contents(folder.path()) == before, "{line}");
+    }
+}
+
+#[test]
+fn only_an_even_number_of_members_causes_a_warning() {
+    let members = ["a=a", "b=b", "c=c", "d=d"];
+    for (count, warns) in [(1, false), (2, true), (3, false), (4, true)] {
+        let folder = tempfile::tempdir().unwrap();
+        let said = run(folder.path(), &format!("init {}", members[..count].join(" "))).unwrap();
+        assert_eq!(said.contains("Warning"), warns, "{said}");
+    }
+}

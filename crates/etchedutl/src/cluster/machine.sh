@@ -1,0 +1,167 @@
+# The steps that manage.sh runs on the machine of a member, as root. The first argument names the step.
+# New data are staged on the volumes of the old ones, and old data stay there. So a swap only renames, needs no space,
+# and works if the data directory or that of the log is a mount point.
+set -eu
+umask 077
+settings=/etc/etched.env
+
+fail() {
+    echo "Error: $1" >&2
+    exit 1
+}
+
+unit() { systemctl cat etched | grep -v '^[#;]'; }
+
+# setting FLAG VARIABLE: its last value in the unit and the settings.
+setting() {
+    {
+        unit | sed -nE "s/.*(-$1[= ]+|ETCD_$2=)[\"']?([^\"' ]*).*/\2/p"
+        sed -nE "s/^ *ETCD_$2 *= *//p" $settings | tr -d "\"'\r"
+    } | sed 's|[ /]*$||' | tail -n 1
+}
+
+# Sets $data, and $log if the write-ahead log has a directory of its own.
+locate() {
+    [ -z "$(setting config-file CONFIG_FILE)" ] || fail "the server has a config file, so it ignores $settings."
+    data=$(setting data-dir DATA_DIR) log=$(setting wal-dir WAL_DIR)
+    data=${data:-/var/lib/etched}
+    [ "$log" != "$data/member/wal" ] || log=
+    [ "$data" != /var/lib/etched ] || [ -e $data ] || install -d -m 700 -o etched -g etched $data
+    for path in "$data" ${log:+"$log"}; do
+        case $path in /*) ;; *) fail "$path is not an absolute path." ;; esac
+        [ -d "$path" ] || fail "there is no directory $path. Mount its volume, or make it."
+    done
+}
+
+check_layout() {
+    for path in "$data/member" "$data/member/snap" "$data/member/wal"; do
+        if [ -L "$path" ] || mountpoint -q "$path" 2>/dev/null; then
+            fail "$path is a link or a mount point. Use the volume for $data, or name it in ETCD_WAL_DIR."
+        fi
+    done
+}
+
+start() { systemctl enable --now --no-block etched; }
+# A reboot must not start a member with the old data, or with half of the new ones.
+stop() { systemctl disable --now etched; }
+
+restart() {
+    systemctl stop etched
+    start
+}
+
+discard() {
+    locate
+    rm -rf "$data/staged" "$data/staged.db" "$data/with-log" ${log:+"$log/staged"}
+}
+
+prepare() {
+    discard
+    check_layout
+    trap 'rm -rf "$data/staged.db" "$data/with-log"' EXIT
+    trap 'exit 1' HUP INT PIPE TERM
+}
+
+# Reads the snapshot from standard input.
+restore() {
+    prepare
+    cat >"$data/staged.db"
+    etchedutl snapshot restore "$data/staged.db" "$@" --data-dir "$data/staged" --wal-dir="${log:+$log/staged}"
+}
+
+compare() {
+    prepare
+    for argument; do
+        shift
+        case $argument in /*) [ -e "$argument" ] || fail "there is no $argument." ;; esac
+        # etchedutl recover looks for the log in the data directory.
+        if [ -n "$log" ] && [ "${argument%/}" = "$data" ]; then
+            argument=$data/with-log
+            mkdir -p "$argument/member"
+            ln -s "$data"/member/* "$argument/member"
+            ln -sfn "$log" "$argument/member/wal"
+        fi
+        set -- "$@" "$argument"
+    done
+    systemctl stop etched
+    etchedutl recover "$@"
+}
+
+recover() {
+    locate
+    compare "$@" --data-dir="$data/staged" --wal-dir="${log:+$log/staged}"
+}
+
+set_aside() {
+    before=before/$(date -u +%Y%m%dT%H%M%SZ)-$$
+    if [ -e "$data/member" ]; then
+        mkdir -p "$data/$before"
+        mv "$data/member" "$data/$before"
+        [ -z "$log" ] || ln -s "$log/$before" "$data/$before/member/wal"
+        echo "The former data are in $data/$before${log:+ and $log/$before}."
+    fi
+    [ -n "$log" ] || return 0
+    mkdir -p "$log/$before"
+    find "$log/" -maxdepth 1 -type f \( -name '*.wal*' -o -name '*.tmp' -o -name lost-entries \) -exec mv -t "$log/$before" {} +
+}
+
+swap() {
+    locate
+    chown -R etched:etched "$data/staged/member" ${log:+"$log/staged"}
+    chown etched:etched "$data" ${log:+"$log"}
+    set_aside
+    [ -z "$log" ] || mv "$log"/staged/* "$log"
+    mv "$data/staged/member" "$data"
+    discard
+    sync "$data" ${log:+"$log"}
+}
+
+# Leaves a machine that can become a new member.
+retire() {
+    locate
+    stop
+    rm -f /etc/etched/server.key /etc/etched/peer.key /etc/etched/root-password
+    set_aside
+}
+
+# The stages in which a running cluster gets TLS:
+#   1  The member can connect to others with TLS. Clients may use TLS.
+#   2  Other members must use TLS.
+#   3  Clients must use TLS. A member that has begun with TLS is at this stage.
+tls_reached() {
+    locate
+    if unit | sed -E 's/--?(data|wal)-dir//g' | grep -Eq -- ' --?(name|listen|advertise|initial|peer|cert|key|trusted|client)[-=]| --name '; then
+        fail "the unit has flags for names, URLs or TLS. Write them into $settings, as variables."
+    fi
+    if [ -e /etc/etched/tls-stage ]; then
+        cat /etc/etched/tls-stage
+    elif grep -q '^# BEGIN etchedutl cluster' $settings; then
+        echo 3
+    else
+        case $(setting listen-peer-urls LISTEN_PEER_URLS) in *https:*) fail "the members already use TLS." ;; esac
+        echo 0
+    fi
+}
+
+tls_mark() {
+    install -d -m 755 /etc/etched
+    echo "$1" >/etc/etched/tls-stage
+}
+
+tls_restart() {
+    block=$(sed -n '/^# BEGIN etchedutl cluster/,/^# END etchedutl cluster/p' $settings)
+    cp -p $settings $settings.unfinished
+    {
+        sed '/^# BEGIN add-tls/,/^# END add-tls/d' $settings
+        echo '# BEGIN add-tls'
+        # Even an empty store keeps its state of authentication.
+        echo 'ETCD_ROOT_PASSWORD_FILE='
+        [ "$1" -ge 2 ] || echo "$block" | sed -n '/_PEER_URLS=/s/https:/http:/p'
+        [ "$1" -ge 3 ] || echo "$block" | sed -nE '/ADVERTISE_CLIENT/s/https:/http:/p; /LISTEN_CLIENT/s/https:(.*)/&,http:\1/p'
+        echo '# END add-tls'
+    } >$settings.unfinished
+    mv $settings.unfinished $settings
+    restart
+}
+
+"$@"

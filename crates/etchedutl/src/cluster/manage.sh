@@ -1,0 +1,348 @@
+# Runs the procedures of this cluster on its machines, as root over ssh. It needs etchedutl and etcdctl.
+# Each procedure checks before it stops a member, ends at its first failure, and can be run again.
+# `etchedutl cluster` writes this file again, so do not edit it.
+set -eu
+
+usage() {
+    cat >&2 <<END
+Usage: sh $0 PROCEDURE
+  start                        install the files, and start all members
+  install                      install changed files, without a restart
+  restart                      restart one member at a time
+  change-ca trust|sign|finish  take one step of a change of the CAs
+  add NAME=HOST                add a member, and promote it
+  remove NAME [--lost]         remove a member; with --lost, do not connect to its machine
+  move NAME=HOST               tell the cluster the new address of a member
+  restore FILE [BUMP]          replace all data by a snapshot, and raise its revision by BUMP (1000000000)
+  recover NAME DIR... [FLAGS]  run etchedutl recover on that machine; --apply makes it a new cluster
+  add-tls                      give TLS to a running cluster; clients may still connect without it
+  require-tls                  after add-tls, refuse clients without TLS
+ETCHED_SSH names a command in place of ssh, or is "local" for this machine.
+ETCHED_WAIT is the number of seconds to wait for a member (300).
+END
+    exit 128
+}
+
+dir=$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd)
+patience=${ETCHED_WAIT:-300}
+export ETCDCTL_CACERT="$dir/admin/ca.crt" ETCDCTL_CERT="$dir/admin/client.crt" ETCDCTL_KEY="$dir/admin/client.key"
+unset ETCDCTL_WRITE_OUT
+# The scheme with which this script connects to the client ports.
+scheme=https
+# The members on whose machines new data wait for their use.
+staged=
+
+fail() {
+    echo "Error: $1" >&2
+    exit 1
+}
+
+finish() {
+    code=$?
+    for left in $staged; do machine "$left" discard </dev/null || true; done
+    case $code in 0 | 128) ;; *) echo "The procedure is not finished. Remove the cause, and run it again." >&2 ;; esac
+    exit $code
+}
+
+# The members of the folder.
+
+# The command's advice is for those who work without this script. Only its notes about new keys are shown.
+folder() {
+    advice=$(etchedutl cluster "$@" --dir "$dir")
+    echo "$advice" | grep 'was missing' || true
+}
+
+members() { cut -d ' ' -f 1 "$dir/members.txt"; }
+others() { members | grep -Fxv -- "$1" || true; }
+is_member() { members | grep -Fxq -- "$1"; }
+column() { awk -v name="$1" -v at="$2" '$1 == name "" { print $at }' "$dir/members.txt"; }
+host() { column "$1" 2; }
+peer_url() { column "$1" 3; }
+endpoints() { for one; do column "$one" 4; done | sed "s/^https/$scheme/" | paste -s -d , -; }
+variable() { sed -n "s/^ETCD_$2=//p" "$dir/members/$1/etched.env"; }
+first_host() { echo "${1#*=}" | cut -d , -f 1 | tr -d '[]' | tr '[:upper:]' '[:lower:]'; }
+
+# Their machines.
+
+quote() { for word; do printf "'%s' " "$(printf %s "$word" | sed "s/'/'\\\\''/g")"; done; }
+
+remote() {
+    if [ "${ETCHED_SSH:-}" = local ]; then sh -c "$2"; else ${ETCHED_SSH:-ssh} "root@$1" "$2"; fi
+}
+
+installer() { remote "$(host "$1")" "sh -s ${2:-}" <"$dir/members/$1/install.sh"; }
+
+# machine NAME STEP...: runs a step of machine.sh.
+machine() {
+    target=$(host "$1")
+    shift
+    remote "$target" "sh -c $(quote "$(cat "$dir/machine.sh")" machine.sh "$@")"
+}
+
+step() {
+    echo "$1: $2"
+    machine "$@" </dev/null
+}
+
+check_machine() { installer "$1" "check ${2:-}" || fail "the machine of $1 ($(host "$1")) is not ready."; }
+check_machines() { for each in $(members); do check_machine "$each" "${1:-}"; done; }
+
+install_all() {
+    check_machines "${1:-}"
+    for each in $(members); do
+        echo "$each: ${1:-install}"
+        installer "$each" "${1:-}"
+    done
+}
+
+# The running cluster.
+
+# ctl NAMES ARGUMENTS...: runs etcdctl with these members as its endpoints.
+ctl() {
+    urls=$(endpoints $1)
+    shift
+    ETCDCTL_ENDPOINTS=$urls etcdctl "$@" </dev/null
+}
+
+# retry FAILURE COMMAND...: repeats a command until it succeeds, and leaves its output in $said.
+retry() {
+    failure=$1 deadline=$(($(date +%s) + patience))
+    shift
+    until said=$("$@" 2>&1); do
+        [ "$(date +%s)" -lt $deadline ] || fail "$failure: $(echo "$said" | tail -n 1)"
+        sleep 0.5
+    done
+}
+
+# A linearizable read shows that the member has a quorum, and has caught up.
+await() { for awaited; do retry "$awaited does not serve" ctl "$awaited" get health; done; }
+status() { ETCDCTL_ENDPOINTS=$(endpoints $(members)) etchedutl status --wait="${patience}s" </dev/null; }
+
+read_list() {
+    retry "the cluster does not answer" ctl "$1" member list
+    list=$(echo "$said" | grep '^[0-9a-f]*, ')
+}
+
+# listed COLUMN VALUE COLUMN: looks a member up in $list. The columns are 1 id, 3 name, 4 peer URL and 6 learner.
+listed() { echo "$list" | awk -F ', ' -v by="$1" -v value="$2" -v at="$3" '$by == value "" { print $at }'; }
+
+check_list() {
+    read_list "$(members)"
+    running=$(echo "$list" | awk -F ', ' '{ print $3, $4 }' | sed "s/ $scheme:/ https:/" | sort)
+    [ "$running" = "$(cut -d ' ' -f 1,3 "$dir/members.txt" | sort)" ] ||
+        fail "the folder must have the names and peer addresses of the running members:
+$list"
+}
+
+# These three look at the list first, because a call that has failed may have had its effect.
+
+add_learner() {
+    read_list "$(others "$1")"
+    [ -n "$(listed 4 "$(peer_url "$1")" 1)" ] || ctl "$(others "$1")" member add "$1" --learner --peer-urls "$(peer_url "$1")"
+}
+
+promote() {
+    read_list "$(others "$1")"
+    [ "$(listed 4 "$(peer_url "$1")" 6)" != false ] || return 0
+    # Only the leader accepts a promotion from a user who has logged in by a certificate.
+    leader=$(ctl "$(others "$1")" endpoint status | grep ', true, false,' | cut -d , -f 1)
+    [ -n "$leader" ] && ETCDCTL_ENDPOINTS=$leader etcdctl member promote "$(listed 4 "$(peer_url "$1")" 1)"
+}
+
+unlist() {
+    read_list "$(others "$1")"
+    id=$(listed 4 "$(peer_url "$1")" 1)
+    id=${id:-$(listed 3 "$1" 1)}
+    [ -z "$id" ] || ctl "$(others "$1")" member remove "$id"
+}
+
+update_url() {
+    read_list "$(members)"
+    [ "$(listed 3 "$1" 4)" = "$(peer_url "$1")" ] ||
+        retry "cannot change the URL of $1" ctl "$(members)" member update "$(listed 3 "$1" 1)" --peer-urls "$(peer_url "$1")"
+}
+
+# The procedures.
+
+restart() {
+    check_machines
+    check_list
+    # A member that an earlier run has left stopped comes first.
+    for name in $(members); do machine "$name" start </dev/null; done
+    for name in $(members); do
+        await $(members)
+        step "$name" restart
+    done
+    status
+}
+
+change_ca() {
+    # The last step must have reached all members before the next one begins.
+    install_all
+    check_list
+    report=$(status) || fail "$report"
+    folder change-ca "$1"
+    install_all
+    status
+    echo "Now give each client its files, and wait until it uses them."
+}
+
+add() {
+    name=${1%%=*}
+    remote "$(first_host "$1")" 'id etched' </dev/null >/dev/null || fail "the machine of $name is not ready."
+    await $(others "$name")
+    is_member "$name" || folder add-member "$1"
+    [ "$(host "$name") $(variable "$name" INITIAL_CLUSTER_STATE)" = "$(first_host "$1") existing" ] ||
+        fail "the folder already has a member $name at $(host "$name"). Remove it first."
+    check_machine "$name" start
+    retry "cannot add $name" add_learner "$name"
+    installer "$name" start
+    retry "cannot promote $name" promote "$name"
+    status
+}
+
+remove() {
+    if ! is_member "$1"; then
+        ls -d "$dir/removed/$1"-????????/install.sh >/dev/null 2>&1 || fail "there is no member $1."
+        echo "$1 is already removed."
+        return
+    fi
+    [ -n "$(others "$1")" ] || fail "$1 is the only member."
+    [ -n "$2" ] || installer "$1" check || fail "the machine of $1 is not ready. If it is gone for good, add --lost."
+    retry "cannot remove $1" unlist "$1"
+    [ -n "$2" ] || step "$1" retire
+    folder remove "$1"
+    echo "$1 is removed."
+}
+
+move() {
+    name=${1%%=*}
+    is_member "$name" || fail "there is no member $name."
+    remote "$(first_host "$1")" 'cat /etc/etched/peer.key' </dev/null | cmp -s - "$dir/members/$name/peer.key" ||
+        fail "the machine of $name does not answer at $(first_host "$1")."
+    await $(others "$name")
+    folder move-member "$1"
+    installer "$name"
+    step "$name" restart
+    update_url "$name"
+    status
+}
+
+# The flags that make a member of a new cluster, except --initial-cluster.
+identity() {
+    quote --name "$1" --initial-advertise-peer-urls "$(peer_url "$1")" \
+        --initial-cluster-token "$(variable "$1" INITIAL_CLUSTER_TOKEN)"
+}
+
+# Replaces the data of all members by the staged ones. No new member runs beside an old one.
+switch() {
+    for name in $(members); do step "$name" stop; done
+    # From here on, staged data keep a member without other data from starting empty.
+    staged=
+    for name in $(members); do
+        installer "$name"
+        step "$name" swap
+    done
+    for name in $(members); do step "$name" start; done
+    status
+}
+
+restore() {
+    file=$1 bump=${2:-1000000000}
+    etchedutl snapshot status "$file" -w table
+    check_machines
+    # A member that the folder lacks would go on with the old data.
+    if ctl "$(members)" member list >/dev/null 2>&1; then check_list; fi
+    folder new-token
+    for name in $(members); do
+        echo "$name: restore beside the present data"
+        staged="$staged $name"
+        eval "set -- $(identity "$name")"
+        [ "$bump" = 0 ] || set -- "$@" --bump-revision "$bump" --mark-compacted
+        machine "$name" restore "$@" --initial-cluster "$(variable "$name" INITIAL_CLUSTER)" <"$file"
+    done
+    switch
+}
+
+recover() {
+    name=$1
+    shift
+    is_member "$name" || fail "there is no member $name."
+    check_machine "$name"
+    if ctl "$(members)" get health >/dev/null 2>&1; then fail "the cluster has a quorum, so it needs no recovery."; fi
+    case " $* " in
+        *' --apply '*) ;;
+        *) step "$name" compare "$@"; return ;;
+    esac
+    folder new-token
+    staged=$name
+    eval "set -- \"\$@\" $(identity "$name")"
+    step "$name" recover "$@" --initial-cluster "$name=$(peer_url "$name")"
+    [ -z "$(others "$name")" ] || folder remove $(others "$name")
+    switch
+}
+
+# Brings one member at a time to a stage of TLS, which machine.sh describes.
+tls_stage() {
+    for name in $(members); do
+        reached=$(machine "$name" tls_reached </dev/null)
+        [ "$reached" -lt "$1" ] || continue
+        await $(others "$name")
+        [ "$1" != 2 ] || update_url "$name"
+        machine "$name" tls_mark "$reached" </dev/null
+        installer "$name"
+        step "$name" tls_restart "$1"
+        await "$name"
+        machine "$name" tls_mark "$1" </dev/null
+    done
+}
+
+# Sets $least to the lowest stage of TLS that a member has.
+check_tls() {
+    check_machines
+    least=3
+    for name in $(members); do
+        reached=$(machine "$name" tls_reached </dev/null)
+        [ "$reached" -ge $least ] || least=$reached
+    done
+}
+
+add_tls() {
+    check_tls
+    if [ "$least" -lt 2 ]; then
+        scheme=http
+        check_list
+        tls_stage 1
+        tls_stage 2
+    fi
+    scheme=https
+    status
+}
+
+require_tls() {
+    check_tls
+    [ "$least" -ge 2 ] || fail "run add-tls first."
+    tls_stage 3
+    status
+}
+
+trap finish EXIT
+trap 'exit 1' HUP INT TERM
+[ -s "$dir/members.txt" ] || fail "$dir is not a folder of etchedutl cluster."
+command -v etchedutl >/dev/null || fail "etchedutl is not installed."
+case ${1:-} in '' | start | install) ;; *) command -v etcdctl >/dev/null || fail "etcdctl is not installed." ;; esac
+case $patience in *[!0-9]*) fail "ETCHED_WAIT must be a number of seconds." ;; esac
+case "$# $*" in
+    '1 start') install_all start; status ;;
+    '1 install') install_all; status ;;
+    '1 restart') restart ;;
+    '2 change-ca trust' | '2 change-ca sign' | '2 change-ca finish') change_ca "$2" ;;
+    '2 add '?*=?*) add "$2" ;;
+    '2 remove '* | '3 remove '*' --lost') remove "$2" "${3:-}" ;;
+    '2 move '?*=?*) move "$2" ;;
+    [23]' restore '*) restore "$2" "${3:-}" ;;
+    "$# recover "*' '*) shift; recover "$@" ;;
+    '1 add-tls') add_tls ;;
+    '1 require-tls') require_tls ;;
+    *) usage ;;
+esac

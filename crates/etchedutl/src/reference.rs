@@ -1,0 +1,97 @@
+//! The reference page of the manual, made from the table of commands: `etchedutl man --markdown`.
+
+use std::collections::BTreeMap;
+
+use etched_cli::cobra::Flag;
+
+use crate::descriptions;
+use crate::usage::{Command, TOOL};
+
+const INTRODUCTION: &str = "\
+# etchedutl
+
+`etchedutl man --markdown` writes this page. `etchedutl COMMAND --help` shows the same texts.
+
+Each command takes `--write-out` or `-w`: `simple` by default, and `json` for reports. `snapshot status` and `hashkv` also have
+`fields` and `table`. etcdutl's `--timeout` is accepted, and has no effect. `etchedutl --version` prints the version.
+";
+
+/// The exit codes, and their meanings. Those for wrong calls are etcdutl's.
+pub(crate) const EXIT_CODES: &[(u8, &str)] = &[
+    (0, "The command has succeeded."),
+    (
+        1,
+        "The command or its check has failed. Or a command or a flag is unknown, malformed or missing.",
+    ),
+    (4, "The output format, or this form of a command of etcdutl, is not supported."),
+    (128, "The arguments are incomplete, contradict each other, or have a wrong value."),
+];
+
+/// The page, in Markdown.
+pub(crate) fn page(root: &Command) -> String {
+    let mut text = format!("{INTRODUCTION}\n## Exit codes\n\n| code | meaning |\n| --- | --- |\n");
+    text.extend(EXIT_CODES.iter().map(|(code, meaning)| format!("| {code} | {meaning} |\n")));
+    let mut described = Vec::new();
+    text.extend(root.subcommands.iter().map(|command| section(command, "", &mut described)));
+    text
+}
+
+/// A command and those below it. `described` has the rows of flags so far, each with its command.
+fn section(command: &Command, parent: &str, described: &mut Vec<(String, String)>) -> String {
+    let name = format!("{parent}{}", command.name());
+    let (description, examples) = descriptions::of(&name).unwrap_or((command.about, &[]));
+    let level = if parent.is_empty() { "##" } else { "###" };
+    let mut text = format!("\n{level} {name}\n\n{}\n", escaped(description));
+    if command.subcommands.is_empty() {
+        text += &format!("\n    {TOOL} {parent}{}\n", command.usage_line);
+        let examples = examples.iter().filter(|line| **line != name);
+        text.extend(examples.map(|line| format!("    {TOOL} {line}\n")));
+        text += &flag_table(command.flags, &name, described);
+    }
+    let parent = format!("{name} ");
+    text.extend(command.subcommands.iter().map(|below| section(below, &parent, described)));
+    text
+}
+
+/// Flags that an earlier command has too share one row, which links to that command.
+fn flag_table(flags: &[Flag], command: &str, described: &mut Vec<(String, String)>) -> String {
+    let (mut rows, mut repeated) = (String::new(), BTreeMap::<String, Vec<String>>::new());
+    for flag in flags {
+        let name = format!("`--{}`", flag.name);
+        let default =
+            if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
+        let row = format!("| {name} | {default} | {} |\n", escaped(flag.help));
+        if let Some((_, earlier)) = described.iter().find(|(known, _)| *known == row) {
+            repeated.entry(earlier.clone()).or_default().push(name);
+        } else {
+            rows += &row;
+            described.push((row, command.to_owned()));
+        }
+    }
+    for (earlier, names) in repeated {
+        let anchor = earlier.replace(' ', "-");
+        rows += &format!("| {} | | as for [{earlier}](#{anchor}) |\n", names.join(", "));
+    }
+    if rows.is_empty() {
+        rows
+    } else {
+        format!("\n| flag | default | meaning |\n| --- | --- | --- |\n{rows}")
+    }
+}
+
+fn escaped(text: &str) -> String {
+    text.replace('|', "\\|").replace('<', "\\<")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_manual_has_the_present_reference() {
+        let page = crate::commands::run(&["man", "--markdown"].map(str::to_owned)).unwrap();
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/ETCHEDUTL.md");
+        assert!(
+            std::fs::read_to_string(path).unwrap() == page,
+            "run: cargo run --bin etchedutl -- man --markdown > docs/ETCHEDUTL.md"
+        );
+    }
+}
