@@ -55,7 +55,13 @@ folder() {
 members() { cut -d ' ' -f 1 "$dir/members.txt"; }
 others() { members | grep -Fxv -- "$1" || true; }
 is_member() { members | grep -Fxq -- "$1"; }
-column() { awk -v name="$1" -v at="$2" '$1 == name "" { print $at }' "$dir/members.txt"; }
+
+column() {
+    while read -r row; do
+        case $row in "$1 "*) echo "$row" | cut -d ' ' -f "$2" ;; esac
+    done <"$dir/members.txt"
+}
+
 host() { column "$1" 2; }
 peer_url() { column "$1" 3; }
 endpoints() { for one; do column "$one" 4; done | sed "s/^https/$scheme/" | paste -s -d , -; }
@@ -170,7 +176,7 @@ restart() {
     # A member that an earlier run has left stopped comes first.
     for name in $(members); do machine "$name" start </dev/null; done
     for name in $(members); do
-        await $(members)
+        report=$(status) || fail "$report"
         step "$name" restart
     done
     status
@@ -311,8 +317,12 @@ add_tls() {
     check_tls
     if [ "$least" -lt 2 ]; then
         scheme=http
-        check_list
-        tls_stage 1
+        read_list "$(members)"
+        # A single server may have any peer URL, and needs no peer port without TLS.
+        if [ "$(echo "$list" | awk -F ', ' '{ print $3 }')" != "$(members | paste -s -)" ]; then
+            check_list
+            tls_stage 1
+        fi
         tls_stage 2
     fi
     scheme=https
