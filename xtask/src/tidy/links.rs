@@ -9,7 +9,29 @@ pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
     let documents = files.iter().filter(|file| file.path.ends_with(".md"));
     documents
         .flat_map(|file| [dead_links(file, files, paths), dead_paths(file, paths)].concat())
+        .chain(files.iter().flat_map(|file| dead_mentions(file, files, paths)))
         .collect()
+}
+
+/// Pages of the manual, and their headings, that a message, an alert or a comment names and that are not there.
+/// `released_links.txt` has those of released programs and alerts.
+fn dead_mentions(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<String> {
+    let places = ["crates/", "packaging/", "xtask/src/tidy/released_links.txt"];
+    if !places.iter().any(|place| file.path.starts_with(place)) || !file.text.contains("docs/") {
+        return Vec::new();
+    }
+    let words = file.text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._#-".contains(c));
+    let links = words.filter(|word| word.starts_with("docs/") && word.contains(".md"));
+    let dead = links.map(|link| link.trim_end_matches('.')).filter(|link| {
+        let (path, heading) = link.split_once('#').unwrap_or((link, ""));
+        !has_target(path, heading, files, paths)
+    });
+    dead.map(|link| format!("{}: names {link}, which is not there", file.path)).collect()
+}
+
+fn has_target(path: &str, heading: &str, files: &[TextFile], paths: &[String]) -> bool {
+    let has_heading = |file: &TextFile| file.path == path && anchors(&file.text).contains(heading);
+    exists(path, paths) && (heading.is_empty() || files.iter().any(has_heading))
 }
 
 /// Relative links whose file, or whose heading in it, is not there.
@@ -20,14 +42,12 @@ fn dead_links(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<Stri
     let dead = relative.filter(|link| {
         let (path, heading) = link.split_once('#').unwrap_or((link, ""));
         let target = if path.is_empty() { file.path.clone() } else { join(folder, path) };
-        let text = files.iter().find(|file| file.path == target).map(|file| file.text.as_str());
-        !exists(&target, paths)
-            || !(heading.is_empty() || text.is_some_and(|text| anchors(text).contains(heading)))
+        !has_target(&target, heading, files, paths)
     });
     dead.map(|link| format!("{}: links to {link}, which is not there", file.path)).collect()
 }
 
-/// The names that links give to the headings of a document, as GitHub makes them.
+/// The names that links give to the headings of a document, as GitHub makes them, and its explicit anchors.
 fn anchors(text: &str) -> HashSet<String> {
     let (mut found, mut in_code) = (HashSet::new(), false);
     for line in text.lines() {
@@ -40,6 +60,8 @@ fn anchors(text: &str) -> HashSet<String> {
         let name: String = kept.map(|c| if c == ' ' { '-' } else { c }).collect();
         found.insert(name.to_lowercase());
     }
+    let explicit = text.split("<a id=\"").skip(1).filter_map(|rest| rest.split('"').next());
+    found.extend(explicit.map(str::to_owned));
     found
 }
 
@@ -110,6 +132,16 @@ mod tests {
         assert_eq!(
             dead_paths(&file("docs/A.md", text), &paths),
             ["docs/A.md: names crates/c, which is not there"]
+        );
+    }
+
+    #[test]
+    fn a_heading_that_an_alert_names_is_there() {
+        let alerts = file("packaging/a.yaml", "docs/A.md#one, docs/A.md#two. docs/A.md#three");
+        let files = [file("docs/A.md", "# One\n<a id=\"two\"></a>"), alerts];
+        assert_eq!(
+            check(&files, &paths_of(&files)),
+            ["packaging/a.yaml: names docs/A.md#three, which is not there"]
         );
     }
 
