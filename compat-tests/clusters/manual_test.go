@@ -2,6 +2,7 @@ package clusters
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,36 +17,76 @@ import (
 	. "etched.local/compat-tests/harness"
 )
 
-// procedures returns the shell blocks of a page of the manual, by their heading.
-func procedures(t *testing.T, name string) map[string][]string {
+// procedures returns the shell blocks of the pages for operators, by their heading.
+func procedures(t *testing.T) map[string][]string {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join("../../docs", name))
-	require.NoError(t, err)
 	blocks, heading := map[string][]string{}, ""
-	for _, match := range regexp.MustCompile("(?ms)^#+ (.*?)$|^```sh\n(.*?)^```").FindAllStringSubmatch(string(text), -1) {
-		if match[1] != "" {
-			heading = match[1]
-		} else {
-			blocks[heading] = append(blocks[heading], match[2])
+	for _, name := range strings.Fields("CLUSTERS CERTIFICATES MEMBERS RESTORE BACKUP TROUBLESHOOTING CLIENTS") {
+		text := manualPage(t, name)
+		if name == "CLIENTS" {
+			// The tests in Python run its other sections.
+			text = text[strings.LastIndex(text, "\n## "):]
+		}
+		for _, match := range regexp.MustCompile("(?ms)^#+ (.*?)$|^```sh\n(.*?)^```").FindAllStringSubmatch(text, -1) {
+			if match[1] != "" {
+				heading = match[1]
+			} else if !strings.Contains(match[2], "etchedutl backup") {
+				blocks[heading] = append(blocks[heading], match[2])
+			}
 		}
 	}
 	return blocks
 }
 
-// withProcedures replaces each line `@heading` of a script by the next block under that heading, and takes that block out.
-func withProcedures(t *testing.T, blocks map[string][]string, script string) string {
+func manualPage(t *testing.T, name string) string {
 	t.Helper()
-	return regexp.MustCompile(`(?m)^@.*$`).ReplaceAllStringFunc(script, func(line string) string {
-		left := blocks[line[1:]]
-		require.NotEmpty(t, left, line)
-		blocks[line[1:]] = left[1:]
-		return left[0]
+	text, err := os.ReadFile("../../docs/" + name + ".md")
+	require.NoError(t, err)
+	return string(text)
+}
+
+// printed matches `@{heading}`, or `@{heading 2}` for the second block under it.
+var printed = regexp.MustCompile(`@\{(.*?)(?: (\d))?\}`)
+
+// withProcedures writes each block that the script names to a file, and puts the path in its place.
+func withProcedures(t *testing.T, script string) string {
+	t.Helper()
+	blocks, folder := procedures(t), t.TempDir()
+	return printed.ReplaceAllStringFunc(script, func(mark string) string {
+		match := printed.FindStringSubmatch(mark)
+		at := int((match[2] + "1")[0] - '1')
+		require.Less(t, at, len(blocks[match[1]]), mark)
+		path := filepath.Join(folder, strings.ReplaceAll(match[1], " ", "-")+match[2])
+		require.NoError(t, os.WriteFile(path, []byte(blocks[match[1]][at]), 0o600))
+		return path
 	})
 }
 
+func TestEachPrintedProcedureHasATest(t *testing.T) {
+	source, err := os.ReadFile("manual_test.go")
+	require.NoError(t, err)
+	for heading, blocks := range procedures(t) {
+		for at := range blocks {
+			mark := "@{" + strings.TrimSuffix(fmt.Sprint(heading, " ", at+1), " 1") + "}"
+			require.True(t, strings.Contains(string(source), mark), "%s is not run", mark)
+		}
+	}
+}
+
 // shellChecks are functions for the scripts. `serves N` expects N voters, each with the data and with authentication.
+// `refuses` expects a failure that has stopped no member. `sh BLOCK` runs a block as if it was pasted, without `set -e`.
 const shellChecks = `
 fails() { text=$1; shift; if "$@" >said 2>&1; then return 1; fi; grep "$text" said || { cat said; return 1; }; }
+running() { for n in $MACHINES/*; do flock -n $n/lock true || cat $n/pid; done; }
+refuses() { pids=$(running); fails "$@"; test "$(running)" = "$pids"; }
+needs() { touch $MACHINES/$1/down; refuses 'No route' sh $2; rm $MACHINES/$1/down; }
+interrupted() { touch $MACHINES/$1/broken; fails 'service failed' sh $2; }
+no_copies() { test -z "$(find $MACHINES -name 'staged*' -o -name '*.db')"; }
+by_hand() {
+  for n in 1 2 3; do
+    grep -E "$1" old/members/n$n/etched.env | sed "$2" | ssh n$n 'cat >>/etc/etched.env; systemctl start etched'
+  done
+}
 serves() {
   test "$(etcdctl member list | grep -c 'https.*false$')" = $1
   for url in $(echo $ETCDCTL_ENDPOINTS | tr , ' '); do
@@ -58,7 +99,8 @@ ask() { curl -fsS --noproxy '*' --cacert $1 --cert $2/client.crt --key $2/client
 `
 
 // administer runs a script in the shell of an administrator, whose machines are those of testdata/machines.
-func administer(t *testing.T, server Kind, script string) {
+// Then it calls `after` with the working directory, while the members still run.
+func administer(t *testing.T, server Kind, script string, after ...func(folder string)) {
 	t.Helper()
 	for number, address := range strings.Fields("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 10.0.0.5 10.0.0.13 10.0.1.1") {
 		AddAddress(t, number, address)
@@ -72,10 +114,9 @@ func administer(t *testing.T, server Kind, script string) {
 	for name, program := range map[string]string{"etched": string(server), "etchedutl": "etchedutl", "real-etcdctl": "etcdctl"} {
 		require.NoError(t, os.Symlink(absolute(Binary(program)), filepath.Join(programs, name)))
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 9*time.Minute)
 	defer cancel()
-	const stopAll = `for n in $(ls $MACHINES); do ssh $n 'flock -n lock true || kill -9 $(cat pid); flock lock true'; done`
-	shell := exec.CommandContext(ctx, "sh", "-exc", shellChecks+script+stopAll)
+	shell := exec.CommandContext(ctx, "sh", "-exc", shellChecks+withProcedures(t, script))
 	shell.Dir, shell.WaitDelay = t.TempDir(), time.Second
 	shell.Env = []string{
 		"PATH=" + absolute("testdata/machines") + ":" + programs + ":" + os.Getenv("PATH"),
@@ -83,12 +124,21 @@ func administer(t *testing.T, server Kind, script string) {
 	}
 	shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	output, err := shell.CombinedOutput()
+	require.NotNil(t, shell.Process, "%v", err)
+	defer func() {
+		// The servers are in the process group of the shell, and each holds a lock until it has exited.
+		_ = syscall.Kill(-shell.Process.Pid, syscall.SIGKILL)
+		locks, _ := filepath.Glob(filepath.Join(machines, "*", "lock"))
+		for _, lock := range locks {
+			require.NoError(t, exec.Command("flock", lock, "true").Run())
+		}
+	}()
 	if err == nil {
+		for _, check := range after {
+			check(shell.Dir)
+		}
 		return
 	}
-	require.NotNil(t, shell.Process, "%v", err)
-	// The servers are in the process group of the shell.
-	_ = syscall.Kill(-shell.Process.Pid, syscall.SIGKILL)
 	logs, _ := filepath.Glob(filepath.Join(machines, "*", "log"))
 	for _, path := range logs {
 		text, _ := os.ReadFile(path)
@@ -102,79 +152,200 @@ func TestTheProceduresForASecureClusterWorkAsPrinted(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		blocks := procedures(t, "CLUSTERS.md")
-		script := withProcedures(t, blocks, `
-@Bootstrap
-@Bootstrap
+		administer(t, Etched, `
+. @{Bootstrap}
 serves 3
 fails 'another key' ssh n1 sh < cluster/members/n2/install.sh
 test "$(ssh n1 'stat -c %a /etc/etched/*.key /etc/etched/root-password' | uniq)" = 600
-@Add a client
+# A busy machine causes other warnings.
+if grep -E 'recommended|cryptographically|failed to apply|share a CA' $MACHINES/*/log; then false; fi
+sh @{Troubleshooting} | grep n3
+. @{Add a client}
 (. cluster/clients/web/etcdctl.env; fails 'permission denied' etcdctl get /other)
+(cd cluster/clients/web; sh @{Connect to a secure cluster}) | grep hello
 fails curl: ask cluster/members/n1/peer-ca.crt cluster/clients/web 2380/version
 cp -r cluster/admin first-admin
 expiry() { ask cluster/admin/ca.crt cluster/admin 2379/metrics | grep 'seconds{port="peer"}'; }
 etchedutl cluster renew --days 500
 before=$(expiry)
 ssh n1 'echo ETCD_MAX_TXN_OPS=200 >> /etc/etched.env; cp /etc/etched.env settings'
-@Renew the certificates
+needs n2 @{Renew the certificates}
+sh @{Renew the certificates}
 test "$(expiry)" != "$before"
 ssh n1 cmp /etc/etched.env settings
-@Change the CAs
+# This step has reached no machine, so the next one must not begin.
+etchedutl cluster change-ca trust
+needs n3 @{Change the CAs 2}
+grep '"signing_ca": 1' cluster/cluster.json
+sh @{Change the CAs}
 serves 3
-@Change the CAs
+sh @{Change the CAs 2}
 serves 3
 ask cluster/admin/ca.crt first-admin 2379/version
-@Change the CAs
+sh @{Change the CAs 3}
 serves 3
 fails curl: ask cluster/admin/ca.crt first-admin 2379/version
 rm -r cluster/admin
 etchedutl cluster renew root
-@The password of root is lost
+. @{The password of root is lost}
 ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl --user root:$password user list
-@Add a member
+ssh n4 true
+needs n4 @{Add a member}
+interrupted n4 @{Add a member}
+. @{Add a member}
 serves 4
-@Remove a member
+needs n4 @{Restart the members}
+needs n4 @{Remove a member}
+sh @{Remove a member}
+. @{Remove a member}
 serves 3
-ssh n3 systemctl stop etched
-rm -r $MACHINES/n3
-@Replace a member
+ssh n3 sh < @{The disk is slow}
+sh @{Replace a member}
 serves 3
-@Change an address
+needs n3 @{Change an address}
+interrupted n3 @{Change an address}
+. @{Change an address}
 serves 3
-@Restore a snapshot
-etcdctl put /app/greeting later
-@Restore a snapshot
+interrupted n1 @{Restart the members}
+sh @{Restart the members}
 serves 3
-etcdctl put last write
-ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl get last
-for n in n2 n3; do ssh $n 'kill -9 $(cat pid)'; done
-@The quorum is lost for good
-@All addresses have changed
-@Recover the remaining data
-@Recover the remaining data
-serves 1
-etcdctl get last | grep write
-`)
-		for heading, left := range blocks {
-			require.Empty(t, left, "a block under %q is not run", heading)
-		}
-		administer(t, Etched, script)
+ssh n2 'systemctl stop etched; touch down'
+sh cluster/manage.sh remove n2 --lost
+. cluster/admin/etcdctl.env
+serves 2
+`, func(folder string) { runsPrintedGoClient(t, filepath.Join(folder, "cluster/clients/web")) })
 	})
 }
 
-func TestTheProcedureForASecureSingleServerWorksAsPrinted(t *testing.T) {
+func TestRestoreAndRecoveryCheckFirstAndCanBeRepeated(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etched, withProcedures(t, procedures(t, "OPERATIONS.md"), `
+		administer(t, Etched, `
+. @{Bootstrap}
+. @{A snapshot}
+ssh n1 touch broken
+fails 'service failed' ssh n1 sh < @{The disk is slow}
+ssh n1 sh < @{The disk is slow}
+etchedutl status --wait
+etcdctl put /app/greeting later
+needs n2 @{Restore a snapshot}
+head -c -1 backup.db >cut.db
+refuses 'not finished' sh cluster/manage.sh restore cut.db
+ssh n3 'echo ETCD_WAL_DIR=/mnt/absent >>/etc/etched.env'
+refuses 'no directory /mnt/absent' sh @{Restore a snapshot}
+ssh n3 sed -i /absent/d /etc/etched.env
+no_copies
+refuses 'has a quorum' sh @{Recover the remaining data 2}
+interrupted n1 @{Restore a snapshot}
+PATIENCE=1s sh @{Restore a snapshot}
+serves 3
+no_copies
+test $(ls $MACHINES/n1/lib/etched/before/*/member/snap/db $MACHINES/n1/mnt/fast/wal/before/*/*.wal | wc -l) = 4
+etcdctl put last write
+ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl get last
+for n in n2 n3; do ssh $n 'kill -9 $(cat pid); touch down'; done
+. @{The quorum is lost for good}
+. @{All addresses have changed}
+(
+export PATIENCE=1s
+refuses 'no /var/lib/slip' sh cluster/manage.sh recover n1 /var/lib/slip
+sh @{Recover the remaining data}
+interrupted n1 @{Recover the remaining data 2}
+sh @{Recover the remaining data 2}
+)
+. cluster/admin/etcdctl.env
+serves 1
+no_copies
+etcdctl get last | grep write
+`)
+	})
+}
+
+func TestARunningClusterGetsTLSAsPrinted(t *testing.T) {
+	Needs(t, "curl")
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		administer(t, Etched, `
+etchedutl cluster init --dir old n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
+by_hand 'NAME|URLS|CLUSTER' s/https/http/g
+export ETCDCTL_ENDPOINTS=http://10.0.0.3:2379
+etchedutl status --wait
+etcdctl put /app/greeting hello
+etcdctl user add root:secret
+etcdctl user grant-role root root
+etcdctl auth enable
+export ETCDCTL_USER=root:secret
+needs n3 @{Add TLS to a running cluster}
+refuses 'add-tls first' sh @{Add TLS to a running cluster 2}
+interrupted n2 @{Add TLS to a running cluster}
+sh @{Add TLS to a running cluster}
+etcdctl get /app/greeting | grep hello
+. @{Add TLS to a running cluster 2}
+unset ETCDCTL_USER
+serves 3
+sh @{Add TLS to a running cluster}
+ask cluster/admin/ca.crt cluster/admin 2379/version
+for port in 2379 2380; do fails curl: curl -fsS --noproxy '*' http://10.0.0.3:$port/version; done
+`)
+	})
+}
+
+func TestASharedCAIsSeparatedAsPrinted(t *testing.T) {
+	Needs(t, "curl")
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		administer(t, Etched, `
+etchedutl cluster init --dir old n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
+for n in n1 n2 n3; do ssh $n sh < old/members/$n/install.sh; done
+by_hand 'PEER.*FILE' 's/peer-ca/ca/; s/peer\./server./'
+. old/admin/etcdctl.env
+etchedutl status --wait
+etcdctl put /app/greeting hello
+ask old/admin/ca.crt old/admin 2380/version
+grep 'share a CA' $MACHINES/n1/log
+needs n2 @{Separate a shared CA}
+interrupted n1 @{Separate a shared CA}
+ssh n1 systemctl start etched
+sh @{Separate a shared CA}
+serves 3
+fails curl: ask peers/members/n1/peer-ca.crt old/admin 2380/version
+grep -E 'share a CA|starting with client TLS' $MACHINES/n1/log | tail -n 1 | grep starting
+`)
+	})
+}
+
+func TestTheProceduresForASingleServerWorkAsPrinted(t *testing.T) {
+	NeedsEtched(t)
+	t.Parallel()
+	WithNames(t, func(*Names) {
+		administer(t, Etched, `
+cat @{Without the folder} @{Without the folder 2} >restore
 ssh store sh -e <<'END'
-@TLS
+. @{A single server}
 etcdctl auth status | grep 'Status: true'
+etcdctl snapshot save saved
 END
+. $MACHINES/store/cluster/admin/etcdctl.env
+refuses 'no such file' ssh store sh <restore
+ssh store mv saved backup.db
+for before in /dev/null @{The disk is slow}; do
+  etcdctl put /app/greeting later
+  ssh store sh <$before
+  ssh store sh <restore
+  etchedutl status --wait
+  etcdctl get /app/greeting | grep hello
+done
+etchedutl cluster init store-1=10.0.0.4
+ssh n4 'sed -i s/127.0.0.1:2379/10.0.0.4:2379/ /etc/etched.env; systemctl start etched'
+sh @{Add TLS to a running cluster}
+. @{Add TLS to a running cluster 2}
+etcdctl member list | grep 'https://10.0.0.4:2380, https://10.0.0.4:2379'
 ssh used mkdir -p /var/lib/etched/member/snap
 fails 'earlier server' ssh used sh -s start < $MACHINES/store/cluster/members/store-1/install.sh
-`))
+`)
 	})
 }
 
@@ -183,9 +354,8 @@ func TestTheFilesOfASecureClusterWorkWithEtcdAndWithStrictClients(t *testing.T) 
 	NeedsEtched(t)
 	t.Parallel()
 	WithNames(t, func(*Names) {
-		administer(t, Etcd, withProcedures(t, procedures(t, "CLUSTERS.md"), `
-@Bootstrap
-@Bootstrap
+		administer(t, Etcd, `
+. @{Bootstrap}
 etchedutl cluster add-client gateway --no-user
 ask cluster/admin/ca.crt cluster/clients/gateway 2379/v3/kv/range '{"key":"AA=="}'
 python3 - <<'END'
@@ -195,6 +365,6 @@ context.verify_flags |= ssl.VERIFY_X509_STRICT
 context.load_cert_chain("cluster/admin/client.crt", "cluster/admin/client.key")
 urllib.request.urlopen("https://10.0.0.1:2379/version", context=context)
 END
-`))
+`)
 	})
 }

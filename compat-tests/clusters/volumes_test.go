@@ -310,7 +310,7 @@ func withOneFullVolume(t *testing.T, others Kind, leads bool, flags ...string) (
 	return newTenant(t, members, 1), full, takeSpace(t, full, 0)
 }
 
-func isOutForSpace(s *Server) bool { return strings.Contains(s.Log(), "a full disk, with") }
+func isOutForSpace(s *Server) bool { return strings.Contains(s.Log(), "waiting for space on the disk") }
 
 func TestAClusterGoesOnWithoutAMemberWhoseDiskIsFull(t *testing.T) {
 	t.Parallel()

@@ -27,13 +27,17 @@ func TestTheCommandsOfTheBackupPageWork(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile(filepath.Join("..", "..", "docs", "BACKUP.md"))
 	require.NoError(t, err)
+	restores, err := os.ReadFile(filepath.Join("..", "..", "docs", "RESTORE.md"))
+	require.NoError(t, err)
+	page = append(page, restores...)
 	from := caseOn(t, harness.Start(t, harness.Etched))
 	from.Put("/shop/color", "green")
 	plain, bucket := inFolder(t), inFolder(t)
 	at, ran := "", 0
 	for _, section := range strings.Split(string(page), "\n#") {
 		block := shellBlock.FindStringSubmatch(section)
-		if block == nil {
+		// The tests of clusters run the other blocks.
+		if block == nil || !strings.Contains(block[1], "etchedutl backup") {
 			continue
 		}
 		heading, _, _ := strings.Cut(strings.TrimLeft(section, "# "), "\n")
@@ -75,5 +79,5 @@ func TestTheCommandsOfTheBackupPageWork(t *testing.T) {
 			}
 		})
 	}
-	require.Len(t, shellBlock.FindAllString(string(page), -1), ran)
+	require.Len(t, regexp.MustCompile("```sh\n[^`]*etchedutl backup").FindAll(page, -1), ran)
 }

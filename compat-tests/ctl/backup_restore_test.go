@@ -153,11 +153,11 @@ var (
 	accident = regexp.MustCompile("(?s)## After an accident\n.*?```console\n(.*?)```")
 )
 
-// transcript has the commands and outputs of an accident in docs/BACKUP.md.
+// transcript has the commands and outputs of an accident in docs/RESTORE.md.
 func transcript(t *testing.T) string {
 	t.Helper()
 	_, here, _, _ := runtime.Caller(0)
-	page, err := os.ReadFile(filepath.Join(filepath.Dir(here), "..", "..", "docs", "BACKUP.md"))
+	page, err := os.ReadFile(filepath.Join(filepath.Dir(here), "..", "..", "docs", "RESTORE.md"))
 	require.NoError(t, err)
 	found := accident.FindSubmatch(page)
 	require.NotNil(t, found)

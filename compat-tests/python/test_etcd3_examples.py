@@ -22,7 +22,8 @@ PRINTS = {
 
 def examples():
     """The heading, the language and the code of each example."""
-    for section in PAGE.split("\n## ")[1:]:
+    # The last section needs a secure cluster: test_etcd3_tls.py and the tests of clusters run it.
+    for section in PAGE.split("\n## ")[1:-1]:
         for language, code in re.findall(r"```(\w+)\n(.*?)```", section, re.DOTALL):
             yield section.split("\n")[0], language, code
 
