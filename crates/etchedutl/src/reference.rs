@@ -23,7 +23,10 @@ pub(crate) const EXIT_CODES: &[(u8, &str)] = &[
         1,
         "The command or its check has failed. Or a command or a flag is unknown, malformed or missing.",
     ),
+    (2, "The command status has a finding to act on."),
+    (3, "The command status has found that the cluster takes no writes."),
     (4, "The output format, or this form of a command of etcdutl, is not supported."),
+    (5, "The command status cannot tell whether the cluster is healthy."),
     (128, "The arguments are incomplete, contradict each other, or have a wrong value."),
 ];
 
