@@ -12,7 +12,7 @@ import (
 func TestAFirstStartWarnsOfNoDefault(t *testing.T) {
 	NeedsEtched(t)
 	t.Parallel()
-	s := Start(t, Etched, "--name=default", "--initial-cluster=default=http://<peer>", "--warning-apply-duration=1h")
+	s := Start(t, Etched, "--name=default", "--warning-apply-duration=1h")
 	for line := range strings.Lines(s.Log()) {
 		// Only the machine can cause this one.
 		if !strings.Contains(line, "slow fdatasync") {
