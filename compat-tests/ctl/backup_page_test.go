@@ -68,7 +68,10 @@ func TestTheCommandsOfTheBackupPageWork(t *testing.T) {
 				}
 				running.says("stored a base", 1)
 				b.reaches(t, from)
-				at = time.Now().UTC().Format(time.RFC3339Nano)
+				// The commands with a time read the folder.
+				if b.place == plain.place {
+					at = time.Now().UTC().Format(time.RFC3339Nano)
+				}
 				b.reaches(t, from)
 				stop(t, running)
 			}

@@ -150,7 +150,7 @@ func TestARestoreHasTheRolesOfABaseThatIsNewerThanTheLastState(t *testing.T) {
 // Times in a transcript, and the moments in its commands.
 var (
 	aTime    = regexp.MustCompile(`\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)
-	accident = regexp.MustCompile("(?s)## After an accident\n.*?```console\n(.*?)```")
+	accident = regexp.MustCompile("(?s)## Some keys\n.*?```console\n(.*?)```")
 )
 
 // transcript has the commands and outputs of an accident in docs/RESTORE.md.
