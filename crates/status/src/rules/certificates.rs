@@ -80,7 +80,7 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
     let Certificate { expiry, port, kind, name } = certificate;
     let (port, name, now) = (printable(port), printable(name), facts.cluster.now);
     let subject = match kind {
-        "" => format!("The {port} certificate of member {}", member.title()),
+        "" => format!("The certificate for the {port} port of member {}", member.title()),
         "ca" => format!("The certificate of the CA \"{name}\""),
         _ => format!("The certificate of the {port} \"{name}\""),
     };
