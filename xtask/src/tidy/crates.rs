@@ -18,7 +18,7 @@ const NET_AND_RAFT: [&str; 6] = ["tokio", "hyper", "h2", "tonic", "http", "raft"
 const PURE: [&str; 10] =
     ["tokio", "hyper", "h2", "tonic", "http", "raft", "redb", "rand", "getrandom", "rustix"];
 
-const RULES: [CrateRule; 37] = [
+const RULES: [CrateRule; 38] = [
     CrateRule { name: "etched-budgets", may_use: &[], must_not_reach: &PURE },
     CrateRule { name: "etched-proto", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule { name: "etched-failpoints", may_use: &[], must_not_reach: &NET_AND_RAFT },
