@@ -28,7 +28,7 @@ func TestNoMemberIsHealthyWhileTheDisksOfAQuorumHang(t *testing.T) {
 	_, err := client(t, first).Put(brief, "k", "v")
 	require.Error(t, err)
 	for _, s := range members {
-		Within(t, time.Minute, "an impaired member", func() bool { return strings.Contains(page(s, "/metrics"), `state="impaired"`) })
+		Within(t, time.Minute, "an impaired member", func() bool { return strings.Contains(page(s, "/metrics"), `reason="stalled",state="impaired"`) })
 		require.Contains(t, page(s, "/health"), `"health":"false"`)
 		require.False(t, isReady(s))
 		require.Equal(t, "ok\n", page(s, "/livez"), "a restart cures no disk")

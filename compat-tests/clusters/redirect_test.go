@@ -224,3 +224,31 @@ func TestAStopFailsNoRenewalOfTheGateway(t *testing.T) {
 	members[1].Stop(t)
 	renewers.Wait()
 }
+
+func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, threeEtched, 0, redirectClients, "--bcrypt-cost=4")
+	cut, cutID, admin := members[2], id(t, members[2]), client(t, members[2])
+	_, err := admin.UserAdd(soon(t), "root", "secret")
+	require.NoError(t, err)
+	_, err = admin.UserGrantRole(soon(t), "root", "root")
+	require.NoError(t, err)
+	_, err = admin.AuthEnable(soon(t))
+	require.NoError(t, err)
+	isolate(relays, cut, cutID)
+	awaitImpairment(t, cut, "no_leader")
+
+	c, err := clientv3.New(clientv3.Config{Endpoints: []string{members[0].Client, cut.Client},
+		Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop()})
+	require.NoError(t, err)
+	defer c.Close()
+	writesPass(t, c, cut)
+	lease, err := c.Grant(soon(t), 600)
+	require.NoError(t, err)
+	_, err = c.KeepAliveOnce(soon(t), lease.ID)
+	require.NoError(t, err)
+	response := <-c.Watch(soon(t), "counted", clientv3.WithRev(1))
+	require.NotEmpty(t, response.Events, response.Err())
+	require.True(t, hasRefused(cut, "Watch"))
+}

@@ -137,7 +137,15 @@ fn dispatch_for(
         dispatch(call, request, NoCredentials)
     } else if call.shared.member.is_ahead(&credentials) {
         Box::pin(async move {
-            call.shared.member.catch_up_with(&credentials).await;
+            let is_redirected = tokio::select! {
+                biased;
+                () = call.shared.member.catch_up_with(&credentials) => false,
+                // The token comes from another member, so the client has a choice.
+                () = redirect::until_unfit(&call) => true,
+            };
+            if is_redirected {
+                return redirect::respond(call);
+            }
             dispatch(call.of(&credentials), request, credentials).await
         })
     } else {

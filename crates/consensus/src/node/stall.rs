@@ -26,6 +26,8 @@ pub(crate) struct Stall {
     is_cut_off: bool,
     /// Consecutive ticks at which the followers had committed all of this leader's late appends.
     overtaken_ticks: usize,
+    /// Whether it has begun a transfer during these ticks. It takes no proposals during one, so it tries only once.
+    has_tried: bool,
 }
 
 impl Stall {
@@ -59,10 +61,13 @@ impl Node {
         let is_overtaken =
             self.is_leader() && newest.is_some_and(|append| append.last_index <= self.commit());
         self.stall.overtaken_ticks = if is_overtaken { self.stall.overtaken_ticks + 1 } else { 0 };
-        if self.stall.overtaken_ticks == self.config.election_ticks + 1
+        self.stall.has_tried &= is_overtaken;
+        if self.stall.overtaken_ticks > self.config.election_ticks
+            && !self.stall.has_tried
             && !self.is_handing_over()
             && self.successors().first().is_some_and(|peer| self.is_willing(peer.id))
         {
+            self.stall.has_tried = true;
             let waited = self.disk_waits();
             tracing::error!(
                 "the log's disk has not answered for {waited:?}: another member is to lead"

@@ -12,6 +12,8 @@ use crate::lifecycle::{Impairment, Transition};
 
 /// Ticks between two probes. Each one costs a round of heartbeats, on links that may be overloaded.
 const PROBE_TICKS: u64 = 3;
+/// A probe needs two round trips, however short the election timeout is.
+const CUT_OFF_MIN: Duration = Duration::from_secs(2);
 
 /// For how long this member has waited for each kind of progress.
 #[derive(Debug, Default)]
@@ -86,7 +88,7 @@ impl<D: Disk> RaftThread<D> {
         let election = config.election_timeout;
         let is_electing = self.waits.leader >= 3 * election / 2;
         // A follower gives a silent leader up within two election timeouts.
-        let is_cut_off = self.waits.confirmation >= 2 * election;
+        let is_cut_off = self.waits.confirmation >= CUT_OFF_MIN.max(2 * election);
         let is_behind = self.waits.committed >= election;
         if self.node.is_sole_voter() {
             self.waits.recovers_at = 0;

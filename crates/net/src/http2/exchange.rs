@@ -15,6 +15,10 @@ use tonic::Code;
 use super::body::BodyReceiver;
 use crate::grpc::{Body, PREFIX};
 
+/// A response with this extension is not sent. Its stream is reset, as one that the server has not processed.
+#[derive(Debug, Clone, Copy)]
+pub struct RefusedStream;
+
 /// Why an exchange ended early. The client knows the reason.
 type Ended = h2::Error;
 
@@ -31,6 +35,10 @@ pub(super) async fn run(
             receiver.poll(cx);
         }
         match answering.as_mut().poll(cx) {
+            Poll::Ready(response) if response.extensions().get::<RefusedStream>().is_some() => {
+                respond.send_reset(Reason::REFUSED_STREAM);
+                Poll::Ready(None)
+            }
             Poll::Ready(response) => Poll::Ready(Some(response)),
             Poll::Pending => respond.poll_reset(cx).map(|_| None),
         }

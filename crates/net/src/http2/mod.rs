@@ -48,7 +48,7 @@ use tokio::time::Instant;
 use crate::grpc::Body;
 
 pub use body::RequestBody;
-pub use exchange::MessagePosition;
+pub use exchange::{MessagePosition, RefusedStream};
 pub use filter::PREFACE;
 use hpack::HEADERS_BYTES_MAX;
 use keepalive::{Heard, KeepAlive};

@@ -19,6 +19,7 @@ use etched_member::lifecycle::{Impairment, Lifecycle, Phase};
 use etched_member::state::gate::Gate;
 use etched_mvcc::check;
 use etched_net::grpc::{Body, FITNESS_PROBE, GrpcHeaders, Method};
+use etched_net::http2::RefusedStream;
 use etched_proto::etcdserverpb as pb;
 use http::{HeaderMap, Response};
 use prost::Message as _;
@@ -115,7 +116,8 @@ impl Attempts {
         let known = self.calls.remove(&key).filter(|(_, last)| is_recent(*last));
         let first = known.map_or(now, |(first, _)| first);
         let is_admitted = now - first >= ADMIT_AFTER;
-        if !is_admitted && self.calls.len() < CALLS_MAX {
+        // Equal calls that began together share an entry, so it outlasts the first admission.
+        if now - first < ADMIT_AFTER + HOLD && self.calls.len() < CALLS_MAX {
             self.calls.insert(key, (first, now));
         }
         is_admitted
@@ -136,7 +138,7 @@ pub(super) fn applies(call: &Call) -> bool {
         Client::Go => member.lifecycle.phase(),
     };
     let is_unfit = match call.method {
-        Method::Watch => misses_events(phase),
+        Method::Watch => misses_events(call)(phase),
         // Renewals need no disk.
         Method::LeaseKeepAlive => phase.lacks_quorum(),
         _ => phase.is_unfit(),
@@ -144,9 +146,40 @@ pub(super) fn applies(call: &Call) -> bool {
     phase.has(Impairment::Unpublished) || is_unfit && member.config.has(Gate::RedirectClients)
 }
 
-/// Whether a leader commits events that do not reach this member's watchers. Without a leader, watches behave as in etcd.
-fn misses_events(phase: Phase) -> bool {
-    phase.has(Impairment::Behind) || phase.has(Impairment::CutOff)
+/// The phases in which a watch should move. One that requires a leader gets etcd's error if there is none.
+fn misses_events(call: &Call) -> fn(Phase) -> bool {
+    if call.ending.wants_leader {
+        |phase| phase.has(Impairment::Behind) || phase.has(Impairment::CutOff)
+    } else {
+        |phase| phase.has(Impairment::Behind) || phase.lacks_quorum()
+    }
+}
+
+/// Ends when a call that waits for this member's apply should go elsewhere.
+pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
+    let member = &call.shared.member;
+    let has_gate = member.config.has(Gate::RedirectClients);
+    // Other streaming calls are not repeated.
+    let is_repeated = !matches!(call.method, Method::RangeStream | Method::Observe);
+    let is_unfit =
+        |phase: Phase| phase.has(Impairment::Unpublished) || has_gate && phase.is_unfit();
+    member
+        .lifecycle
+        .wait_for(|phase| call.client == Client::Go && is_repeated && is_unfit(phase))
+        .await;
+    tokio::time::sleep(HOLD).await;
+}
+
+/// The response to a call that is redirected before its dispatch.
+pub(in crate::v3rpc) fn respond(call: Call) -> Response<Body> {
+    let is_stream = matches!(call.method, Method::Watch | Method::LeaseKeepAlive);
+    let mut response = call.finish(Err(Error::Redirect.into()));
+    if is_stream {
+        // After a status, the client would log in again. With two endpoints, the login would then always take the other
+        // member, and the stream this one. gRPC repeats a refused stream by itself.
+        response.extensions_mut().insert(RefusedStream);
+    }
+    response
 }
 
 /// Decides on a unary call for which [`applies`] holds.
@@ -182,8 +215,10 @@ pub(in crate::v3rpc) fn stream(
     open: impl FnOnce(Call) -> Response<Body> + 'static,
 ) -> ResponseFuture {
     Box::pin(async move {
+        if applies(&call) && refuse(&call, HOLD).await.is_err() {
+            return respond(call);
+        }
         let admitted = match call.method {
-            _ if applies(&call) => refuse(&call, HOLD).await,
             // It would be silent, and its client would believe that nothing changes.
             Method::Watch => call.in_time(wait_until_published(&call)).await,
             _ => Ok(()),
@@ -195,7 +230,7 @@ pub(in crate::v3rpc) fn stream(
         if (call.client, call.method) == (Client::Go, Method::Watch)
             && member.config.has(Gate::RedirectClients)
         {
-            return end_when(&member.lifecycle, misses_events, Error::Redirect, open(call));
+            return end_when(&member.lifecycle, misses_events(&call), Error::Redirect, open(call));
         }
         open(call)
     })

@@ -37,7 +37,7 @@ pub(super) struct Ending {
     /// None with the default settings. Boxed, because the future of a call should be small.
     details: Option<Box<Details>>,
     /// Whether a stream of the call ends when there has been no leader for too long.
-    wants_leader: bool,
+    pub(super) wants_leader: bool,
 }
 
 struct Details {

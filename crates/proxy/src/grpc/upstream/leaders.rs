@@ -15,6 +15,7 @@ use crate::grpc::message::frame;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
 const NO_LEADER: &str = "etcdserver: no leader";
+const LEARNER: &str = "etcdserver: rpc not supported for learner";
 
 /// The pause between two probes of an endpoint.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -77,7 +78,7 @@ async fn has_leader(mut slot: CallSlot) -> Option<bool> {
     let _ = body.send_data(frame(&[]), true);
     let mut received = Received::new(response.await.ok()?, None);
     if let Some(status) = received.only_status() {
-        return Some(status.message() != NO_LEADER);
+        return Some(![NO_LEADER, LEARNER].contains(&status.message()));
     }
     // The server would count an answer that is not read as a cancelled call.
     while let Some(Ok(_)) = std::future::poll_fn(|context| received.poll_data(context)).await {}
