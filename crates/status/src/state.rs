@@ -64,7 +64,7 @@ impl<'c> State<'c> {
         } else if probe.reads.fail()
             || is_stuck
             || is_behind && probe.age >= HANG
-            || reason.is_some_and(|it| !it.is_empty())
+            || reason.is_some_and(|it| !matches!(it, "" | "no_leader"))
         {
             Self::Stalled
         } else if probe.reads.succeed()

@@ -101,9 +101,10 @@ fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
     let differ = lists.iter().any(|(_, id, list)| {
         id != first_id || list.len() == 1 && first.len() == 1 && list != first
     });
-    let evidence = lists
-        .iter()
-        .map(|(url, id, list)| format!("{url} is in cluster {id:x}, of size {}.", list.len()));
+    let evidence = lists.iter().map(|(url, id, list)| {
+        let urls: Vec<_> = list.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
+        format!("{url} is in cluster {id:x}, which consists of {}.", printable(&urls.join(", ")))
+    });
     differ.then(|| {
         Finding::new("separate-clusters", Critical, "The endpoints belong to separate clusters, with separate data. This report is about one of them.")
             .evidence(sentences(evidence))
