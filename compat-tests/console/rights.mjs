@@ -74,7 +74,8 @@ const tests = {
     await page.getByRole("table", { name: "Members" }).waitFor();
     // The certificates of this test last one day, so their expiry is announced. Nothing else is wrong.
     const findings = page.getByRole("region", { name: "Health" }).locator("p");
-    assert.equal(await findings.filter({ hasNotText: /certificate of .* expires on/ }).count(), 0);
+    const others = findings.filter({ hasNotText: /certificate of .* expires on/ });
+    await others.first().waitFor({ state: "detached" });
     await page.close();
     console.close();
   },
