@@ -6,6 +6,7 @@
 //!       [SCENARIO or GROUP...]
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers, leases; on one member and on three
 //! bench calls [--only REGEX]       each call at two sizes, the worst first
+//! bench cloud|largest [--scale X] [--rate X] [--seconds N] [--directory PATH] [--without-etcd]     a throttled disk; 30 GB
 //! bench page [--short]             all that docs/PERFORMANCE.md shows, and fills its tables
 //! bench headline [--short]         the load of Kubernetes alone, and fills its table
 //! bench --write SCENARIO...        these loads, and fills their rows of the tables
@@ -24,6 +25,7 @@
 
 mod calls;
 mod load;
+mod machines;
 mod options;
 mod page;
 mod rates;
@@ -56,6 +58,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     {
         let filter = calls::filter(rest)?;
         return calls::run(&build()?, filter);
+    }
+    if let [command, flags @ ..] = arguments
+        && machines::BENCHMARKS.contains(&command.as_str())
+    {
+        return machines::run(&build()?, command, flags);
     }
     let options = Options::parse(arguments)?;
     if let Some(file) = &options.from {

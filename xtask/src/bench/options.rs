@@ -15,7 +15,7 @@ const HEADLINE: &str = "headline";
 /// Writes the figures of the named loads to the page.
 const WRITE: &str = "--write";
 /// Measures etched alone, for figures that need no ratio.
-const WITHOUT_ETCD: &str = "--without-etcd";
+pub(super) const WITHOUT_ETCD: &str = "--without-etcd";
 
 /// What the command line chooses.
 pub(super) struct Options {

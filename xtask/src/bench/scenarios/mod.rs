@@ -19,7 +19,6 @@ mod floods;
 mod history;
 mod kubernetes;
 mod large;
-mod largest;
 mod moving;
 mod progress;
 mod proxy;
@@ -77,7 +76,7 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 18] = [
+pub(super) const GROUPS: [Group; 17] = [
     kubernetes::GROUP,
     start::GROUP,
     durability::GROUP,
@@ -95,11 +94,10 @@ pub(super) const GROUPS: [Group; 18] = [
     clients::CLUSTER,
     floods::GROUP,
     each::GROUP,
-    largest::GROUP,
 ];
 
 /// The groups that take so long that they run only when they are named.
-pub(super) const LONG: [&str; 2] = [floods::GROUP.name, largest::GROUP.name];
+pub(super) const LONG: [&str; 1] = [floods::GROUP.name];
 
 /// Whether a scenario is a load of many clients.
 pub(super) fn has_many_clients(scenario: &str) -> bool {

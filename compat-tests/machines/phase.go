@@ -1,0 +1,120 @@
+// What is measured during one piece of work.
+
+package main
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// With so many calls of one kind in flight, the next one waits. That time counts for its latency.
+const inFlightMax = 2000
+
+type outcomes struct {
+	latencies []time.Duration
+	failures  []error
+}
+
+// atRate makes calls at a fixed rate. Each latency counts from the time at which the call was due.
+func atRate(perSecond float64, call func() error) (stop func() outcomes) {
+	var (
+		stopped atomic.Pointer[time.Time]
+		calls   sync.WaitGroup
+		mutex   sync.Mutex
+		all     outcomes
+	)
+	permits, began := make(chan struct{}, inFlightMax), time.Now()
+	calls.Go(func() {
+		for due := began; stopped.Load() == nil || !due.After(*stopped.Load()); due = due.Add(time.Duration(float64(time.Second) / perSecond)) {
+			time.Sleep(time.Until(due))
+			permits <- struct{}{}
+			calls.Go(func() {
+				err := call()
+				<-permits
+				mutex.Lock()
+				defer mutex.Unlock()
+				all.latencies = append(all.latencies, time.Since(due))
+				if err != nil {
+					all.failures = append(all.failures, err)
+				}
+			})
+		}
+	})
+	return func() outcomes {
+		now := time.Now()
+		stopped.Store(&now)
+		calls.Wait()
+		return all
+	}
+}
+
+// timed returns a step that records the duration of `work`, and its traffic on a throttled disk.
+func (m *member) timed(name string, work func() error) func() error {
+	return func() error {
+		var before [4]float64
+		if m.throttle != nil {
+			before = m.throttle.traffic()
+		}
+		began := time.Now()
+		if err := work(); err != nil {
+			return fmt.Errorf("%s: %w", name, err)
+		}
+		m.record(name+", s", time.Since(began).Seconds())
+		if m.throttle != nil {
+			after, units := m.throttle.traffic(), [4]float64{1, 1, 1e6, 1e6}
+			for index, figure := range []string{"reads", "writes", "MB read", "MB written"} {
+				m.record(name+": "+figure, (after[index]-before[index])/units[index])
+			}
+		}
+		return nil
+	}
+}
+
+// underLoad is timed, while pods are updated and watched. It also records the latency of small writes, and the memory.
+func (m *member) underLoad(w workload, name string, work func() error) func() error {
+	return func() error {
+		stopWatch, err := m.watch()
+		if err != nil {
+			return err
+		}
+		var peak atomic.Int64
+		stopSamples := atRate(5, func() error { peak.Store(max(peak.Load(), int64(m.memory()))); return nil })
+		stopUpdates, stopSmall := atRate(m.rate*w.updateRate, func() error { return m.update(w) }), atRate(m.rate*w.smallRate, m.putSmall)
+		err = m.timed(name, work)()
+		small, updates, _ := stopSmall(), stopUpdates(), stopSamples()
+		slices.Sort(small.latencies)
+		m.record(name+": p99 of small writes, ms", small.latencies[len(small.latencies)*99/100].Seconds()*1000)
+		m.record(name+": memory, MiB", float64(peak.Load()>>20))
+		failures := slices.Concat(small.failures, updates.failures)
+		if ended := stopWatch(); ended != nil {
+			failures = append(failures, ended)
+		}
+		m.record(name+": failed calls", float64(len(failures)))
+		if len(failures) > 0 && m.server == "etched" {
+			err = errors.Join(err, fmt.Errorf("%s: %w", name, failures[0]))
+		}
+		return err
+	}
+}
+
+// throughput returns a step that records how many watched pods 200 clients update in a second.
+func (m *member) throughput(w workload, name string) func() error {
+	return func() error {
+		stopWatch, err := m.watch()
+		if err != nil {
+			return err
+		}
+		var count atomic.Int64
+		began := time.Now()
+		// The limit of the count bounds the space on the disk.
+		err = concurrently(200, func() (bool, error) {
+			return count.Add(1) < int64(w.pods/3) && time.Since(began) < m.period/6, m.update(w)
+		})
+		m.record(name+", 1/s", float64(count.Load())/time.Since(began).Seconds())
+		return errors.Join(err, stopWatch())
+	}
+}
