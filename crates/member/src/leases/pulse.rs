@@ -3,21 +3,49 @@
 //! A network thread can wait for the store's file, and a whole process can be paused. Renewals that arrive in that time
 //! are unread. So each network thread of a leader shows regularly that it runs. Leases expire only up to a time at
 //! which all of these threads ran. If none of them ran for a while, the lessor gives that time back to the leases.
+//!
+//! Further network threads rest while no lease is near its end, so that an idle server wakes no more often on many cores.
+//! Invariant: a thread that never rests sets their limits and wakes them before its own limit reaches the end of a lease.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use etched_lease::EXPIRY_PASS_INTERVAL;
+use tokio::sync::oneshot;
 
 use super::here;
 use crate::state::member::MemberState;
 
 /// Time between two pulses of a thread.
 const INTERVAL: Duration = Duration::from_millis(100);
+/// No pulse rests if a lease is due within this time. No limit is that far ahead.
+const NEAR: Duration = EXPIRY_PASS_INTERVAL.saturating_add(INTERVAL.saturating_mul(5));
 
 /// Runs the pulse of network thread `number`, and never returns.
 pub async fn run(shared: Arc<MemberState>, number: usize) {
+    pulse(&shared, number, false, None).await;
+}
+
+/// As [`run`], but only while a lease is near its end. Another thread must call [`run`].
+pub async fn run_on_demand(shared: Arc<MemberState>, number: usize) {
     let mut last = None;
+    loop {
+        // A thread that wakes late has not read its connections yet. So its first pulse keeps the limit that it was given.
+        last = pulse(&shared, number, true, last).await.woken.await.ok();
+    }
+}
+
+struct Rest {
+    /// Gets the time that counts as the thread's last pulse.
+    woken: oneshot::Receiver<Duration>,
+}
+
+async fn pulse(
+    shared: &MemberState,
+    number: usize,
+    may_rest: bool,
+    mut last: Option<Duration>,
+) -> Rest {
     loop {
         let now = shared.now();
         let has_leases = {
@@ -28,6 +56,17 @@ pub async fn run(shared: Arc<MemberState>, number: usize) {
             // a third one, a timer that is a little late delays no lease.
             let mut limits = shared.leases.expiry_limits.lock();
             limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
+            let mut resting = shared.leases.resting_pulses.lock();
+            if has_leases && lessor.next_due().is_some_and(|due| due <= now + NEAR) {
+                for (other, wake) in resting.drain(..) {
+                    limits[other] = wake.send(last.unwrap_or(now)).ok().and(limits[number]);
+                }
+            } else if may_rest {
+                let (wake, woken) = oneshot::channel();
+                resting.push((number, wake));
+                limits[number] = None;
+                return Rest { woken };
+            }
             // Without leases there is a limit too, because a grant and a pause may come before the next pulse.
             let idle = now + EXPIRY_PASS_INTERVAL + 3 * INTERVAL;
             lessor.set_expiry_limit(limits.iter().flatten().min().copied().or(Some(idle)));

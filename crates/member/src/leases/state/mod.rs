@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etched_lease::Lessor;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use crate::leases::state::renewal_queue::RenewalQueue;
 
@@ -16,6 +16,8 @@ pub(crate) struct Leases {
     pub(crate) renewals: Mutex<RenewalQueue>,
     /// For each network thread, the time up to which leases may expire, see [`crate::leases::pulse`].
     pub(crate) expiry_limits: Mutex<Vec<Option<Duration>>>,
+    /// The network threads whose pulse rests. Only the holder of the lessor takes this lock.
+    pub(crate) resting_pulses: Mutex<Vec<(usize, oneshot::Sender<Duration>)>>,
     /// Woken after each batch that revoked a lease.
     pub(crate) revoked: Notify,
 }
@@ -23,6 +25,12 @@ pub(crate) struct Leases {
 impl Leases {
     pub(crate) fn new(lessor: Arc<Mutex<Lessor>>, network_threads: usize) -> Self {
         let expiry_limits = Mutex::new(vec![None; network_threads]);
-        Self { lessor, renewals: Mutex::default(), expiry_limits, revoked: Notify::new() }
+        Self {
+            lessor,
+            renewals: Mutex::default(),
+            expiry_limits,
+            resting_pulses: Mutex::default(),
+            revoked: Notify::new(),
+        }
     }
 }
