@@ -1,4 +1,4 @@
-//! How much memory and how many cores each part of a server may use.
+//! How much memory and how many cores each part of a server may use, and how much of a volume.
 //!
 //! ```text
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
@@ -11,9 +11,14 @@
 
 mod cgroup;
 mod go_variables;
+mod page_cache;
+mod volume;
 
 use std::path::Path;
 use std::sync::OnceLock;
+
+pub use page_cache::page_cache_bytes;
+pub use volume::Blocks;
 
 const MIB: usize = 1 << 20;
 /// A lower limit gets the budgets of this one, because the largest requests have to fit.

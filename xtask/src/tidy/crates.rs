@@ -33,12 +33,12 @@ const RULES: [CrateRule; 38] = [
     CrateRule { name: "etched-auth-store", may_use: &["etched-proto"], must_not_reach: &PURE },
     CrateRule {
         name: "etched-wal",
-        may_use: &["etched-failpoints", "etched-proto"],
+        may_use: &["etched-budgets", "etched-failpoints", "etched-proto"],
         must_not_reach: &NET_AND_RAFT,
     },
     CrateRule {
         name: "etched-storage",
-        may_use: &["etched-failpoints", "etched-proto", "etched-mvcc"],
+        may_use: &["etched-budgets", "etched-failpoints", "etched-proto", "etched-mvcc"],
         must_not_reach: &NET_AND_RAFT,
     },
     CrateRule {

@@ -87,7 +87,12 @@ impl Disk for RealDisk {
         let disk = rustix::fs::statvfs(dir)?;
         // ramfs and some FUSE file systems report no size.
         let is_known = disk.f_blocks > 0 && disk.f_frsize > 0;
-        Ok(if is_known { disk.f_bavail.saturating_mul(disk.f_frsize) } else { u64::MAX })
+        let blocks = etched_budgets::Blocks {
+            total: disk.f_blocks,
+            free: disk.f_bfree,
+            available: disk.f_bavail,
+        };
+        Ok(if is_known { blocks.usable_in(dir).saturating_mul(disk.f_frsize) } else { u64::MAX })
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -1,0 +1,37 @@
+//! Finds how much of a file the system's page cache can keep. A cgroup limits that cache, and `GOMEMLIMIT` does not.
+
+use std::path::Path;
+
+use crate::cgroup;
+
+/// Bytes that the page cache can take now without pushing anything out that is in use. 0 if that is not known.
+pub fn page_cache_bytes() -> u64 {
+    read(Path::new("/")).unwrap_or(0)
+}
+
+fn read(root: &Path) -> Option<u64> {
+    let memory = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
+    let line = memory.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
+    let in_cgroup = cgroup::memory_limit(root).map_or(u64::MAX, |limit| limit as u64 / 2);
+    Some(in_cgroup.min(kibibytes.saturating_mul(1024) / 4 * 3))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_cache_leaves_memory_in_the_machine_and_in_the_cgroup() {
+        for (limit, expected) in [("max", 3072), ("2048", 1024)] {
+            let root = cgroup::tests::version_2(limit);
+            assert_eq!(read(root.path()), None);
+            std::fs::write(
+                root.path().join("proc/meminfo"),
+                "MemFree: 1 kB\nMemAvailable:   4 kB\n",
+            )
+            .unwrap();
+            assert_eq!(read(root.path()), Some(expected));
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Finds how many of a volume's free blocks this process can get.
+//!
+//! ext4 reserves blocks for one user, usually root, and `statvfs` does not count them as available for anybody. The
+//! kernel also gives them to one group, and to processes with `CAP_SYS_RESOURCE`. In doubt, they do not count here.
+
+use std::collections::BTreeMap;
+use std::fs::read_to_string;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+const CAP_SYS_RESOURCE: u64 = 1 << 24;
+/// ext4 keeps a fiftieth of the device for itself, up to so many blocks. They are reported as free.
+const INTERNAL_BLOCKS_MAX: u64 = 4096;
+/// The reported size lacks the journal and the inodes, so this part is larger than a fiftieth.
+const INTERNAL_PART: u64 = 40;
+
+/// For each device with a data directory or a log, whether this process gets its reserved blocks.
+static DEVICES: Mutex<BTreeMap<u64, bool>> = Mutex::new(BTreeMap::new());
+
+/// The counts that `statvfs` reports.
+#[derive(Debug, Clone, Copy)]
+pub struct Blocks {
+    /// `f_blocks`.
+    pub total: u64,
+    /// `f_bfree`.
+    pub free: u64,
+    /// `f_bavail`.
+    pub available: u64,
+}
+
+impl Blocks {
+    /// The blocks that this process can get in `directory`, which is on their volume.
+    pub fn usable_in(self, directory: &Path) -> u64 {
+        let with_reserve =
+            self.free.saturating_sub(INTERNAL_BLOCKS_MAX.min(self.total / INTERNAL_PART));
+        if with_reserve > self.available && gets_reserve(directory) {
+            with_reserve
+        } else {
+            self.available
+        }
+    }
+}
+
+fn gets_reserve(directory: &Path) -> bool {
+    let Ok(device) = directory.metadata().map(|metadata| metadata.dev()) else { return false };
+    let mut devices = DEVICES.lock().unwrap_or_else(PoisonError::into_inner);
+    *devices.entry(device).or_insert_with(|| {
+        let [mounts, status, uid_map] = ["mountinfo", "status", "uid_map"]
+            .map(|name| read_to_string(Path::new("/proc/self").join(name)).unwrap_or_default());
+        ext4_options(&mounts, device)
+            .is_some_and(|options| is_privileged(options, &status, &uid_map))
+    })
+}
+
+fn ext4_options(mounts: &str, device: u64) -> Option<&str> {
+    let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00));
+    let name = format!("{major}:{minor}");
+    let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some(name.as_str()))?;
+    let mut fields = mount.split_once(" - ")?.1.split(' ');
+    fields.next().filter(|kind| ["ext2", "ext3", "ext4"].contains(kind))?;
+    fields.nth(1)
+}
+
+fn is_privileged(options: &str, status: &str, uid_map: &str) -> bool {
+    // The root of a user namespace has no privileges on the volume.
+    if !uid_map.is_empty() && !uid_map.split_whitespace().eq(["0", "0", "4294967295"]) {
+        return false;
+    }
+    let option = |name: &str| options.split(',').find_map(|option| option.strip_prefix(name));
+    let field = |name: &str| {
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .unwrap_or_default()
+            .split_whitespace()
+    };
+    let capabilities = field("CapEff:").next().and_then(|bits| u64::from_str_radix(bits, 16).ok());
+    let group = option("resgid=").filter(|group| *group != "0");
+    // The fourth id is the one for file systems.
+    field("Uid:").nth(3) == option("resuid=").or(Some("0"))
+        || field("Gid:").skip(3).chain(field("Groups:")).any(|own| Some(own) == group)
+        || capabilities.is_some_and(|bits| bits & CAP_SYS_RESOURCE != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_named_user_and_group_and_a_capability_get_the_reserve() {
+        const HOST: &str = "  0  0 4294967295\n";
+        for (options, user, capabilities, uid_map, expected) in [
+            ("rw", 0, "0", HOST, true),
+            ("rw", 7, "0", HOST, false),
+            ("rw", 7, "1000000", HOST, true),
+            ("rw", 0, "1ffffffffff", "0 1000 1\n", false),
+            ("rw,resuid=7", 0, "a80425fb", HOST, false),
+            ("rw,resuid=7", 7, "0", HOST, true),
+            ("rw,resgid=30", 7, "0", HOST, true),
+            ("rw,resgid=0", 7, "0", HOST, false),
+        ] {
+            let status = format!(
+                "Uid:\t1\t1\t1\t{user}\nGid:\t0\t0\t0\t0\nGroups:\t20 30\nCapEff:\t{capabilities}\n"
+            );
+            assert_eq!(is_privileged(options, &status, uid_map), expected, "{options} {status}");
+        }
+    }
+
+    #[test]
+    fn other_file_systems_have_no_reserve() {
+        let mounts = "1 0 259:300 / / rw shared:1 - ext4 /dev/a rw,resuid=7\n2 1 8:1 / /b rw - btrfs /dev/b rw\n";
+        let found = [0x11_032c, 0x801, 0x802].map(|device| ext4_options(mounts, device));
+        assert_eq!(found, [Some("rw,resuid=7"), None, None]);
+    }
+}
