@@ -64,6 +64,8 @@ pub struct LargeRange {
     left: usize,
     measure: RangeSize,
     pin: Option<RevisionPin>,
+    /// The store itself, while `core` is a frozen copy.
+    live: Option<Arc<Core>>,
 }
 
 /// Part of a [`LargeRange`].
@@ -94,8 +96,15 @@ impl LargeRange {
         measure: RangeSize,
         pin: RevisionPin,
     ) -> Result<Self, Error> {
-        let mut range =
-            Self { core, request, revision, left: measure.keys, measure, pin: Some(pin) };
+        let mut range = Self {
+            core,
+            request,
+            revision,
+            left: measure.keys,
+            measure,
+            pin: Some(pin),
+            live: None,
+        };
         if range.request.keys_only && measure.has_leases {
             range.measure_leases()?;
         }
@@ -135,6 +144,23 @@ impl LargeRange {
     /// call, such a compaction waits for the answer.
     pub fn unpin(&mut self) {
         self.pin = None;
+        if let Some(live) = self.live.take() {
+            self.core = live;
+        }
+    }
+
+    /// If a compaction waits for this answer, continues on a frozen copy of the store, so that both can end. Storage
+    /// cannot reuse the space of that copy until [`LargeRange::unpin`].
+    pub fn release_compaction(&mut self) {
+        let is_pinned = self.pin.is_some() && self.live.is_none();
+        let is_compacted = self.revision < self.core.shared.read().compact_revision;
+        if is_pinned
+            && is_compacted
+            && let Some(frozen) = self.core.freeze(self.revision)
+        {
+            self.pin = Some(frozen.pins.pin(self.revision));
+            self.live = Some(std::mem::replace(&mut self.core, frozen));
+        }
     }
 
     /// Reads the next window: about `bytes_max` bytes, and at least one record. Returns None if its records are

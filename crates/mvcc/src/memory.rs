@@ -20,7 +20,7 @@ const RECORD_OVERHEAD: usize = size_of::<(Revision, Record)>() + 32;
 /// Records in order, the newest last.
 pub(crate) type Chunk = Arc<Vec<(Revision, Record)>>;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct MemoryTable {
     /// No chunk is empty.
     chunks: VecDeque<Chunk>,

@@ -344,6 +344,23 @@ impl Reader {
         damaged.map_or(Ok(()), |error| Err(error.into()))
     }
 
+    /// As [`Records::is_cold`](crate::Records::is_cold).
+    pub fn is_cold(&self) -> bool {
+        self.core.records.is_cold()
+    }
+
+    /// The revision of the record that `key` has at `revision`, if it has to be read from storage.
+    pub fn stored_revision(&self, key: &[u8], revision: i64) -> Option<Revision> {
+        let shared = self.core.shared.read();
+        let found = shared.tree.at(key, shared.resolve(revision).ok()?)?.revision();
+        shared.memory.get(found).is_none().then_some(found)
+    }
+
+    /// As [`Records::prefetch`](crate::Records::prefetch).
+    pub fn prefetch(&self, revisions: &[Revision]) {
+        self.core.records.prefetch(revisions);
+    }
+
     /// The encoded `mvccpb.KeyValue` of `key` at `revision`. None if the key did not exist.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! The revision that names a record, and the record itself.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -114,6 +115,19 @@ pub trait Records: Send + Sync {
             }
         }
         Ok(())
+    }
+
+    /// Whether reads wait for a disk at present, so that [`prefetch`](Self::prefetch) is worth its cost.
+    fn is_cold(&self) -> bool {
+        false
+    }
+
+    /// Makes the next reads of these records fast. Those that do not exist are skipped.
+    fn prefetch(&self, _revisions: &[Revision]) {}
+
+    /// The records of this moment, which no later removal changes. None if the implementation cannot keep them.
+    fn snapshot(&self) -> Option<Arc<dyn Records>> {
+        None
     }
 
     /// Revisions that are further apart than this (at least 1) cost [`visit_sorted`](Self::visit_sorted) one look-up

@@ -8,8 +8,8 @@
 //! The lock is held for one look-up, for a small page, or to clone the tree. It is never held while storage is read.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -24,9 +24,11 @@ use crate::sections::Sections;
 
 /// Number of records that are looked up without releasing the lock.
 const BATCH: usize = limit(512, 2);
+/// Most frozen copies at a time, because each keeps a memory table and old nodes of the index. Further readers keep their pins.
+const FROZEN_MAX: usize = 2;
 
 /// The state that a write changes in one step.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Shared {
     pub(crate) tree: Tree,
     pub(crate) memory: MemoryTable,
@@ -46,6 +48,7 @@ pub(crate) struct Core {
     /// What the last compaction has hashed. A running [`HashJob`](crate::HashJob) has taken them out.
     pub(crate) sections: Mutex<Sections>,
     pub(crate) records: Arc<dyn Records>,
+    frozen: Mutex<Vec<Weak<Self>>>,
 }
 
 /// The index at one moment. While this exists, writers copy the nodes that they change.
@@ -81,6 +84,30 @@ pub(crate) fn resolve(requested: i64, current: i64, compact_revision: i64) -> Re
 }
 
 impl Core {
+    pub(crate) fn new(shared: Shared, records: Arc<dyn Records>) -> Self {
+        let (memory_bytes, pins, hashes, sections, frozen) = Default::default();
+        Self { shared: RwLock::new(shared), memory_bytes, pins, hashes, sections, records, frozen }
+    }
+
+    /// A copy of the store that no write and no compaction changes. The caller must have a pin of `revision`. So nothing
+    /// of it was pruned yet, and each earlier copy that has reached this revision has all of it.
+    pub(crate) fn freeze(&self, revision: i64) -> Option<Arc<Self>> {
+        let mut frozen = self.frozen.lock();
+        frozen.retain(|copy| copy.strong_count() > 0);
+        let earlier = frozen
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find(|copy| copy.shared.read().current >= revision);
+        if earlier.is_some() || frozen.len() >= FROZEN_MAX {
+            return earlier;
+        }
+        // Memory comes first, because a record leaves it only when storage has it.
+        let shared = self.shared.read().clone();
+        let copy = Arc::new(Self::new(shared, self.records.snapshot()?));
+        frozen.push(Arc::downgrade(&copy));
+        Some(copy)
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         let shared = self.shared.read();
         debug_assert!(shared.compact_revision <= shared.current, "the future is not compacted");

@@ -13,15 +13,13 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use etched_proto::raw::{DeleteRangeReply, PutReply, TxnReply};
-use parking_lot::{Mutex, RwLock};
 
 use crate::compact::Compaction;
-use crate::compaction_hashes::Hashes;
 use crate::compare::Threads;
 use crate::error::Error;
 use crate::hash::HashJob;
@@ -30,7 +28,6 @@ use crate::kv::tail_of;
 use crate::leases::Leases;
 use crate::limit;
 use crate::memory::{Flushed, MemoryTable};
-use crate::pins::Pins;
 use crate::reader::Reader;
 use crate::record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 use crate::shared::{Core, Shared};
@@ -145,14 +142,7 @@ impl Store {
         let compact_revision = compact.compact_revision();
         let current = compact_revision.max(last).max(1);
         let shared = Shared { tree, memory: MemoryTable::default(), current, compact_revision };
-        let core = Arc::new(Core {
-            shared: RwLock::new(shared),
-            memory_bytes: AtomicUsize::new(0),
-            pins: Arc::new(Pins::default()),
-            hashes: Mutex::new(Hashes::default()),
-            sections: Mutex::default(),
-            records,
-        });
+        let core = Arc::new(Core::new(shared, records));
         let next = Revision::start_of(current + 1);
         let compaction = Compaction::resume(Arc::clone(&core), compact);
         let attachments = leases.into_iter().map(|(key, lease)| Attachment { key, lease });

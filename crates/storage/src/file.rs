@@ -17,6 +17,7 @@ use redb::{
 
 use crate::{
     codec::{self, FORMAT_KEY, INDEX_KEY, OWN_TABLE, RevisionKey, STATE_KEY, State},
+    device::{Device, EarlySyncs},
     encoded::NewRecord,
     error::{Error, Result},
     guard::Guard,
@@ -53,6 +54,9 @@ pub(crate) struct OpenFile {
     writes_stopped: Arc<AtomicBool>,
     pub(crate) pages: PageChecker,
     pub(crate) guard: Arc<Guard>,
+    pub(crate) device: Option<Arc<Device>>,
+    /// None if the file is synced inside of transactions.
+    early_syncs: Option<EarlySyncs>,
 }
 
 impl fmt::Debug for OpenFile {
@@ -78,7 +82,7 @@ impl OpenFile {
                     Some(_) => Ok(UnchangedPages::default()),
                     None => verify(guard, backend.as_ref(), !medium.is_read_only()),
                 })
-                .and_then(|pages| Self::on(backend, guard, options, pages));
+                .and_then(|pages| Self::on(medium, backend, guard, options, pages));
             if !medium
                 .is_main()
                 .map_err(|error| guard.io("look whether it is there still", error))?
@@ -106,7 +110,7 @@ impl OpenFile {
         guard.run(|| {
             // A file gets its name only when all of it is on the disk.
             let options = Options { outlasts_full_disk: false, ..options.clone() };
-            let file = Self::on(backend, guard, &options, UnchangedPages::default())?;
+            let file = Self::on(medium, backend, guard, &options, UnchangedPages::default())?;
             file.write(Durability::Checkpoint, |writing| {
                 writing.open_table(RECORDS)?;
                 for table in Table::ALL {
@@ -120,19 +124,34 @@ impl OpenFile {
     }
 
     fn on(
+        medium: &dyn Medium,
         backend: Box<dyn StorageBackend>,
         guard: &Arc<Guard>,
         options: &Options,
         unchanged: UnchangedPages,
     ) -> Result<Self> {
         let writes_stopped = Arc::<AtomicBool>::default();
+        let device = medium.device().cloned();
+        let has_writeback = device.as_ref().is_some_and(|device| device.writeback.is_some());
+        let early_syncs = (has_writeback && !options.write_behind)
+            .then(|| EarlySyncs::new(options.unsynced_bytes));
+        let unsynced_bytes =
+            if early_syncs.is_some() { usize::MAX } else { options.unsynced_bytes };
+        let options = &Options { unsynced_bytes, ..options.clone() };
         let backend = CheckedPages::new(backend, Arc::clone(&writes_stopped), options, unchanged);
         let pages = backend.checker();
         let db = Database::builder()
             .set_cache_size(options.cache_bytes)
             .create_with_backend(backend)
             .map_err(|error| guard.redb("open it", error))?;
-        Ok(Self { db: Some(db), writes_stopped, pages, guard: Arc::clone(guard) })
+        Ok(Self {
+            db: Some(db),
+            writes_stopped,
+            pages,
+            guard: Arc::clone(guard),
+            device,
+            early_syncs,
+        })
     }
 
     pub(crate) fn db(&self) -> &Database {
@@ -155,6 +174,12 @@ impl OpenFile {
     ) -> Result<T> {
         let guard = &self.guard;
         assert!(!self.writes_stopped.load(Ordering::Acquire), "a replaced file gets no commit");
+        // A checkpoint syncs anyway.
+        if let (Some(syncs), Durability::Buffered) = (&self.early_syncs, durability) {
+            self.pages
+                .sync_if(|bytes| syncs.is_due(bytes))
+                .map_err(|error| guard.io("write", error))?;
+        }
         hit(Failpoint::BeforeStartDbTxn);
         let begun = self.db().begin_write();
         let mut writing = begun.map_err(|error| guard.redb("begin a write", error))?;

@@ -16,7 +16,7 @@
 //! - A file gets its name only when it is complete and synced.
 //! - Only a checkpoint makes data durable. Dropping the handle does not.
 //!
-//! This crate does not use gRPC, raft or a clock. It does not decide when to flush, to checkpoint or to compact.
+//! This crate does not use gRPC or raft. It does not decide when to flush, to checkpoint or to compact.
 //! `docs/STORAGE_FORMAT.md` describes the bytes.
 //!
 //! | file | what |
@@ -36,6 +36,8 @@
 //! | `saved_index`, `index_state`, `index_view`, `storage/save_index` | the key index in the file, for a fast start |
 //! | `retired` | the file that was replaced, given back in steps |
 //! | `medium` | where the file lies |
+//! | `device` | a real disk: notices a cold page cache, and writes back in order |
+//! | `prefetch` | many reads at a time |
 //! | `pages` | a checksum of every page in memory, so that nothing vanishes unseen |
 //! | `pages/unchanged` | redb's checksums of the pages that were there at the open |
 //! | `pages/volume` | writes that find no space wait in memory; free blocks go back to the volume |
@@ -46,6 +48,7 @@
 //! | `guard` | errors and panics of redb as one line |
 
 mod codec;
+mod device;
 mod encoded;
 mod error;
 mod file;
@@ -54,6 +57,7 @@ mod fuzz_tests;
 mod guard;
 mod index_state;
 mod index_view;
+mod locks;
 mod margin;
 mod medium;
 #[cfg(target_os = "linux")]
@@ -62,6 +66,7 @@ mod packed;
 mod page_count;
 mod pages;
 mod parts;
+mod prefetch;
 mod read_only;
 mod removal;
 mod retired;
@@ -74,6 +79,7 @@ mod trees;
 mod types;
 mod view;
 
+pub use device::Device;
 pub use encoded::EncodedCommit;
 pub use error::{Error, Result};
 pub use guard::panic_line;

@@ -13,37 +13,12 @@ use std::{
     ops::Range,
     os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
-use redb::{StorageBackend, backends::FileBackend};
+use redb::StorageBackend;
 
-use crate::margin;
-
-/// Implements the lock functions of a backend by those of the backend in a field.
-macro_rules! locks_of {
-    ($field:ident) => {
-        $crate::medium::locks_of!(
-            $field,
-            try_lock_range -> bool,
-            try_lock_shared_range -> bool,
-            lock_range -> (),
-            lock_shared_range -> (),
-            unlock_range -> (),
-            query_lock_range -> bool
-        );
-    };
-    ($field:ident, $($lock:ident -> $answer:ty),*) => {$(
-        fn $lock(
-            &self,
-            start: std::ops::Bound<u64>,
-            end: std::ops::Bound<u64>,
-        ) -> Result<$answer, redb::BackendError> {
-            self.$field.$lock(start, end)
-        }
-    )*};
-}
-pub(crate) use locks_of;
+use crate::{device::Device, margin};
 
 /// The space of a medium, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,6 +101,11 @@ pub trait Medium: Debug + Send + Sync + 'static {
         Ok(true)
     }
 
+    /// The real disk behind this medium, if it has one.
+    fn device(&self) -> Option<&Arc<Device>> {
+        None
+    }
+
     /// Whether writes never reach the main file.
     fn is_read_only(&self) -> bool {
         false
@@ -191,6 +171,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
 pub(crate) struct FileMedium {
     main: PathBuf,
     copy: PathBuf,
+    device: Arc<Device>,
     /// Device and number of the file opened last.
     opened: Mutex<Option<(u64, u64)>>,
     /// The same for the file that was opened or installed last.
@@ -205,14 +186,20 @@ impl FileMedium {
         let mut copy = main.as_os_str().to_owned();
         copy.push(".new");
         let (opened, current, margin, had_margin) = Default::default();
-        Self { main: main.to_owned(), copy: copy.into(), opened, current, margin, had_margin }
+        let device = Arc::new(Device::new(directory(main)));
+        Self {
+            main: main.to_owned(),
+            copy: copy.into(),
+            device,
+            opened,
+            current,
+            margin,
+            had_margin,
+        }
     }
 
     fn folder(&self) -> &Path {
-        match self.main.parent() {
-            Some(folder) if !folder.as_os_str().is_empty() => folder,
-            _ => Path::new("."),
-        }
+        directory(&self.main)
     }
 
     fn sync_folder(&self) -> io::Result<()> {
@@ -236,9 +223,8 @@ fn identity(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
-fn backend(file: File) -> io::Result<Box<dyn StorageBackend>> {
-    let backend = FileBackend::new(file).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(Box::new(backend))
+fn directory(file: &Path) -> &Path {
+    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 impl Medium for FileMedium {
@@ -252,7 +238,11 @@ impl Medium for FileMedium {
         self.sync_folder()?;
         let opened = Some(identity(&file.metadata()?));
         (*lock(&self.opened), *lock(&self.current)) = (opened, opened);
-        backend(file).map(Some)
+        self.device.backend(file).map(Some)
+    }
+
+    fn device(&self) -> Option<&Arc<Device>> {
+        Some(&self.device)
     }
 
     fn is_main(&self) -> io::Result<bool> {
@@ -272,7 +262,7 @@ impl Medium for FileMedium {
         }
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(0o600);
-        backend(options.open(&self.copy)?)
+        self.device.backend(options.open(&self.copy)?)
     }
 
     fn discard_copy(&self) -> io::Result<()> {
@@ -336,7 +326,13 @@ impl Medium for FileMedium {
             // ramfs and some FUSE file systems report no size.
             0 => DiskSpace { available: u64::MAX, taken, total: u64::MAX },
             total => {
-                DiskSpace { available: bytes(disk.f_bavail).saturating_add(reserved), taken, total }
+                let blocks = etched_budgets::Blocks {
+                    total: disk.f_blocks,
+                    free: disk.f_bfree,
+                    available: disk.f_bavail,
+                };
+                let available = bytes(blocks.usable_in(self.folder())).saturating_add(reserved);
+                DiskSpace { available, taken, total }
             }
         })
     }

@@ -21,7 +21,8 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
-use crate::medium::{DiskSpace, FileMedium, Medium, locks_of};
+use crate::locks::locks_of;
+use crate::medium::{DiskSpace, FileMedium, Medium};
 
 const BLOCK: u64 = 4096;
 

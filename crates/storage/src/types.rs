@@ -214,7 +214,8 @@ pub struct Options {
     pub create: bool,
     /// The file is synced after this many bytes. The syncs of the log wait for each such sync. Default 1 MiB, which
     /// takes some milliseconds; with less, the file would be synced more often than the log. A commit of at least four
-    /// times as many bytes is synced in pieces of that size.
+    /// times as many bytes is synced in pieces of that size. ext4 and XFS can write back a part of a file, so sixteen
+    /// times as many bytes collect there.
     pub unsynced_bytes: usize,
     /// Write and sync these bytes on another thread, in long runs, and collect the next ones in memory at the same
     /// time. For filling a file that nobody uses yet. Default false.

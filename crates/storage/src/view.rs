@@ -8,7 +8,7 @@ use std::{
         Bound::{self, Excluded, Unbounded},
         ControlFlow, Range,
     },
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
 };
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use crate::{
     guard::Guard,
     index_state::IndexState,
     parts::{self, PARTS, PartKey},
+    prefetch,
     types::{Applied, Counts, Table},
 };
 
@@ -31,6 +32,10 @@ const NEAR_MAX: i64 = 20;
 /// Bytes of a page that a row needs in addition to its record.
 const ROW_BYTES: u64 = 24;
 const PAGE_BYTES: u64 = 4096;
+/// With a cold page cache, a visit of many records begins with so many, and continues in batches of the second size.
+const COLD_BATCHES: [usize; 2] = [8, 256];
+/// A batch is prefetched if the one before it had a miss for each so many records.
+const RECORDS_PER_MISS: usize = 16;
 
 /// How a scan finds out that it has missed records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,6 +148,20 @@ impl View {
             let Some(stored) = found else { return Ok(None) };
             Ok(Some(self.record(revision, stored.value(), &mut Buffers::default())?.copied()))
         })
+    }
+
+    /// Whether recent reads have waited for the disk.
+    pub fn is_cold(&self) -> bool {
+        self.file.device.as_ref().is_some_and(|device| device.reads.is_cold())
+    }
+
+    fn misses(&self) -> u64 {
+        self.file.device.as_ref().map_or(0, |device| device.reads.misses())
+    }
+
+    /// As [`PageChecker::preload`](crate::pages::PageChecker::preload).
+    pub(crate) fn preload(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<Range<u64>> {
+        self.file.pages.preload(offset, buffer)
     }
 
     /// The record that a row of table `key` stands for. Call inside [`Guard::run`].
@@ -268,6 +287,34 @@ impl View {
     /// # Errors
     /// As [`get`](Self::get). The records before the damaged one were visited.
     pub fn visit_sorted(
+        &self,
+        revisions: &[Revision],
+        visit: &mut dyn FnMut(usize, RawRecord<'_>),
+    ) -> Result<()> {
+        // Many reads at a time would take the disk from a preload, which is much faster.
+        let is_preloading = self
+            .file
+            .device
+            .as_ref()
+            .is_some_and(|device| device.reads.is_preloading.load(Ordering::Relaxed));
+        if is_preloading || !self.is_cold() {
+            return self.visit_runs(revisions, visit);
+        }
+        let (mut first, mut has_missed) = (0, false);
+        while first < revisions.len() {
+            let end = revisions.len().min(first + COLD_BATCHES[usize::from(first > 0)]);
+            let (batch, before) = (&revisions[first..end], self.misses());
+            if has_missed {
+                self.prefetch(batch);
+            }
+            self.visit_runs(batch, &mut |place, record| visit(first + place, record))?;
+            (first, has_missed) =
+                (end, (self.misses() - before) as usize * RECORDS_PER_MISS >= batch.len());
+        }
+        Ok(())
+    }
+
+    fn visit_runs(
         &self,
         revisions: &[Revision],
         visit: &mut dyn FnMut(usize, RawRecord<'_>),
@@ -412,6 +459,14 @@ fn near(state: &State) -> i64 {
 }
 
 impl Records for View {
+    fn prefetch(&self, revisions: &[Revision]) {
+        prefetch::read_all(revisions, |revision| {
+            let before = self.misses();
+            // The guard keeps an error, and the read that needs the record reports it.
+            self.visit_runs(&[*revision], &mut |_, _| {}).is_ok() && self.misses() > before
+        });
+    }
+
     fn near(&self) -> i64 {
         self.near
     }

@@ -37,9 +37,27 @@ pub trait History: Send + Sync {
     /// # Errors
     /// [`RecordsError`] when the medium fails.
     fn kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, RecordsError>;
+
+    /// Whether [`History::kv_at`] is likely to wait for a disk.
+    fn is_cold(&self) -> bool {
+        false
+    }
+
+    /// Makes the next calls of [`History::kv_at`] with these arguments fast.
+    fn prefetch(&self, _values: &[(&[u8], i64)]) {}
 }
 
 impl History for Reader {
+    fn is_cold(&self) -> bool {
+        self.is_cold()
+    }
+
+    fn prefetch(&self, values: &[(&[u8], i64)]) {
+        let stored =
+            values.iter().filter_map(|(key, revision)| self.stored_revision(key, *revision));
+        self.prefetch(&stored.collect::<Vec<_>>());
+    }
+
     fn compact_revision(&self) -> i64 {
         self.compact_revision()
     }

@@ -10,7 +10,7 @@
 //!
 //! A client loses its window if it has had it for [`HOLD`] or stalls, and others wait. It continues with windows of the
 //! size that it has taken in that time. An old revision is kept for [`PIN`]. After that, a compaction above it
-//! ends the answer with an error.
+//! ends the answer with an error. A physical compaction does not wait for that time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -216,6 +216,8 @@ impl ByWindows {
     fn unpin_in_time(&mut self) {
         if self.began.elapsed() >= PIN {
             self.range_mut().unpin();
+        } else if self.shared.is_compaction_awaited() {
+            self.range_mut().release_compaction();
         }
     }
 

@@ -217,6 +217,9 @@ impl Apply {
         shared.store.file_sizes.add(&batch.commit);
         self.quota_is_used_up = shared.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
+        if bytes > 0 {
+            shared.store.note_logged(shared.reader.memory_bytes(), shared.budgets().unstored);
+        }
         let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);
         assert!(unapplied >= bytes, "the raft thread counts entries before it hands them over");
         // A client that has its answer and asks for the status must find the index of its entry there.

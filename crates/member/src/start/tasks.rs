@@ -58,12 +58,18 @@ async fn run_jobs(member: &Arc<MemberState>) {
             upkeep::alarm::run(rounds, config, store, threads, proposer),
             upkeep::shrink::run(rounds, config, store, reader, threads, rank, defragment),
             upkeep::history::run(rounds, config, store, reader, proposer),
-            upkeep::index::run(rounds, store, reader, raft, threads),
-            upkeep::check::run(store, raft, metrics, threads)
+            upkeep::index::run(rounds, store, reader, raft, threads)
         );
+    };
+    // These two would compete for the disk.
+    let read_file = async {
+        upkeep::preload::run(store, threads).await;
+        member.lifecycle.published().await;
+        upkeep::check::run(store, raft, metrics, threads).await;
     };
     tokio::join!(
         upkeep,
+        read_file,
         auto_compaction::run(config.auto_compaction, reader, proposer),
         version_monitor::watch_version(config, proposer),
         version_monitor::watch_downgrade(config, proposer)

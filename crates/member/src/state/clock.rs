@@ -17,7 +17,7 @@ pub fn since(earlier: Instant) -> Duration {
 
 /// The moments at which periodic jobs look at the member. They share them, so that an idle thread wakes up once for all.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Rounds {
+pub struct Rounds {
     pub(crate) first: Instant,
 }
 
@@ -25,7 +25,7 @@ impl Rounds {
     const INTERVAL: Duration = Duration::from_millis(400);
 
     /// The time of the next round.
-    pub(crate) fn next(self) -> tokio::time::Instant {
+    pub fn next(self) -> tokio::time::Instant {
         self.within(Self::INTERVAL)
     }
 

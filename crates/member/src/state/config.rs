@@ -252,7 +252,7 @@ pub struct Config {
     pub tracing: Option<TracingConfig>,
     /// Never wait for the disk. Loses data; for experiments only.
     pub unsafe_no_fsync: bool,
-    /// Number of threads that serve connections. None: half of the cores.
+    /// Most threads that serve connections. They start when the load needs them. None: half of the cores.
     pub network_threads: Option<usize>,
     /// Bytes of the store that are cached in memory.
     pub cache_bytes: usize,

@@ -116,7 +116,7 @@ impl MemberState {
         self.lifecycle.now()
     }
 
-    pub(crate) fn rounds(&self) -> clock::Rounds {
+    pub fn rounds(&self) -> clock::Rounds {
         clock::Rounds { first: self.lifecycle.started }
     }
 
@@ -285,6 +285,11 @@ impl MemberState {
         outcome
     }
 
+    /// Whether a client of this member waits for a physical compaction that is applied.
+    pub fn is_compaction_awaited(&self) -> bool {
+        self.raft.status.removals_awaited.load(Ordering::Relaxed) > 0
+    }
+
     /// Waits for a physical compaction. The answer comes when the old records are removed, which may take long. So the
     /// deadline counts only until the compaction is applied, as in etcd.
     async fn wait_for_physical_compaction(
@@ -296,7 +301,7 @@ impl MemberState {
             let waited = within(Some(deadline), &mut receiver).await;
             // This thread does not know which compactions are applied. But if no applied compaction waits for its
             // answer any more, this one was lost.
-            if waited.is_ok() || self.raft.status.removals_awaited.load(Ordering::Relaxed) == 0 {
+            if waited.is_ok() || !self.is_compaction_awaited() {
                 return waited;
             }
             deadline += self.config.request_timeout();

@@ -28,6 +28,10 @@ impl FakeRecords {
 }
 
 impl Records for FakeRecords {
+    fn snapshot(&self) -> Option<Arc<dyn Records>> {
+        Some(Arc::new(Self { rows: Mutex::new(self.rows.lock().clone()), ..Self::default() }))
+    }
+
     fn get(&self, revision: Revision) -> Result<Option<Record>, RecordsError> {
         self.check()?;
         Ok(self.rows.lock().get(&revision).cloned())

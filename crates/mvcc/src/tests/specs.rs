@@ -455,3 +455,35 @@ fn a_large_answer_keeps_its_revision_readable_until_it_is_unpinned() {
     assert_eq!(range.window(1 << 20, true), Err(Error::Compacted));
     assert!(rig.store.sweep(1000).is_some());
 }
+
+#[test]
+fn large_answers_release_compactions_on_at_most_two_frozen_copies() {
+    let (mut rig, mut paused) = (Rig::new(), Vec::new());
+    rig.put("stored", "old");
+    for releases in [true, true, false] {
+        rig.flush(8);
+        rig.put("in memory", "old");
+        let (RangeAnswer::Large(mut range), _) =
+            rig.store.reader().answer(&everything(), 0).unwrap()
+        else {
+            panic!("above no bytes at all")
+        };
+        let whole = range.window(1 << 20, true).unwrap();
+        rig.put("stored", "new");
+        rig.put("in memory", "new");
+        rig.store.compact(rig.store.current_revision()).unwrap().run(&|| true).unwrap();
+        assert_eq!(rig.store.sweep(1000), None);
+        range.release_compaction();
+        let sweep = rig.store.sweep(1000);
+        assert_eq!(sweep.is_some(), releases);
+        for revision in sweep.unwrap_or_default().dropped {
+            rig.records.rows.lock().remove(&revision);
+        }
+        paused.push((range, whole));
+    }
+    for (mut range, whole) in paused {
+        assert_eq!(range.window(1 << 20, true).unwrap(), whole);
+        range.unpin();
+        assert_eq!(range.window(1 << 20, true), Err(Error::Compacted));
+    }
+}

@@ -8,7 +8,7 @@
 //! This module also syncs written data in small pieces. Otherwise a checkpoint or the end of a defragmentation would
 //! sync much at once, and every sync of the log would wait. An early sync is always correct, because the system may
 //! write its cache at any time. Reads do not sync, although redb sometimes writes to make space for a read.
-//! [`write_behind`] syncs its own data.
+//! [`write_behind`] syncs its own data. Where the device writes back in pieces, the early syncs come between transactions.
 
 mod unchanged;
 mod volume;
@@ -32,7 +32,7 @@ use write_behind::WriteBehind;
 pub(crate) use crate::trees::BLOCK;
 use crate::{
     error::is_bad_sector,
-    medium::locks_of,
+    locks::locks_of,
     types::{CheckedPart, Options},
 };
 
@@ -89,8 +89,8 @@ pub(crate) struct CheckedPages {
     writes_stopped: Arc<AtomicBool>,
     /// A sync has failed. After that, the system treats the unwritten pages as clean, and the next sync would succeed.
     /// redb forgets errors of writes that make space for a read. So this field remembers them.
-    lost: AtomicBool,
-    unsynced: AtomicUsize,
+    lost: Arc<AtomicBool>,
+    unsynced: Arc<AtomicUsize>,
     /// [`Options::unsynced_bytes`](crate::Options::unsynced_bytes), unless `inner` syncs by itself.
     unsynced_max: usize,
 }
@@ -113,15 +113,16 @@ impl CheckedPages {
             sums: options.sums.clone().unwrap_or_default().0,
             unchanged: Arc::new(unchanged),
             writes_stopped,
-            lost: AtomicBool::new(false),
-            unsynced: AtomicUsize::new(0),
+            lost: Arc::default(),
+            unsynced: Arc::default(),
             unsynced_max,
         }
     }
 
     pub(crate) fn checker(&self) -> PageChecker {
         let (sums, unchanged) = (Arc::clone(&self.sums), Arc::clone(&self.unchanged));
-        PageChecker { medium: Arc::downgrade(&self.inner), sums, unchanged }
+        let (lost, unsynced) = (Arc::clone(&self.lost), Arc::clone(&self.unsynced));
+        PageChecker { medium: Arc::downgrade(&self.inner), sums, unchanged, lost, unsynced }
     }
 
     fn check_open(&self) -> io::Result<()> {
@@ -189,18 +190,47 @@ pub(crate) struct PageChecker {
     medium: Weak<VolumeFile>,
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
+    lost: Arc<AtomicBool>,
+    unsynced: Arc<AtomicUsize>,
 }
 
 impl PageChecker {
+    /// Syncs the file between two transactions, if that is due for its unsynced bytes.
+    pub(crate) fn sync_if(&self, is_due: impl FnOnce(usize) -> bool) -> io::Result<()> {
+        if !is_due(self.unsynced.load(Ordering::Relaxed)) {
+            return Ok(());
+        }
+        self.unsynced.store(0, Ordering::Relaxed);
+        self.medium()?.sync_data().inspect_err(|_| self.lost.store(true, Ordering::Release))
+    }
+
+    /// Reads from the first known block at or after `offset`, and verifies nothing. Returns the range that it has read.
+    pub(crate) fn preload(
+        &self,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> io::Result<std::ops::Range<u64>> {
+        let medium = self.medium()?;
+        let (first, blocks) = self.next_known(&medium, offset)?;
+        let (start, bytes) =
+            (first * BLOCK as u64, buffer.len().min((blocks - first) as usize * BLOCK));
+        medium.read(start, &mut buffer[..bytes])?;
+        Ok(start..start + bytes as u64)
+    }
+
+    /// The first known block at or after `offset`, and the end of all known blocks. They are equal if there is none.
+    fn next_known(&self, medium: &VolumeFile, offset: u64) -> io::Result<(u64, u64)> {
+        let blocks = (medium.len()? / BLOCK as u64).min(self.known_end());
+        let is_known =
+            |block: &u64| self.sum(*block) != UNKNOWN || self.unchanged.at(*block).is_some();
+        Ok(((offset / BLOCK as u64..blocks).find(is_known).unwrap_or(blocks), blocks))
+    }
+
     /// Checks about `bytes` from the first known block at or after `offset`. The length of the file must not change
     /// during the call. Its blocks may change, because redb writes to make space for a read.
     pub(crate) fn check(&self, offset: u64, bytes: usize) -> io::Result<CheckedPart> {
         let medium = self.medium()?;
-        let blocks = (medium.len()? / BLOCK as u64).min(self.known_end());
-        let is_known =
-            |block: &u64| self.sum(*block) != UNKNOWN || self.unchanged.at(*block).is_some();
-        let first = (offset / BLOCK as u64..blocks).find(is_known);
-        let first = first.unwrap_or(blocks);
+        let (first, blocks) = self.next_known(&medium, offset)?;
         let end = blocks.min(first + bytes.div_ceil(BLOCK) as u64);
         let mut read = vec![0; (end - first) as usize * BLOCK];
         if first < end {

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
 
-use crate::medium::locks_of;
+use crate::locks::locks_of;
 use crate::trees::{self, BLOCK};
 
 /// Blocks that are looked at while writes wait.

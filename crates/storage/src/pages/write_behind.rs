@@ -19,7 +19,7 @@ use std::{
 use redb::StorageBackend;
 
 use super::BLOCK;
-use crate::medium::locks_of;
+use crate::locks::locks_of;
 
 /// Bytes that are written at once, at most.
 const RUN_BYTES: usize = 1 << 20;

@@ -7,7 +7,7 @@ mod space;
 use std::{
     ops::ControlFlow,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, atomic::Ordering},
 };
 
 use bytes::Bytes;
@@ -39,6 +39,8 @@ pub use space::{COMMIT_BYTES, record_bytes};
 
 /// Bytes in use in an empty store. This is etcd's figure, so that a quota of a few pages works as it does there.
 const EMPTY_BYTES: u64 = 5 * 4096;
+/// Bytes of one read of [`Storage::preload`].
+const PRELOAD_BYTES: usize = 1 << 20;
 
 /// The redb file behind the log. Share it by `Arc`.
 #[derive(Debug)]
@@ -149,6 +151,9 @@ impl Storage {
         let records = commit.records.iter().map(|(revision, Record { tombstone, bytes })| {
             (*revision, NewRecord::Plain { tombstone: *tombstone, bytes })
         });
+        if self.is_cold() {
+            self.prefetch(&commit.removed);
+        }
         self.write(commit, records, durability)
     }
 
@@ -263,6 +268,31 @@ impl Storage {
         file.pages
             .check(offset, bytes)
             .map_err(|error| file.guard.redb("read", redb::Error::Io(error)))
+    }
+
+    /// Reads about `bytes_max` of the file in order, so that the page cache has them. Nobody waits for this. Returns the
+    /// bytes that it has read. An error only ends it, because the file may get shorter at any time.
+    pub fn preload(&self, bytes_max: u64, goes_on: impl Fn() -> bool) -> u64 {
+        let Some(device) = self.medium.device() else { return 0 };
+        let (mut offset, mut bytes, mut buffer) = (0, 0, vec![0; PRELOAD_BYTES]);
+        device.reads.is_preloading.store(true, Ordering::Relaxed);
+        while bytes < bytes_max && goes_on() {
+            match self.view().preload(offset, &mut buffer) {
+                Ok(read) if !read.is_empty() => {
+                    (offset, bytes) = (read.end, bytes + read.end - read.start)
+                }
+                _ => break,
+            }
+        }
+        device.reads.is_preloading.store(false, Ordering::Relaxed);
+        bytes
+    }
+
+    /// To be called when the log has got entries. Syncs of the file then leave it time on the disk, unless they are urgent.
+    pub fn note_logged(&self, is_urgent: bool) {
+        if let Some(writeback) = self.medium.device().and_then(|device| device.writeback.as_ref()) {
+            writeback.note_logged(is_urgent);
+        }
     }
 
     /// Counts the bytes of the pages of all tables, for [`sizes`](Self::sizes). None unless the last commit is a
@@ -433,6 +463,18 @@ impl Writer {
 }
 
 impl Records for Storage {
+    fn is_cold(&self) -> bool {
+        self.medium.device().is_some_and(|device| device.reads.is_cold())
+    }
+
+    fn prefetch(&self, revisions: &[Revision]) {
+        self.view().prefetch(revisions);
+    }
+
+    fn snapshot(&self) -> Option<Arc<dyn Records>> {
+        Some(self.view())
+    }
+
     fn visit_sorted(
         &self,
         revisions: &[Revision],

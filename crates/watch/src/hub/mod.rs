@@ -14,7 +14,7 @@ use rustc_hash::FxHashMap;
 use etched_proto::etcdserverpb::WatchResponse;
 
 use super::deliver::Recipients;
-use super::event::Event;
+use super::event::{Event, key_of};
 use super::guard::Access;
 use super::history::History;
 use super::index::Index;
@@ -26,6 +26,9 @@ use super::watcher::{Cursor, Ready, State, Watcher};
 use catch_up::NewRecords;
 pub use catch_up::{Budget, CatchUp, Round};
 pub use stream::{Backlog, Stream, WatchCreateError};
+
+/// Most previous values of a batch that are prefetched. Further ones are read one after the other.
+const PREFETCHED_MAX: usize = 1 << 16;
 
 /// All watch streams of a server. Clones of this handle share one hub.
 #[derive(Debug, Clone)]
@@ -171,6 +174,12 @@ impl Hub {
         records: &[(Revision, Record)],
         history: &dyn History,
     ) -> Result<Wakes, RecordsError> {
+        if records.len() > 1 && history.is_cold() {
+            let previous =
+                records.iter().map(|(revision, record)| (key_of(&record.bytes), revision.main - 1));
+            let wanted = previous.filter(|(key, _)| self.wants_previous(key));
+            history.prefetch(&wanted.take(PREFETCHED_MAX).collect::<Vec<_>>());
+        }
         let mut wakes = Wakes::default();
         let mut inner = self.lock();
         let mut slow = false;
@@ -193,6 +202,16 @@ impl Hub {
             self.signal_if_ready(&inner);
         }
         Ok(wakes)
+    }
+
+    /// Whether a synced watcher wants `prev_kv` for this key.
+    pub fn wants_previous(&self, key: &[u8]) -> bool {
+        let (inner, mut is_wanted) = (self.shared.inner.lock(), false);
+        inner.synced.visit(key, &mut |id| {
+            is_wanted =
+                is_wanted || inner.watchers.get(id).is_some_and(|watcher| watcher.wants.prev_kv);
+        });
+        is_wanted
     }
 
     /// Reports a compaction at `revision`. Cancels unsynced watchers that need an older revision.

@@ -96,6 +96,11 @@ impl Store {
         Ok(())
     }
 
+    /// Called after new entries. The file has to hurry long before writes would wait for the budget of unstored records.
+    pub(crate) fn note_logged(&self, unstored_bytes: usize, budget: usize) {
+        self.storage.note_logged(unstored_bytes > budget / 3 || self.flush.has_little_space());
+    }
+
     /// Called when the store's file has changed.
     pub(crate) fn measure_file(&self) {
         if let Ok(sizes) = self.storage.sizes() {

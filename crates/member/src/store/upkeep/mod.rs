@@ -6,6 +6,7 @@
 //! | `shrink` | defragments a file that is mostly unused |
 //! | `history` | warns of a store that nobody compacts, and with a gate compacts it near the quota |
 //! | `index` | saves the key index of a large store, for a fast start |
+//! | `preload` | reads the file into a cold page cache |
 //! | `check` | reads the whole file to find damage |
 //!
 //! Each job decides from times and sizes that it is given. It changes replicated state only by etcd's ordinary entries.
@@ -14,6 +15,7 @@ pub(crate) mod alarm;
 pub(crate) mod check;
 pub(crate) mod history;
 pub(crate) mod index;
+pub(crate) mod preload;
 pub(crate) mod shrink;
 
 use crate::state::background::Threads;

@@ -1,0 +1,75 @@
+//! Notices from the time of reads that they miss the page cache. A wrong verdict costs only some needless reads.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+/// A read from the page cache takes much less than this, and a nanosecond for each byte.
+const MISS: Duration = Duration::from_micros(40);
+/// A miss adds so much to the score, and a hit subtracts one.
+const MISS_SCORE: u64 = 32;
+/// A thread that is preempted now and then does not reach this score.
+const COLD_SCORE: u64 = 8 * MISS_SCORE;
+/// For so long after that score, the cache counts as cold.
+const COLD_TIME: Duration = Duration::from_secs(30);
+
+/// Concurrent reads may lose updates of the score.
+#[derive(Debug)]
+pub(crate) struct ReadTimes {
+    since: Instant,
+    misses: AtomicU64,
+    score: AtomicU64,
+    /// In seconds after `since`.
+    cold_until: AtomicU64,
+    /// Whether the whole file is being read in order.
+    pub(crate) is_preloading: AtomicBool,
+}
+
+impl ReadTimes {
+    pub(super) fn new() -> Self {
+        let (misses, score, cold_until, is_preloading) = Default::default();
+        Self { since: Instant::now(), misses, score, cold_until, is_preloading }
+    }
+
+    pub(crate) fn note(&self, bytes: usize, began: Instant, ended: Instant) {
+        let score = self.score.load(Relaxed);
+        if ended - began >= MISS + Duration::from_nanos(bytes as u64) {
+            self.misses.fetch_add(1, Relaxed);
+            self.score.store(COLD_SCORE.min(score + MISS_SCORE), Relaxed);
+            if score + MISS_SCORE >= COLD_SCORE {
+                self.cold_until.store((ended - self.since + COLD_TIME).as_secs(), Relaxed);
+            }
+        } else if score > 0 {
+            self.score.store(score - 1, Relaxed);
+        }
+    }
+
+    pub(crate) fn misses(&self) -> u64 {
+        self.misses.load(Relaxed)
+    }
+
+    pub(crate) fn is_cold(&self) -> bool {
+        self.is_preloading.load(Relaxed) || self.is_cold_at(Instant::now())
+    }
+
+    fn is_cold_at(&self, now: Instant) -> bool {
+        (now - self.since).as_secs() < self.cold_until.load(Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_frequent_misses_make_the_cache_cold_and_only_for_a_while() {
+        for (hits, is_cold) in [(0, true), (10, true), (100, false)] {
+            let (times, now) = (ReadTimes::new(), Instant::now());
+            for _ in 0..20 {
+                times.note(4096, now, now + 2 * MISS);
+                (0..hits).for_each(|_| times.note(1 << 20, now, now + 2 * MISS));
+            }
+            assert_eq!((times.misses(), times.is_cold_at(now)), (20, is_cold));
+            assert!(!times.is_cold_at(now + 2 * COLD_TIME));
+        }
+    }
+}

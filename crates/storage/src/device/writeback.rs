@@ -1,0 +1,213 @@
+//! Writes dirty blocks back in the order of the file, and leaves a part of the disk's time to the log.
+//!
+//! redb writes neighbouring pages at very different times. If the file is synced after each mebibyte, nearly each page is
+//! an operation of its own. So many pages collect in the page cache first, where they join to long runs. Before the sync,
+//! they go to the disk in short pieces (`docs/decisions/0012-the-file-is-synced-in-pieces.md`).
+//!
+//! Invariant: nothing here makes data durable. That is the job of the sync that follows.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::os::fd::RawFd;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::trees::BLOCK;
+
+/// A piece takes at most 11 ms on a disk with 3,000 operations and 125 MB a second.
+const PIECE_RUNS_MAX: u32 = 32;
+const PIECE_BLOCKS_MAX: u32 = 128;
+/// A piece that takes so long has met a limit of the disk.
+const THROTTLED_PIECE: Duration = Duration::from_millis(25);
+const THROTTLED_TIME: Duration = Duration::from_mins(10);
+/// A throttled disk gets at most 1,250 operations and 60 MB a second.
+const THROTTLED_RUN: Duration = Duration::from_micros(800);
+const THROTTLED_BLOCK: Duration = Duration::from_micros(68);
+/// Another disk gets at most 400 MB a second, because a sync of the log also flushes the disk's own cache.
+const FAST_BLOCK: Duration = Duration::from_micros(10);
+/// After so long, a sync makes no further pause. Otherwise the store would seem to hang.
+const PAUSING_MAX: Duration = Duration::from_secs(3);
+/// The log counts as idle so long after its last entry.
+const LOG_IDLE: Duration = Duration::from_secs(1);
+/// So many times [`Options::unsynced_bytes`](crate::Options::unsynced_bytes) collect before a sync.
+const COLLECTED_PARTS: usize = 16;
+/// They collect for at most so long. After 30 s, Linux would write them all at once.
+const COLLECTING_MAX: Duration = Duration::from_secs(15);
+
+/// Decides when a file is synced between two transactions. Inside of one, a sync would block readers.
+#[derive(Debug)]
+pub(crate) struct EarlySyncs {
+    piece_bytes: usize,
+    /// When the file last had less than `piece_bytes` to sync, or a sync was due.
+    clean_at: Mutex<Instant>,
+}
+
+impl EarlySyncs {
+    pub(crate) fn new(piece_bytes: usize) -> Self {
+        Self { piece_bytes, clean_at: Mutex::new(Instant::now()) }
+    }
+
+    pub(crate) fn is_due(&self, unsynced_bytes: usize) -> bool {
+        let mut clean_at = self.clean_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let parts = if clean_at.elapsed() < COLLECTING_MAX { COLLECTED_PARTS } else { 1 };
+        let is_due = unsynced_bytes / parts >= self.piece_bytes;
+        if is_due || unsynced_bytes < self.piece_bytes {
+            *clean_at = Instant::now();
+        }
+        is_due
+    }
+}
+
+/// The pace of the writeback on one disk.
+#[derive(Debug, Default)]
+pub(crate) struct Writeback(Mutex<Pace>);
+
+#[derive(Debug, Default)]
+struct Pace {
+    logged_at: Option<Instant>,
+    is_urgent: bool,
+    throttled_at: Option<Instant>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Piece {
+    /// From its first dirty block to the end of its last one.
+    span: Range<u64>,
+    runs: u32,
+    blocks: u32,
+}
+
+impl Writeback {
+    fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn note_logged(&self, is_urgent: bool) {
+        let mut pace = self.pace();
+        (pace.logged_at, pace.is_urgent) = (Some(Instant::now()), is_urgent);
+    }
+
+    /// Passes the ranges of bytes to `write`. The last piece is left to the sync, and so is all of a file without a log.
+    pub(super) fn run(
+        &self,
+        dirty: &BTreeSet<u64>,
+        mut write: impl FnMut(Range<u64>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if self.pace().logged_at.is_none() {
+            return Ok(());
+        }
+        let (mut pieces, pauses_until) = (pieces(dirty), Instant::now() + PAUSING_MAX);
+        pieces.pop();
+        for piece in pieces {
+            let began = Instant::now();
+            write(piece.span.start * BLOCK as u64..piece.span.end * BLOCK as u64)?;
+            let pause = self.pace().pause_after(&piece, began, Instant::now());
+            if began < pauses_until {
+                std::thread::sleep(pause);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Pace {
+    fn pause_after(&mut self, piece: &Piece, began: Instant, now: Instant) -> Duration {
+        if now - began >= THROTTLED_PIECE {
+            self.throttled_at = Some(now);
+        }
+        let is_recent = |event: Option<Instant>, time| event.is_some_and(|at| now - at < time);
+        let interval = if self.is_urgent || !is_recent(self.logged_at, LOG_IDLE) {
+            Duration::ZERO
+        } else if is_recent(self.throttled_at, THROTTLED_TIME) {
+            (THROTTLED_RUN * piece.runs).max(THROTTLED_BLOCK * piece.blocks)
+        } else {
+            FAST_BLOCK * piece.blocks
+        };
+        interval.saturating_sub(now - began)
+    }
+}
+
+fn pieces(dirty: &BTreeSet<u64>) -> Vec<Piece> {
+    let mut pieces: Vec<Piece> = Vec::new();
+    for &block in dirty {
+        match pieces.last_mut() {
+            Some(piece) if piece.runs < PIECE_RUNS_MAX && piece.blocks < PIECE_BLOCKS_MAX => {
+                piece.runs += u32::from(piece.span.end != block);
+                (piece.span.end, piece.blocks) = (block + 1, piece.blocks + 1);
+            }
+            _ => pieces.push(Piece { span: block..block + 1, runs: 1, blocks: 1 }),
+        }
+    }
+    pieces
+}
+
+/// Whether this is ext4 or XFS. Some other file systems accept [`write_range`], and do nothing.
+#[cfg(target_os = "linux")]
+pub(super) fn is_supported(directory: &Path) -> bool {
+    rustix::fs::statfs(directory).is_ok_and(|volume| matches!(volume.f_type, 0xef53 | 0x5846_5342))
+}
+
+/// Writes the dirty pages of a range to the disk, and waits for that.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "no library offers sync_file_range")]
+pub(super) fn write_range(file: RawFd, bytes: Range<u64>) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    let [offset, length] = [bytes.start, bytes.end - bytes.start].map(u64::cast_signed);
+    // SAFETY: the call takes only numbers, and touches no memory of this process.
+    if unsafe { libc::sync_file_range(file, offset, length, flags) } == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    // A sandbox may refuse the call. Then the sync writes these pages.
+    if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) {
+        Ok(())
+    } else {
+        Err(error)
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn is_supported(_: &Path) -> bool {
+    false
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn write_range(_: RawFd, _: Range<u64>) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_piece_has_few_runs_and_few_blocks() {
+        let found = pieces(&(0..130).chain((200..280).step_by(2)).collect());
+        let expected = [(0..128, 1, 128), (128..261, 32, 33), (262..279, 9, 9)];
+        assert_eq!(found, expected.map(|(span, runs, blocks)| Piece { span, runs, blocks }));
+    }
+
+    #[test]
+    fn long_pauses_need_a_throttled_disk_a_busy_log_and_a_store_that_keeps_up() {
+        let (piece, began) = (Piece { span: 0..64, runs: 32, blocks: 32 }, Instant::now());
+        let now = began + THROTTLED_PIECE;
+        let mut pace = Pace { logged_at: Some(began), ..Pace::default() };
+        assert_eq!(pace.pause_after(&piece, began, began), 32 * FAST_BLOCK);
+        pace.pause_after(&piece, began, now);
+        assert_eq!(pace.pause_after(&piece, now, now), 32 * THROTTLED_RUN);
+        assert_eq!(pace.pause_after(&piece, now + LOG_IDLE, now + LOG_IDLE), Duration::ZERO);
+        pace.is_urgent = true;
+        assert_eq!(pace.pause_after(&piece, now, now), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_failed_piece_fails_the_sync_and_a_file_without_a_log_has_no_pieces() {
+        let (writeback, dirty) = (Writeback::default(), (0..1000).collect());
+        let run = || writeback.run(&dirty, |_| Err(io::Error::other("a bad disk")));
+        assert!(run().is_ok());
+        writeback.note_logged(false);
+        assert!(run().is_err());
+    }
+}

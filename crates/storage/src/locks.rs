@@ -1,0 +1,26 @@
+//! Passes the file locks of redb through a backend that wraps another one.
+
+/// Implements the lock functions of a backend by those of the backend in a field.
+macro_rules! locks_of {
+    ($field:ident) => {
+        $crate::locks::locks_of!(
+            $field,
+            try_lock_range -> bool,
+            try_lock_shared_range -> bool,
+            lock_range -> (),
+            lock_shared_range -> (),
+            unlock_range -> (),
+            query_lock_range -> bool
+        );
+    };
+    ($field:ident, $($lock:ident -> $answer:ty),*) => {$(
+        fn $lock(
+            &self,
+            start: std::ops::Bound<u64>,
+            end: std::ops::Bound<u64>,
+        ) -> Result<$answer, redb::BackendError> {
+            self.$field.$lock(start, end)
+        }
+    )*};
+}
+pub(crate) use locks_of;

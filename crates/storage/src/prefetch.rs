@@ -1,0 +1,45 @@
+//! Gets records into the page cache with many reads at a time. redb itself reads one page after the other.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+/// Most further threads of one call, and of the process. Without a thread, the caller reads more records itself.
+const HELPERS_MAX: usize = 15;
+const ALL_HELPERS_MAX: usize = 64;
+
+static HELPERS: AtomicUsize = AtomicUsize::new(0);
+
+/// Calls `read` for each item. Helpers start only when it returns true, which means that it has waited for the disk.
+pub(crate) fn read_all<T: Sync>(items: &[T], read: impl Fn(&T) -> bool + Sync) {
+    let Some(missed) = items.iter().position(&read) else { return };
+    let next = AtomicUsize::new(missed + 1);
+    let read_rest = || {
+        while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
+            read(item);
+        }
+    };
+    let wanted = HELPERS_MAX.min(items.len().saturating_sub(missed + 2));
+    let running = HELPERS.fetch_add(wanted, Ordering::Relaxed);
+    thread::scope(|scope| {
+        for _ in 0..wanted.min(ALL_HELPERS_MAX.saturating_sub(running)) {
+            drop(thread::Builder::new().name("prefetch".to_owned()).spawn_scoped(scope, read_rest));
+        }
+        read_rest();
+    });
+    HELPERS.fetch_sub(wanted, Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cached_records_need_no_helper() {
+        let (caller, count) = (thread::current().id(), AtomicUsize::new(0));
+        read_all(&[0; 1000], |_| {
+            count.fetch_add(usize::from(thread::current().id() == caller), Ordering::Relaxed);
+            false
+        });
+        assert_eq!(count.into_inner(), 1000);
+    }
+}
