@@ -283,7 +283,7 @@ func TestAwkwardClientsGetWhatEtcdGivesThem(t *testing.T) {
 func limitedServer(t *testing.T, limit string) *Server {
 	NeedsEtched(t)
 	t.Parallel()
-	return StartIn(t, Etched, []string{"GOMEMLIMIT=" + limit})
+	return StartIn(t, Etched, OnCores(t, 64, "GOMEMLIMIT="+limit))
 }
 
 // unread begins so many lists, and waits until each has its headers.

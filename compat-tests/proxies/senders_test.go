@@ -26,7 +26,7 @@ import (
 func TestSendersOfLargeWritesWaitWithinTheMemoryLimit(t *testing.T) {
 	NeedsEtched(t)
 	// The time of a request follows the election timeout. On a busy machine, it must not expire.
-	server := StartIn(t, Etched, []string{"GOMEMLIMIT=128MiB"}, "--election-timeout=30000")
+	server := StartIn(t, Etched, OnCores(t, 64, "GOMEMLIMIT=128MiB"), "--election-timeout=30000")
 	text, err := json.Marshal(map[string][]byte{"key": []byte("k"), "value": make([]byte, 500_000)})
 	require.NoError(t, err)
 	ctx, cancel := context.WithTimeout(t.Context(), patience)

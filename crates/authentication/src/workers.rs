@@ -2,9 +2,9 @@
 //!
 //! If no thread is free, a caller waits in a queue. A caller that gives up leaves nothing behind.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, OnceLock};
 
 use etched_apply::error::Error;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ const NICE: i32 = 10;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A pool of threads. They start with the first job and end when the pool is dropped.
+/// A pool of threads. They start when jobs overlap, and end when the pool is dropped.
 pub(super) struct Workers {
     own: Group,
     /// Threads that use only idle cores.
@@ -33,7 +33,9 @@ struct Group {
     steps_back: bool,
     /// One permit for each thread.
     turns: Arc<Semaphore>,
-    jobs: OnceLock<Sender<Job>>,
+    jobs: Sender<Job>,
+    queue: Arc<Mutex<Receiver<Job>>>,
+    started: Mutex<usize>,
     #[cfg(any(test, feature = "testing"))]
     begun: AtomicUsize,
 }
@@ -50,14 +52,19 @@ struct Waiting<'a>(&'a AtomicUsize);
 impl Workers {
     /// A pool of `threads` threads, and `helpers` threads that use only idle cores.
     pub(super) fn new(name: &'static str, threads: usize, helpers: usize) -> Self {
-        let group = |threads, steps_back| Group {
-            name,
-            threads,
-            steps_back,
-            turns: Arc::new(Semaphore::new(threads)),
-            jobs: OnceLock::new(),
-            #[cfg(any(test, feature = "testing"))]
-            begun: AtomicUsize::new(0),
+        let group = |threads, steps_back| {
+            let (jobs, queue) = channel();
+            Group {
+                name,
+                threads,
+                steps_back,
+                turns: Arc::new(Semaphore::new(threads)),
+                jobs,
+                queue: Arc::new(Mutex::new(queue)),
+                started: Mutex::new(0),
+                #[cfg(any(test, feature = "testing"))]
+                begun: AtomicUsize::new(0),
+            }
         };
         let (own, helpers) = (group(threads, false), group(helpers, true));
         Self { own, helpers, waiting: AtomicUsize::new(0) }
@@ -126,8 +133,8 @@ impl Turn<'_> {
         });
         #[cfg(any(test, feature = "testing"))]
         self.group.begun.fetch_add(1, Ordering::Relaxed);
-        let jobs = self.group.jobs.get_or_init(|| self.group.start());
-        jobs.send(job).map_err(|_| Error::Stopped)?;
+        self.group.start_threads()?;
+        self.group.jobs.send(job).map_err(|_| Error::Stopped)?;
         receiver.await.map_err(|_| Error::Stopped)
     }
 }
@@ -138,11 +145,12 @@ impl Group {
         permit.map(|permit| Turn { group: self, permit }).map_err(|_| Error::Stopped)
     }
 
-    fn start(&self) -> Sender<Job> {
-        let (sender, receiver) = channel();
-        let receiver = Arc::new(Mutex::new(receiver));
-        for number in 0..self.threads {
-            let (receiver, steps_back) = (Arc::clone(&receiver), self.steps_back);
+    /// Starts threads until there is one for each turn that is taken.
+    fn start_threads(&self) -> Result<(), Error> {
+        let mut started = self.started.lock();
+        while *started < self.threads - self.turns.available_permits() {
+            let (receiver, steps_back, number) =
+                (Arc::clone(&self.queue), self.steps_back, *started);
             let kind = if steps_back { "-idle" } else { "" };
             let thread = std::thread::Builder::new().name(format!("{}{kind}-{number}", self.name));
             let work = move || {
@@ -155,9 +163,11 @@ impl Group {
             };
             if let Err(error) = thread.spawn(work) {
                 tracing::error!(error = %error, "cannot start a thread for {}", self.name);
+                break;
             }
+            *started += 1;
         }
-        sender
+        if *started == 0 { Err(Error::Stopped) } else { Ok(()) }
     }
 }
 

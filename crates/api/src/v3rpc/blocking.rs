@@ -1,37 +1,105 @@
 //! Runs long reads on the read pool, so that they do not block the network thread. Callers get its threads in turn.
+//!
+//! The allocator keeps megabytes for each thread that has made a large response. So a read takes the first idle thread,
+//! and further threads run only while reads overlap.
 
-use std::time::Instant;
+use std::cell::RefCell;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
 use crate::turns::{CallerId, Claim, Rule, Turns, Used, Verdict};
 
-/// Threads of the read pool of each network thread.
-pub const READ_THREADS: usize = 4;
+/// The read pool has at least so many threads.
+const READ_THREADS: usize = 4;
+/// Beyond that, it has at most one for so many bytes of the memory limit.
+const LIMIT_PER_THREAD: usize = 128 << 20;
 /// A microsecond of a thread costs as much as so many bytes.
 const MICROSECOND_COST: usize = 256;
 
 thread_local! {
-    static READS: Turns<Threads> = Turns::new(Threads::default());
+    /// A thread that has entered no pool uses the blocking threads of its own runtime.
+    static POOL: RefCell<ReadPool> = RefCell::new(ReadPool { turns: Turns::new(Threads::new(READ_THREADS)), threads: Arc::new([]) });
 }
 
-/// A caller gets a further thread only while fewer than so many are busy. So some stay for other callers, and long
-/// reads do not take the cores from short requests.
-struct Threads(usize);
+/// Owns the threads of a [`ReadPool`]. Each starts when it is needed, and ends after ten idle seconds.
+///
+/// Each thread has a runtime of its own, because one runtime would use all of its idle threads in turn.
+pub struct ReadThreads(Vec<Runtime>);
 
-impl Default for Threads {
-    fn default() -> Self {
-        Self(etched_budgets::cores().clamp(2, READ_THREADS - 1))
+impl ReadThreads {
+    /// As many threads as the cores and the memory limit allow.
+    ///
+    /// # Errors
+    /// A runtime cannot be made.
+    pub fn new(memory_limit: Option<usize>) -> io::Result<Self> {
+        let count =
+            etched_budgets::cores().min(memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD);
+        let runtime =
+            |_| Builder::new_current_thread().max_blocking_threads(1).thread_name("read").build();
+        (0..count.max(READ_THREADS)).map(runtime).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// To be called once.
+    pub fn pool(&self) -> ReadPool {
+        let threads =
+            self.0.iter().map(|runtime| (runtime.handle().clone(), Arc::new(Semaphore::new(1))));
+        ReadPool { turns: Turns::new(Threads::new(self.0.len())), threads: threads.collect() }
+    }
+
+    /// Waits for running reads, at most for `timeout`.
+    pub fn stop(self, timeout: Duration) {
+        let began = Instant::now();
+        for runtime in self.0 {
+            runtime.shutdown_timeout(timeout.saturating_sub(began.elapsed()));
+        }
+    }
+}
+
+/// The read pool that all network threads of a member share.
+#[derive(Clone)]
+pub struct ReadPool {
+    turns: Turns<Threads>,
+    threads: Arc<[(Handle, Arc<Semaphore>)]>,
+}
+
+impl ReadPool {
+    /// From now on, the long reads of this thread use this pool.
+    pub fn enter(&self) {
+        POOL.set(self.clone());
+    }
+
+    fn first_idle_thread(&self) -> Option<(Handle, OwnedSemaphorePermit)> {
+        self.threads.iter().find_map(|(runtime, idle)| {
+            Arc::clone(idle).try_acquire_owned().ok().map(|permit| (runtime.clone(), permit))
+        })
+    }
+}
+
+struct Threads {
+    all: usize,
+    /// A caller gets a further thread only while fewer than so many are busy. So some stay for other callers, and long
+    /// reads do not take the cores from short requests.
+    shared: usize,
+}
+
+impl Threads {
+    fn new(all: usize) -> Self {
+        Self { all, shared: etched_budgets::cores().clamp(2, all - all / 4) }
     }
 }
 
 impl Rule for Threads {
     fn judge(&mut self, _: Claim, used: Used) -> Verdict {
-        if used.by_all >= READ_THREADS {
+        if used.by_all >= self.all {
             Verdict::Stop
-        } else if used.by_caller > 0 && used.by_all >= self.0 {
+        } else if used.by_caller > 0 && used.by_all >= self.shared {
             Verdict::Skip
         } else {
             Verdict::Admit
@@ -54,11 +122,14 @@ pub(super) async fn read_bytes<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let claim = Claim { size: 1, ..Claim::of(bytes.clamp(1, u32::MAX as usize)) };
-    let turn = READS.with(|reads| reads.take(caller, claim)).await;
+    let turn = POOL.with_borrow(|pool| pool.turns.take(caller, claim)).await;
+    let (runtime, permit) = POOL.with_borrow(ReadPool::first_idle_thread).unzip();
+    let runtime = runtime.unwrap_or_else(Handle::current);
     // The turn goes with the work, because that continues even if the client leaves.
-    let mut task = AbortOnDrop(tokio::task::spawn_blocking(move || {
+    let mut task = AbortOnDrop(runtime.spawn_blocking(move || {
         let began = Instant::now();
         let result = work();
+        drop(permit);
         turn.charge(
             (began.elapsed().as_micros() as usize * MICROSECOND_COST).saturating_sub(bytes),
         );
@@ -69,7 +140,7 @@ pub(super) async fn read_bytes<T: Send + 'static>(
 
 /// Aborts the task when this is dropped. If the work has not begun, it never does, so that it does not delay other
 /// reads.
-struct AbortOnDrop<T>(JoinHandle<T>);
+pub(super) struct AbortOnDrop<T>(pub(super) JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {
@@ -79,8 +150,6 @@ impl<T> Drop for AbortOnDrop<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use parking_lot::RwLock;
     use tokio::task::{LocalSet, spawn_local, yield_now};
 
@@ -88,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_read_does_not_wait_for_the_long_reads_of_other_callers() {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let mut runtime = Builder::new_current_thread();
         let runtime = runtime.enable_time().max_blocking_threads(READ_THREADS).build().unwrap();
         let disk = Arc::new(RwLock::new(0));
         let _hangs = disk.write();
@@ -101,7 +170,7 @@ mod tests {
             }
             yield_now().await;
             let quiet = on_read_pool(CallerId::Connection(3), || Ok(7));
-            let read = tokio::time::timeout(std::time::Duration::from_secs(60), quiet).await;
+            let read = tokio::time::timeout(Duration::from_secs(60), quiet).await;
             assert_eq!(read.expect("it has a thread").unwrap(), 7);
         });
     }

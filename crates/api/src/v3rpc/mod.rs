@@ -20,6 +20,7 @@ mod lease;
 mod maintenance;
 mod phase_bound;
 mod pieces;
+mod prefetch;
 mod range_stream;
 mod renewals;
 mod reply;
@@ -51,12 +52,13 @@ use crate::state::Api;
 use etched_net::grpc::{self, Body, Encoding, GrpcHeaders, GrpcRequestBody, Method, MethodKind};
 use etched_net::origin::Origin;
 
-pub use blocking::READ_THREADS;
+pub use blocking::{ReadPool, ReadThreads};
 use call::Call;
 pub use call::redirect::Redirects;
 use call::redirect::{self, Client};
 pub use call::{ConnectionInfo, ConnectionRef, ResponseFuture};
 use ending::Ending;
+pub use prefetch::BLOCKING_THREADS;
 
 /// Answers one gRPC request. The headers are read before the future is made, so that the future has only the body.
 /// `common_name` is the one of the client's certificate, if clients must have certificates. `waits_since` is set

@@ -17,6 +17,7 @@ use tonic::Status;
 
 use super::blocking::on_read_pool;
 use super::estimate::{Estimate, Estimator};
+use super::prefetch;
 use super::reply::{mismatch, reply};
 use super::whole_answer::{Reserved, as_txn, check_size, exceeded_limit, send};
 use crate::state::Api;
@@ -38,7 +39,10 @@ impl Write {
         api: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
-        if self.estimate.answer > SMALL_BYTES || self.estimate.is_rough || self.must_catch_up(&api)
+        if self.estimate.answer > SMALL_BYTES
+            || self.estimate.is_rough
+            || self.must_catch_up(&api)
+            || api.member.reader.is_cold()
         {
             // Boxed, because the future of a small write should be small.
             return Box::pin(self.run_with_values(api, credentials)).await;
@@ -72,12 +76,18 @@ impl Write {
         exceeded_limit(api, most).is_some() && may_lag()
     }
 
-    /// Waits for the memory of the answer first.
+    /// Waits for previous values and for the memory of the answer first.
     async fn run_with_values(
         mut self,
         api: Arc<Api>,
         credentials: impl HasCredentials,
     ) -> Result<Framed, Status> {
+        if api.member.reader.is_cold()
+            && let Ok(request) = self.decode()
+            && api.member.require(credentials.credentials(), Action::Txn(&request)).is_ok()
+        {
+            Box::pin(prefetch::run(&api, &request)).await;
+        }
         let (reserved, mut borrowed) = self.reserve(&api, credentials.credentials()).await?;
         let outcome = tokio::select! {
             outcome = self.propose(&api, credentials) => outcome?,

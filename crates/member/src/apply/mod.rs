@@ -218,7 +218,7 @@ impl Apply {
         self.quota_is_used_up = shared.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
         if bytes > 0 {
-            shared.store.note_logged(shared.reader.memory_bytes(), shared.budgets().unstored);
+            shared.store.note_logged(shared.reader.memory_bytes(), shared.raft.budgets.unstored);
         }
         let unapplied = status.unapplied_bytes.fetch_sub(bytes, Ordering::AcqRel);
         assert!(unapplied >= bytes, "the raft thread counts entries before it hands them over");

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use etched_api::http::PortKind;
 use etched_api::state::Api;
+use etched_api::v3rpc::{ReadPool, ReadThreads};
 use etched_audit::Audit;
 use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
@@ -53,11 +54,13 @@ use crate::{join_cluster, limits, memory_limit};
 use etched_net::systemd;
 
 mod embed;
+mod network_threads;
 mod process;
 mod span_exporter;
 
 pub(crate) use embed::start_with;
 pub use embed::{Handle, start};
+use network_threads::{ConnectionGuard, NetworkThread};
 pub use process::report_damage_on_panic;
 use process::{Process, Progress};
 use span_exporter::SpanSender;
@@ -84,7 +87,7 @@ pub(crate) struct Extras {
 pub(crate) struct Running {
     pub(crate) shared: Arc<MemberState>,
     stop: watch::Sender<bool>,
-    network: Vec<JoinHandle<()>>,
+    network: JoinHandle<()>,
     peers: JoinHandle<()>,
     /// Ends the thread `peers`. The other threads need it until their end.
     stop_peers: watch::Sender<bool>,
@@ -277,7 +280,7 @@ pub(crate) fn start_on<D: Disk>(
         let _inside = first.enter();
         listen::bind_all(&config, &tls, &connection_limits, ports)?
     };
-    let threads = network_threads(&config);
+    let threads = network_threads::limit(&config, budgets.limit);
     memory_limit::report(&config, budgets, memory_limit, threads);
     let tokens = TokenProvider::new(&config.auth).map_err(StartError::AuthToken)?;
     let (storage, etcd_lock) = open_storage(&config, &disk, &Storage::open, received)?;
@@ -367,9 +370,7 @@ impl Running {
         self.hand_over();
         let _ = self.stop.send(true);
         self.shared.hub.close();
-        for thread in self.network {
-            join(thread);
-        }
+        join(self.network);
         join(self.catch_up);
         // The flusher's last checkpoint needs the log, so the raft thread ends after it.
         self.shared.store.stop_flusher();
@@ -438,18 +439,10 @@ fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
     unfinished.or_else(|| etched_datadir::data_below::refuse(disk, &config.data_dir).err())
 }
 
-/// Half of the cores, because the raft thread, the flusher and the kernel need the rest. Each thread has open files of
-/// its own, so there are fewer threads under a low limit.
-fn network_threads(config: &Config) -> usize {
-    let cores = etched_budgets::cores();
-    let most = usize::try_from(etched_net::descriptors::descriptors() / 64).unwrap_or(usize::MAX);
-    config.network_threads.unwrap_or(most.min(cores / 2)).max(1)
-}
-
 fn runtime() -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(etched_api::v3rpc::READ_THREADS)
+        .max_blocking_threads(etched_api::v3rpc::BLOCKING_THREADS)
         .build()
 }
 
@@ -471,11 +464,13 @@ fn spawn_vital<E: std::fmt::Display>(
 }
 
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    thread_builder(name).spawn(work).expect("the system starts the few threads a server needs")
+}
+
+fn thread_builder(name: &str) -> std::thread::Builder {
     std::thread::Builder::new()
         .name(name.to_owned())
         .stack_size(etched_member::state::background::STACK_BYTES)
-        .spawn(work)
-        .expect("the system starts the few threads a server needs")
 }
 
 fn address(bound: &Listener) -> String {
@@ -545,46 +540,84 @@ fn spawn_peers(
     })
 }
 
-/// Starts the network threads. One of them also accepts connections, and distributes them to all threads in turn.
+/// Starts the first network thread. It also accepts connections, and starts and joins the other threads.
 fn spawn_network<D: Disk>(
     api: &Arc<Api>,
-    first: Runtime,
+    runtime: Runtime,
     bound: Vec<Listener>,
     threads: usize,
     stopped: &watch::Receiver<bool>,
     (disk, is_restart): (D, bool),
-) -> std::io::Result<Vec<JoinHandle<()>>> {
-    let mut runtimes = vec![first];
-    for _ in 1..threads {
-        runtimes.push(runtime()?);
-    }
-    let (senders, receivers): (Vec<_>, Vec<_>) =
-        (0..threads).map(|_| mpsc::unbounded_channel()).unzip();
-    let mut bound = Some((bound, senders, disk));
-    let mut handles = Vec::new();
-    for (number, (runtime, receiver)) in runtimes.into_iter().zip(receivers).enumerate() {
-        let (api, stopped) = (Arc::clone(api), stopped.clone());
-        let accepting = bound.take();
-        handles.push(spawn(&format!("network-{number}"), move || {
-            let (local, shared) = (LocalSet::new(), &api.member);
-            network_thread::enter::enter(&local, shared, number);
-            local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), number));
-            if let Some((bound, senders, disk)) = accepting {
-                let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
-                local.spawn_local(async move {
-                    accept_clients(&published, bound, &senders, stopped_too, is_restart).await;
-                });
-                tasks::spawn(&local, shared, disk, &stopped);
-                local.spawn_local(memory_limit::watch_keys(Arc::clone(shared), stopped.clone()));
-            }
-            local.block_on(&runtime, serve_connections(api, receiver, stopped));
-            runtime.shutdown_timeout(THREADS_TIMEOUT);
-        }));
-    }
-    Ok(handles)
+) -> std::io::Result<JoinHandle<()>> {
+    let (api, stopped) = (Arc::clone(api), stopped.clone());
+    let read_threads = ReadThreads::new(api.member.raft.budgets.limit)?;
+    Ok(spawn("network-0", move || {
+        let (local, shared, reads) = (LocalSet::new(), &api.member, read_threads.pool());
+        network_thread::enter::enter(&local, shared, 0);
+        reads.enter();
+        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(shared), 0));
+        let (sender, accepted) = mpsc::unbounded_channel();
+        let (published, stopped_too) = (Arc::clone(shared), stopped.clone());
+        local.spawn_local(async move {
+            accept_clients(&published, bound, &[sender], stopped_too, is_restart).await;
+        });
+        tasks::spawn(&local, shared, disk, &stopped);
+        local.spawn_local(memory_limit::watch_keys(Arc::clone(shared), stopped.clone()));
+        let (first, receiver) = connection_queue(&runtime);
+        let serving = serve_connections(Arc::clone(&api), receiver, stopped.clone());
+        let distributing = local.spawn_local(async move {
+            let start = |number| spawn_further_network(&api, &reads, number, &stopped);
+            network_threads::distribute(&api, first, threads, start, accepted, stopped.clone())
+                .await
+        });
+        local.block_on(&runtime, serving);
+        let others = local.block_on(&runtime, distributing).unwrap_or_default();
+        runtime.shutdown_timeout(THREADS_TIMEOUT);
+        // Its tasks may hold memory for which the other threads wait.
+        drop(local);
+        others.into_iter().for_each(join);
+        read_threads.stop(THREADS_TIMEOUT);
+    }))
 }
 
-type AcceptedConnection = (Arc<ListenEndpoint>, AcceptedStream, OwnedSemaphorePermit);
+fn spawn_further_network(
+    api: &Arc<Api>,
+    reads: &ReadPool,
+    number: usize,
+    stopped: &watch::Receiver<bool>,
+) -> std::io::Result<(NetworkThread<AcceptedConnection>, JoinHandle<()>)> {
+    let (api, reads, stopped) = (Arc::clone(api), reads.clone(), stopped.clone());
+    // The thread gets its runtime when both exist, because a task must not drop a runtime.
+    let (start, started) = std::sync::mpsc::channel::<(Runtime, _)>();
+    let handle = thread_builder(&format!("network-{number}")).spawn(move || {
+        let Ok((runtime, receiver)) = started.recv() else { return };
+        let (local, shared) = (LocalSet::new(), &api.member);
+        network_thread::enter::enter(&local, shared, number);
+        reads.enter();
+        local.spawn_local(etched_member::leases::pulse::run_on_demand(Arc::clone(shared), number));
+        local.block_on(&runtime, serve_connections(api, receiver, stopped));
+        runtime.shutdown_timeout(THREADS_TIMEOUT);
+    })?;
+    let runtime = runtime()?;
+    let (thread, receiver) = connection_queue(&runtime);
+    start.send((runtime, receiver)).expect("the thread waits for its runtime");
+    Ok((thread, handle))
+}
+
+type CountedConnection = AcceptedConnection<(OwnedSemaphorePermit, ConnectionGuard)>;
+
+fn connection_queue(
+    runtime: &Runtime,
+) -> (NetworkThread<AcceptedConnection>, mpsc::UnboundedReceiver<CountedConnection>) {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    // The thread may have ended, because the server is stopping.
+    let hand_over =
+        move |(endpoint, stream, slot), guard| drop(sender.send((endpoint, stream, (slot, guard))));
+    (NetworkThread::new(runtime.handle(), hand_over), receiver)
+}
+
+type AcceptedConnection<Permit = OwnedSemaphorePermit> =
+    (Arc<ListenEndpoint>, AcceptedStream, Permit);
 
 /// Accepts clients as soon as the cluster knows this member. A member with data that hears no leader accepts them a moment
 /// later, for what needs no quorum. The ports for metrics are open at once.
@@ -643,9 +676,9 @@ fn spawn_accept(
     }
 }
 
-async fn serve_connections(
+async fn serve_connections<Permit: 'static>(
     api: Arc<Api>,
-    mut connections: mpsc::UnboundedReceiver<AcceptedConnection>,
+    mut connections: mpsc::UnboundedReceiver<AcceptedConnection<Permit>>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let (open, patience) = (Connections::default(), api.member.config.request_timeout());

@@ -176,7 +176,7 @@ fn stop_at_once(running: Running, ports: &Ports) {
     ports.release();
     running.abandon();
     let Running { shared, network, peers, catch_up, flusher, raft_thread, .. } = running;
-    network.into_iter().chain([peers, catch_up, flusher, raft_thread]).for_each(join);
+    [network, peers, catch_up, flusher, raft_thread].into_iter().for_each(join);
     shared.join_threads();
     if has_led {
         std::thread::sleep(CLOSED_FOR);

@@ -2,7 +2,7 @@
 //!
 //! redb writes neighbouring pages at very different times. If the file is synced after each mebibyte, nearly each page is
 //! an operation of its own. So many pages collect in the page cache first, where they join to long runs. Before the sync,
-//! they go to the disk in short pieces (`docs/decisions/0012-the-file-is-synced-in-pieces.md`).
+//! they go to the disk in short pieces (`docs/decisions/0008-copies-and-removals-in-slices.md`).
 //!
 //! Invariant: nothing here makes data durable. That is the job of the sync that follows.
 

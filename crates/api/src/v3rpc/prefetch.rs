@@ -1,0 +1,61 @@
+//! Reads the previous values that a write needs before it is proposed, while the page cache is cold.
+//!
+//! Otherwise apply would wait for the disk, and with it all other writes. This only fills caches, so it never changes
+//! what a write does.
+
+use std::time::Duration;
+
+use etched_mvcc::Revision;
+use etched_proto::etcdserverpb as pb;
+use pb::compare::CompareTarget;
+use pb::request_op::Request as Op;
+
+use super::blocking::AbortOnDrop;
+use crate::state::Api;
+
+/// The limit of the blocking threads of a network thread. So many of its writes can wait for the disk at a time.
+pub const BLOCKING_THREADS: usize = 32;
+/// After this time, the write is proposed anyway. That also limits the queue for those threads.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+pub(super) async fn run(shared: &Api, request: &pb::TxnRequest) {
+    let mut keys = Vec::new();
+    collect_keys(request, &|key| shared.member.hub.wants_previous(key), &mut keys);
+    let current = shared.member.reader.current_revision();
+    let revisions: Vec<Revision> =
+        keys.iter().filter_map(|key| shared.member.reader.stored_revision(key, current)).collect();
+    if !revisions.is_empty() {
+        let reader = shared.member.reader.clone();
+        let mut task =
+            AbortOnDrop(tokio::task::spawn_blocking(move || reader.prefetch(&revisions)));
+        let _ = tokio::time::timeout(WAIT_MAX, &mut task.0).await;
+    }
+}
+
+/// Leaves out the branch for a failure, which seldom runs, and all keys of a range but the first.
+fn collect_keys<'a>(
+    txn: &'a pb::TxnRequest,
+    is_watched: &dyn Fn(&[u8]) -> bool,
+    keys: &mut Vec<&'a [u8]>,
+) {
+    let in_records = [CompareTarget::Value as i32, CompareTarget::Lease as i32];
+    let compares = txn.compare.iter().filter(|compare| in_records.contains(&compare.target));
+    keys.extend(compares.map(|compare| &compare.key[..]));
+    for op in &txn.success {
+        match &op.request {
+            Some(Op::RequestPut(put))
+                if put.prev_kv || put.ignore_value || put.ignore_lease || is_watched(&put.key) =>
+            {
+                keys.push(&put.key)
+            }
+            Some(Op::RequestDeleteRange(delete)) if delete.prev_kv || is_watched(&delete.key) => {
+                keys.push(&delete.key)
+            }
+            Some(Op::RequestRange(range)) if !range.count_only && !range.keys_only => {
+                keys.push(&range.key)
+            }
+            Some(Op::RequestTxn(nested)) => collect_keys(nested, is_watched, keys),
+            _ => {}
+        }
+    }
+}

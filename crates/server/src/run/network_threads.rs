@@ -1,0 +1,154 @@
+//! Chooses a network thread for each connection, and starts further threads when the load needs them.
+//!
+//! Each thread that serves clients keeps memory of the allocator. But a connection never moves, so idle ones have to be
+//! spread before they get busy. The number of threads in use therefore grows with the square root of the connections,
+//! and also when all of them are busy (`docs/decisions/0180-threads-follow-the-load.md`).
+
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use etched_api::state::Api;
+use etched_member::state::config::Config;
+use tokio::runtime::{Handle, RuntimeMetrics};
+use tokio::sync::{mpsc, watch};
+
+/// A thread is busy if it has worked for this part of the last round.
+const BUSY_PART: f64 = 0.5;
+/// There is at most one thread for so many bytes of the memory limit, and for so many open files.
+const LIMIT_PER_THREAD: usize = 64 << 20;
+const DESCRIPTORS_PER_THREAD: u64 = 64;
+
+/// The most threads: half of the cores, because the raft thread, the flusher and the kernel need the rest.
+pub(super) fn limit(config: &Config, memory_limit: Option<usize>) -> usize {
+    let by_files = usize::try_from(etched_net::descriptors::descriptors() / DESCRIPTORS_PER_THREAD)
+        .unwrap_or(usize::MAX);
+    let by_memory = memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD;
+    config
+        .network_threads
+        .unwrap_or((etched_budgets::cores() / 2).min(by_files).min(by_memory))
+        .max(1)
+}
+
+/// Counts a connection for its thread, until it is dropped.
+pub(super) type ConnectionGuard = Arc<()>;
+
+/// A network thread that takes connections of type `C`.
+pub(super) struct NetworkThread<C> {
+    /// Returns at once.
+    hand_over: Box<dyn Fn(C, ConnectionGuard)>,
+    connections: ConnectionGuard,
+    metrics: RuntimeMetrics,
+    /// The time of the last sample, and how long the thread had worked until then.
+    sample: (Instant, Duration),
+    is_busy: bool,
+}
+
+impl<C> NetworkThread<C> {
+    pub(super) fn new(runtime: &Handle, hand_over: impl Fn(C, ConnectionGuard) + 'static) -> Self {
+        let metrics = runtime.metrics();
+        let sample = (Instant::now(), metrics.worker_total_busy_duration(0));
+        Self {
+            hand_over: Box::new(hand_over),
+            connections: Arc::default(),
+            metrics,
+            sample,
+            is_busy: false,
+        }
+    }
+
+    fn take_sample(&mut self) {
+        let (now, worked) = (Instant::now(), self.metrics.worker_total_busy_duration(0));
+        let (then, before) = std::mem::replace(&mut self.sample, (now, worked));
+        self.is_busy = worked.saturating_sub(before) > (now - then).mul_f64(BUSY_PART);
+    }
+
+    fn load(&self) -> Load {
+        Load { is_busy: self.is_busy, connections: Arc::strong_count(&self.connections) - 1 }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Load {
+    is_busy: bool,
+    connections: usize,
+}
+
+/// The number of the thread for a new connection. It may be that of the next thread to start.
+fn choose(loads: &[Load], threads_max: usize) -> usize {
+    let load = |number: usize| loads.get(number).copied().unwrap_or_default();
+    let connections: usize = loads.iter().map(|load| load.connections).sum();
+    let busy = loads.iter().filter(|load| load.is_busy).count();
+    let in_use = (connections / 2).isqrt().max(2 * busy).clamp(1, threads_max);
+    (0..in_use).min_by_key(|number| load(*number).connections).expect("one thread is in use")
+}
+
+/// Hands over connections until the stop. Returns the threads that it has started with `start`.
+pub(super) async fn distribute<C>(
+    api: &Api,
+    first: NetworkThread<C>,
+    threads_max: usize,
+    start: impl Fn(usize) -> io::Result<(NetworkThread<C>, JoinHandle<()>)>,
+    mut accepted: mpsc::UnboundedReceiver<C>,
+    mut stopped: watch::Receiver<bool>,
+) -> Vec<JoinHandle<()>> {
+    let (mut threads, mut started, mut round) =
+        (vec![first], Vec::new(), api.member.rounds().next());
+    loop {
+        let connection = tokio::select! {
+            Some(connection) = accepted.recv() => connection,
+            () = tokio::time::sleep_until(round), if threads_max > 1 => {
+                threads.iter_mut().for_each(NetworkThread::take_sample);
+                round = api.member.rounds().next();
+                continue;
+            }
+            _ = stopped.wait_for(|stop| *stop) => return started,
+        };
+        let loads: Vec<Load> = threads.iter().map(NetworkThread::load).collect();
+        let mut number = choose(&loads, threads_max);
+        if number == threads.len() {
+            match start(number) {
+                Ok((thread, handle)) => {
+                    threads.push(thread);
+                    started.push(handle);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start a further network thread");
+                    number = choose(&loads, threads.len());
+                }
+            }
+        }
+        (threads[number].hand_over)(connection, Arc::clone(&threads[number].connections));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn threads_for(connections: usize, is_busy: bool) -> usize {
+        let mut loads = vec![Load::default()];
+        for _ in 0..connections {
+            let number = choose(&loads, 32);
+            if number == loads.len() {
+                loads.push(Load::default());
+            }
+            loads[number] = Load { is_busy, connections: loads[number].connections + 1 };
+        }
+        loads.len()
+    }
+
+    #[test]
+    fn idle_connections_get_few_threads_and_busy_ones_get_all() {
+        assert_eq!([8, 10, 150, 5000].map(|count| threads_for(count, false)), [1, 2, 8, 32]);
+        assert_eq!([8, 150].map(|count| threads_for(count, true)), [8, 32]);
+    }
+
+    #[test]
+    fn after_the_load_new_connections_go_to_the_first_thread_again() {
+        let mut loads = [Load::default(); 32];
+        loads[0].connections = 3;
+        assert_eq!(choose(&loads, 32), 0);
+    }
+}
