@@ -58,7 +58,7 @@ impl<'c> State<'c> {
         } else if is_cut_off && !probe.reads.succeed() || reason == Some("cut_off") {
             Self::CutOff
         } else if is_behind && probe.applied() > probe.first_applied
-            || reason == Some("unpublished")
+            || matches!(reason, Some("unpublished" | "recovering"))
         {
             Self::CatchingUp
         } else if probe.reads.fail()
