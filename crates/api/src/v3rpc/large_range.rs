@@ -216,7 +216,7 @@ impl ByWindows {
     fn unpin_in_time(&mut self) {
         if self.began.elapsed() >= PIN {
             self.range_mut().unpin();
-        } else if self.shared.member.is_compaction_awaited() {
+        } else if self.api.member.is_compaction_awaited() {
             self.range_mut().release_compaction();
         }
     }
