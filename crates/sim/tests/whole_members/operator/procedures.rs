@@ -332,7 +332,7 @@ async fn damage_stores(site: &mut Site, order: &[usize]) {
 /// A fault in the memory of one member makes it apply an entry differently.
 async fn diverge(site: &mut Site, order: &[usize]) {
     let (victim, id) = (site.member(order[0]).await, 1 + site.rng.below_u64(1 << 40) as i64);
-    let before = victim.past_repairs().len();
+    let before = victim.repair.past_repairs.len();
     victim.internals().lessor.lock().grant(id, 9000, victim.now()).expect("a new lease");
     let grant = LeaseGrantRequest { id, ttl: 9000 }.encode_to_vec();
     site.repeat(order[1], "grant", async |shared| {
